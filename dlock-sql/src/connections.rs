@@ -1,21 +1,27 @@
 //! [`Connections`]: runs statements on the connections of a pool.
 
 use crate::config::Target;
-use crate::database::{Arg, Reply, SqlDatabase};
+use crate::database::{Arg, Query, Reply, SqlDatabase};
 use crate::error::{Problem, classify};
-use dlock_core::{Clock, Moment, Result, StoreUrl};
-use sqlx::pool::PoolOptions;
+use dlock_core::{Clock, Moment, Result, StoreUrl, locked};
+use sqlx::pool::{PoolConnection, PoolOptions};
 use sqlx::{AssertSqlSafe, Connection, Pool};
 use std::io::ErrorKind;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, Semaphore};
 
 #[derive(Debug)]
 pub(crate) struct Connections<DB: SqlDatabase> {
     pub(crate) pool: Pool<DB>,
+    /// Whether dlock created the pool. If the application shares its own pool, dlock never keeps a connection or closes the pool.
+    owns_pool: bool,
+    /// One permit for each connection of the pool. Statements wait here in order of arrival.
+    permits: Semaphore,
+    /// Unused connections that have not yet gone back to the pool: see [`KEEP`].
+    kept: Mutex<Vec<Borrowed<DB>>>,
     runtime: Handle,
     /// The default time limit for statements.
     pub(crate) op_timeout: Duration,
@@ -24,6 +30,18 @@ pub(crate) struct Connections<DB: SqlDatabase> {
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
     pub(crate) demoted: Notify,
 }
+
+/// A connection that the client has taken from the pool.
+#[derive(Debug)]
+struct Borrowed<DB: SqlDatabase> {
+    connection: PoolConnection<DB>,
+    /// The time at which the connection goes back to the pool.
+    until: Moment,
+}
+
+/// How long the client keeps a connection for further statements. The pool pings the server each time a connection comes back, so
+/// returning it after each statement would double the number of round trips.
+const KEEP: Duration = Duration::from_millis(100);
 
 /// The client pings the server before it uses a connection that has been idle for this long.
 const PING_AFTER: Duration = Duration::from_secs(1);
@@ -65,10 +83,17 @@ fn timed_out() -> sqlx::Error {
 
 impl<DB: SqlDatabase> Connections<DB> {
     /// Must be called on the client's runtime, which runs the statements.
-    pub(crate) fn new(pool: Pool<DB>, op_timeout: Duration) -> Self {
-        let has_sessions = AtomicBool::new(false);
-        let demoted = Notify::new();
-        Self { pool, runtime: Handle::current(), op_timeout, has_sessions, demoted }
+    pub(crate) fn new(pool: Pool<DB>, owns_pool: bool, op_timeout: Duration) -> Self {
+        Self {
+            permits: Semaphore::new(pool.options().get_max_connections() as usize),
+            kept: Mutex::default(),
+            runtime: Handle::current(),
+            has_sessions: AtomicBool::new(false),
+            demoted: Notify::new(),
+            pool,
+            owns_pool,
+            op_timeout,
+        }
     }
 
     /// Runs a statement. Returns by `answer_by`. If that is [`Moment::MAX`], `op_timeout` applies instead.
@@ -78,44 +103,96 @@ impl<DB: SqlDatabase> Connections<DB> {
     /// # Cancel safety
     /// If the future is dropped, the statement still runs.
     pub(crate) async fn run(self: &Arc<Self>, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
-        let clock = Clock::system();
-        let answer_by = if answer_by == Moment::MAX { clock.now() + self.op_timeout } else { answer_by };
+        let answer_by = if answer_by == Moment::MAX { Clock::system().now() + self.op_timeout } else { answer_by };
         let query = DB::query(sql, args, self.has_sessions.load(Ordering::Relaxed))?;
-        let (sender, reply) = oneshot::channel();
+        let this = self.clone();
+        let task = self.runtime.spawn(async move { this.send(query, answer_by).await });
+        task.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
+    }
+
+    async fn send(self: &Arc<Self>, query: Query<DB>, answer_by: Moment) -> sqlx::Result<Reply> {
+        let clock = Clock::system();
+        let borrow = async { Ok((self.permits.acquire().await, self.borrow().await?)) };
+        let borrowed = clock.timeout_at(answer_by, borrow).await;
+        let (_permit, mut borrowed) = borrowed.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
+        let Some(reply) = clock.timeout_at(answer_by, DB::send(&mut borrowed.connection, query)).await else {
+            // The pool would ping this connection without a time limit. A dead connection would then stay in use forever.
+            drop(borrowed.connection.detach());
+            return Err(timed_out());
+        };
+        match &reply {
+            Ok(_) => self.keep(borrowed),
+            Err(error) if classify(error).0 == Problem::ReadOnly => {
+                drop(borrowed.connection.detach());
+                self.leave_server();
+            }
+            Err(_) => self.return_to_pool(borrowed),
+        }
+        reply
+    }
+
+    /// Takes a kept connection, or else a connection from the pool.
+    async fn borrow(self: &Arc<Self>) -> sqlx::Result<Borrowed<DB>> {
+        // If this process was paused, the server may have closed the kept connections in the meantime.
+        self.return_overdue();
+        if let Some(borrowed) = locked(&self.kept).pop() {
+            return Ok(borrowed);
+        }
+        let connection = self.pool.acquire().await?;
+        if !self.owns_pool {
+            return Ok(Borrowed { connection, until: Moment::MIN });
+        }
+        let until = Clock::system().now() + KEEP;
         let this = self.clone();
         self.runtime.spawn(async move {
-            let connection = clock.timeout_at(answer_by, this.pool.acquire()).await;
-            let mut connection = match connection.unwrap_or(Err(sqlx::Error::PoolTimedOut)) {
-                Ok(connection) => connection,
-                Err(error) => return drop(sender.send(Err(error))),
-            };
-            let reply = clock.timeout_at(answer_by, DB::send(&mut connection, query)).await;
-            let was_cut_short = reply.is_none();
-            let reply = reply.unwrap_or_else(|| Err(timed_out()));
-            let is_read_only = reply.as_ref().is_err_and(|error| classify(error).0 == Problem::ReadOnly);
-            if was_cut_short || is_read_only {
-                // The pool would ping this connection without a time limit. A dead connection would then stay in use forever.
-                drop(connection.detach());
-                if is_read_only {
-                    this.leave_server();
-                }
-                return drop(sender.send(reply));
-            }
-            drop(sender.send(reply));
-            // Let the caller continue first. It often sends the next statement at once, on another connection.
-            tokio::task::yield_now().await;
-            // `return_to_pool` pings the server. If there is no reply in time, the connection is closed.
-            let _ = tokio::time::timeout(PING, connection.return_to_pool()).await;
+            Clock::system().sleep_until(until).await;
+            this.return_overdue();
         });
-        reply.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
+        Ok(Borrowed { connection, until })
+    }
+
+    /// Keeps a connection for the next statement, unless it is time to return the connection to the pool.
+    fn keep(&self, borrowed: Borrowed<DB>) {
+        locked(&self.kept).push(borrowed);
+        self.return_overdue();
+    }
+
+    fn return_overdue(&self) {
+        let now = if self.pool.is_closed() { Moment::MAX } else { Clock::system().now() };
+        let overdue: Vec<_> = locked(&self.kept).extract_if(.., |borrowed| borrowed.until <= now).collect();
+        overdue.into_iter().for_each(|borrowed| self.return_to_pool(borrowed));
+    }
+
+    fn return_to_pool(&self, mut borrowed: Borrowed<DB>) {
+        // The pool pings the server. If there is no reply in time, the connection is closed.
+        let returned = borrowed.connection.return_to_pool();
+        self.runtime.spawn(async move { tokio::time::timeout(PING, returned).await });
     }
 
     /// Closes all idle connections after the client finds that the server is read-only. The next statement then resolves the host
     /// name again.
     fn leave_server(&self) {
-        while let Some(idle) = self.pool.try_acquire() {
+        let kept = std::mem::take(&mut *locked(&self.kept)).into_iter().map(|borrowed| borrowed.connection);
+        for idle in kept.chain(std::iter::from_fn(|| self.pool.try_acquire())) {
             drop(idle.detach());
         }
         self.demoted.notify_one();
+    }
+
+    /// Closes the pool if dlock created it. Connections that are in use are closed when their statement has ended.
+    pub(crate) async fn close(&self) {
+        if self.owns_pool {
+            // `Pool::close` marks the pool as closed at once. Its future then waits for all connections to come back.
+            let closed = self.pool.close();
+            self.return_overdue();
+            Clock::system().timeout_at(Clock::system().now() + self.op_timeout, closed).await;
+        }
+    }
+}
+
+impl<DB: SqlDatabase> Drop for Connections<DB> {
+    fn drop(&mut self) {
+        // Dropping a pooled connection spawns a task, which panics outside a runtime. So close the connections instead.
+        locked(&self.kept).drain(..).for_each(|borrowed| drop(borrowed.connection.detach()));
     }
 }

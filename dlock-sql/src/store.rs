@@ -51,8 +51,6 @@ pub(crate) struct StoreInner<DB: SqlDatabase> {
     pub(crate) sql: Statements,
     pub(crate) notifier: WaiterNotifier,
     pub(crate) abandoned: tokio::sync::Mutex<Abandoned>,
-    /// Whether `close` closes the pool.
-    owns_pool: bool,
     /// Whether the server supports `update_many`, which needs MariaDB 10.6 or newer.
     updates_many: AtomicBool,
     /// The background tasks, which end when the store is dropped.
@@ -132,12 +130,11 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     fn new(pool: Pool<DB>, options: SqlOptions, owns_pool: bool) -> Self {
         Self(Arc::new(StoreInner {
-            connections: Arc::new(Connections::new(pool, options.op_timeout)),
+            connections: Arc::new(Connections::new(pool, owns_pool, options.op_timeout)),
             sql: DB::statements(&options.table),
             options,
             notifier: WaiterNotifier::default(),
             abandoned: tokio::sync::Mutex::default(),
-            owns_pool,
             updates_many: AtomicBool::new(true),
             tasks: Mutex::default(),
         }))
@@ -354,11 +351,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
 
     async fn close(&self) -> Result<()> {
         self.0.tasks.lock().expect("nothing panics while it is locked").abort_all();
-        if self.0.owns_pool {
-            // Connections in use are closed when they return to the pool.
-            let limit = Clock::system().now() + self.0.options.op_timeout;
-            Clock::system().timeout_at(limit, self.0.connections.pool.close()).await;
-        }
+        self.0.connections.close().await;
         Ok(())
     }
 }

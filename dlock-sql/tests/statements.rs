@@ -8,7 +8,7 @@ use dlock_core::{Attempt, LockKey, Locks, Request};
 use dlock_fixtures::{MariaDbServer, PostgresServer, wait_until};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A server that logs its statements.
 struct Log {
@@ -86,6 +86,24 @@ async fn each_request_is_one_statement_in_mariadb() {
     let path = server.folder().join("data/all.log");
     let log = Log { server: Server::MariaDb(server), path, words: [" Execute\t", " Query\t"] };
     each_request_is_one_statement(&log, "create=true&pool=2").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_client_rarely_pings_the_server() {
+    let server = MariaDbServer::start();
+    let pings = || {
+        let row = server.sql("SHOW GLOBAL STATUS LIKE 'Com_admin_commands'");
+        row.split_whitespace().last().unwrap().parse::<u128>().unwrap()
+    };
+    let locks = connect(&format!("{}?create=true", server.url())).await.unwrap();
+    let before = pings();
+    let begun = Instant::now();
+    for _ in 0..500 {
+        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    }
+    let sent = pings() - before;
+    // The client returns its connection to the pool every 100 ms, and the pool then pings the server.
+    assert!(sent <= 5 + begun.elapsed().as_millis() / 50, "{sent} pings in {:?}", begun.elapsed());
 }
 
 /// In each round, every client makes one attempt to acquire the lock, and one client succeeds. Afterwards, all clients queue for the
