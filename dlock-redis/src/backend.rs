@@ -75,12 +75,12 @@ impl RedisBackend {
 }
 
 /// How long a waiter waits for a notification before it repeats its request (rule D4).
-fn pause(request: &Request, lock: &LockInfo, first_expires_in: Option<Duration>) -> Duration {
+fn pause(request: &Request, lock: &LockInfo, in_front_expires_in: Option<Duration>) -> Duration {
     // A holder without a token is a non-dlock client.
     let is_foreign = lock.holders.iter().any(|holder| holder.token.is_none());
     let longest = (request.ttl().get() / 3).min(if is_foreign { ASK_AGAIN_FOREIGN } else { ASK_AGAIN });
-    // The lock may become free when a lease or the first queue entry expires.
-    let expiries = lock.holders.iter().filter_map(|holder| holder.remaining).chain(first_expires_in);
+    // The lock may become free when a lease or the queue entry in front of this waiter expires.
+    let expiries = lock.holders.iter().filter_map(|holder| holder.remaining).chain(in_front_expires_in);
     expiries.map(|left| left + Duration::from_millis(2)).fold(longest, Duration::min)
 }
 
@@ -143,9 +143,9 @@ impl LockBackend for RedisBackend {
                     if_held = IfHeld::Queue;
                     (lock, polls.next().unwrap_or_default())
                 }
-                Answer::Waiting(lock, first_expires_in) => {
+                Answer::Waiting(lock, in_front_expires_in) => {
                     if_held = IfHeld::Stay;
-                    let pause = pause(request, &lock, first_expires_in);
+                    let pause = pause(request, &lock, in_front_expires_in);
                     (lock, pause)
                 }
             };

@@ -132,7 +132,7 @@ pub(crate) async fn run_script(link: &Link, script: &Script, command: &Cmd) -> R
         if is_loaded || !is_unknown_script(&refusal) {
             return Err(refusal);
         }
-        script.load_async(&mut connection).await?;
+        Box::pin(script.load_async(&mut connection)).await?;
         is_loaded = true;
     }
 }

@@ -2,6 +2,7 @@
 
 use dlock_core::{HolderId, LockKey, Mode, Request};
 use redis::{Cmd, RedisWrite, Script};
+use std::borrow::Cow;
 use std::time::Duration;
 
 /// The top of `lock.lua` describes the operations and their arguments.
@@ -47,30 +48,31 @@ pub(crate) fn command<'a>(
     calls: impl ExactSizeIterator<Item = &'a Call> + Clone,
 ) -> Cmd {
     const BYTES_PER_CALL: usize = 256;
-    let mut command = Cmd::with_capacity(3 + 6 * calls.len(), 64 + BYTES_PER_CALL * calls.len());
+    let mut command = Cmd::with_capacity(3 + 3 * calls.len(), 64 + BYTES_PER_CALL * calls.len());
     command.arg("EVALSHA").arg(script.get_hash()).arg(calls.len());
     for call in calls.clone() {
         command.arg(call.key.as_str());
     }
     for call in calls {
-        let (name, duration) = match &call.operation {
-            Operation::Acquire { request, if_held: IfHeld::Stay } => ("stay", request.ttl().get()),
-            Operation::Acquire { request, .. } => ("acquire", request.ttl().get()),
-            Operation::Renew { ttl } => ("renew", *ttl),
-            Operation::Remove { ignore_for } => ("remove", *ignore_for),
-            Operation::Inspect => ("inspect", Duration::ZERO),
-        };
-        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        command.arg(name).arg(call.id.as_str()).arg(millis);
-        if let Operation::Acquire { request, if_held } = &call.operation {
-            let channel = if *if_held == IfHeld::Return { "" } else { channel };
-            let tokens = request.tokens();
-            match request.mode() {
-                Mode::Exclusive => command.write_arg_fmt(format_args!("exclusive|{tokens}|{channel}")),
-                Mode::Shared => command.write_arg_fmt(format_args!("shared|{tokens}|{channel}")),
-                Mode::Permit { limit } => command.write_arg_fmt(format_args!("permit:{limit}|{tokens}|{channel}")),
+        command.arg(call.id.as_str());
+        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        match &call.operation {
+            Operation::Acquire { request, if_held } => {
+                let name = if *if_held == IfHeld::Stay { "stay" } else { "acquire" };
+                let ttl = request.ttl().as_millis();
+                let mode: Cow<'_, str> = match request.mode() {
+                    Mode::Exclusive => "exclusive".into(),
+                    Mode::Shared => "shared".into(),
+                    Mode::Permit { limit } => format!("permit:{limit}").into(),
+                };
+                let tokens = request.tokens();
+                let channel = if *if_held == IfHeld::Return { "" } else { channel };
+                let label = request.label();
+                command.write_arg_fmt(format_args!("{name}|{ttl}|{mode}|{tokens}|{channel}|{label}"));
             }
-            command.arg(request.label());
+            Operation::Renew { ttl } => command.write_arg_fmt(format_args!("renew|{}", millis(*ttl))),
+            Operation::Remove { ignore_for } => command.write_arg_fmt(format_args!("remove|{}", millis(*ignore_for))),
+            Operation::Inspect => command.write_arg(b"inspect|0"),
         }
     }
     command

@@ -9,6 +9,7 @@ use futures_util::future::{BoxFuture, Shared};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, PushInfo, PushKind, RedisError, RedisResult, Script, Value};
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -93,7 +94,7 @@ impl Connection {
         loop {
             let link = self.connector.link(answer_by).await?;
             let sent = self.clock().now();
-            let reply = self.batcher.send(&link, &call, answer_by);
+            let reply = pin!(self.batcher.send(&link, &call, answer_by));
             let reply = self.clock().timeout_at(answer_by, reply).await;
             match self.connector.check(&link, sent, reply) {
                 Err(error) if needs_reconnect(&error) && self.connector.replace_refused(&link) => {}

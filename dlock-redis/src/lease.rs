@@ -8,6 +8,7 @@ use dlock_core::{
     Deadline, FencingToken, HolderId, Lease, LockKey, Mode, Moment, Release, ReleaseState, Request, Result, valid_until,
 };
 use redis::Value;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -109,7 +110,7 @@ impl Lease for RedisLease {
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let call = self.call(Operation::Remove { ignore_for: Duration::ZERO });
-        let remove = async { Ok(self.connection.call(call, answer_by).await? != Value::Nil) };
+        let remove = pin!(async { Ok(self.connection.call(call, answer_by).await? != Value::Nil) });
         self.release.release(&self.deadline, self.connection.clock(), remove).await
     }
 }

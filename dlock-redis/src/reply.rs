@@ -14,7 +14,7 @@ pub(crate) enum Answer {
     },
     /// The lock is held, and the request was not added to the queue.
     Held(LockInfo),
-    /// The request has been queued. The duration is the time until the first queue entry expires.
+    /// The request has been queued. The duration is the time until the queue entry in front of it expires.
     Waiting(LockInfo, Option<Duration>),
     /// This id is no longer a holder or a waiter, because it was removed.
     Gone,
@@ -35,16 +35,16 @@ impl Answer {
     fn parse(key: &LockKey, reply: &Value) -> Option<Self> {
         let Value::Array(parts) = reply else {
             let tokens: String = parse(reply)?;
-            let (token, last_token) = tokens.split_once('|').unwrap_or((&tokens, &tokens));
-            let [token, last_token] = [token, last_token].map(|token| token.parse().ok().map(FencingToken));
-            return Some(Answer::Granted { token: token?, last_token: last_token? });
+            let mut tokens = tokens.split('|').map(|token| token.parse().ok().map(FencingToken));
+            let token = tokens.next()??;
+            return Some(Answer::Granted { token, last_token: tokens.next().unwrap_or(Some(token))? });
         };
         let (name, rest) = parts.split_first()?;
         Some(match (parse::<String>(name)?.as_str(), rest) {
             ("held", lock) => Answer::Held(parse_lock(key, lock)?),
-            ("waiting", [first_expires_in, lock @ ..]) => {
-                let first_expires_in = parse::<Option<u64>>(first_expires_in)?;
-                Answer::Waiting(parse_lock(key, lock)?, first_expires_in.map(Duration::from_millis))
+            ("waiting", [in_front_expires_in, lock @ ..]) => {
+                let in_front_expires_in = parse::<Option<u64>>(in_front_expires_in)?;
+                Answer::Waiting(parse_lock(key, lock)?, in_front_expires_in.map(Duration::from_millis))
             }
             ("gone", []) => Answer::Gone,
             ("disagrees", [mode]) => Answer::Disagrees(parse_mode(&parse::<String>(mode)?)?),

@@ -1,15 +1,15 @@
 -- The lock protocol for Redis. Each request carries one or more calls. If a call fails, the others still run.
 --
--- KEYS contains the name of each call's lock. ARGV contains the arguments of each call:
---   acquire, id, TTL, options, label    Takes the lock, or enters the queue if the options contain a channel.
---   stay, id, TTL, options, label       Renews a waiter's queue entry, but does not create a new one.
---   renew, id, TTL                      Extends a lease.
---   remove, id, duration                Removes a holder or a waiter. Ignores late `acquire` calls with this id for that long.
---   inspect, "", 0                      Returns the holders and the waiters.
+-- KEYS contains the name of each call's lock. ARGV contains two arguments for each call: an id, and one of these operations:
+--   acquire|TTL|options    Takes the lock, or enters the queue if the options contain a channel.
+--   stay|TTL|options       Renews a waiter's queue entry, but does not create a new one.
+--   renew|TTL              Extends a lease.
+--   remove|duration        Removes a holder or a waiter. Ignores late `acquire` calls with this id for that long.
+--   inspect|0              Returns the holders and the waiters.
 --
--- Each id identifies one acquisition. The options are "mode|tokens|channel". The mode is "exclusive", "shared", or a permit mode such
--- as "permit:3". "tokens" is the number of fencing tokens for the lease. The server notifies the waiter on "channel". Times are in
--- milliseconds. A fencing token is the grant time in microseconds or the last token plus one, whichever is larger.
+-- Each id identifies one acquisition. The options are "mode|tokens|channel|label". The mode is "exclusive", "shared", or a permit mode
+-- such as "permit:3". "tokens" is the number of fencing tokens for the lease. The server notifies the waiter on "channel". Times are
+-- in milliseconds. A fencing token is the grant time in microseconds or the last token plus one, whichever is larger.
 --
 -- A lock named "a" uses the following keys. All of them have a TTL.
 --   a                   An exclusive lock: "id|token|last token|label".
@@ -28,17 +28,19 @@ local LONGEST_QUEUE_TTL = 15000
 local QUEUE_DURATION = '20000'
 local LONGEST_QUEUE = 512
 
--- Runs the call whose arguments begin at ARGV[at].
-local function run(key, fence_key, at)
-  local call, match, max = redis.call, string.match, math.max
-  local name, id, ttl = ARGV[at], ARGV[at + 1], tonumber(ARGV[at + 2])
+-- Lua finds local variables faster than global ones.
+local try, find, match, type = redis.pcall, string.find, string.match, type
+
+-- Runs one call.
+local function run(key, fence_key, id, name, ttl, options)
+  local call, max = redis.call, math.max
   local prefix = string.sub(fence_key, 1, -6)
   local queue, waiters, withdrawn = prefix .. 'queue', prefix .. 'waiters', prefix .. 'withdrawn'
   local time = call('TIME')
   local micros = time[1] * 1000000 + time[2]
   local now = math.floor(micros / 1000)
 
-  local fence, value = redis.pcall('GET', fence_key), redis.pcall('GET', key)
+  local fence, value = try('GET', fence_key), try('GET', key)
   -- The last token. It is 0 if the fence key is missing, and nil if the fence key is corrupt.
   local last = tonumber(match(tostring(fence or 0), '^(%d+)|?$'))
   -- The leases (keyed by id), the number of holders, and the lock mode.
@@ -123,8 +125,16 @@ local function run(key, fence_key, at)
       if is_waiting then
         -- The waiter may have crashed, so its first lease is short. The waiter's next request extends the lease to the full TTL.
         grant(first, math.min(waiter.expiry - now, waiter.ttl), waiter.mode, waiter.tokens, waiter.label)
-        redis.pcall('PUBLISH', waiter.channel, first)
+        try('PUBLISH', waiter.channel, first)
       end
+    end
+  end
+
+  -- Returns the nearest waiter in front of the caller whose entry has not expired.
+  local function waiter_in_front()
+    for index = (call('LPOS', queue, id) or 0) - 1, 0, -1 do
+      local waiter = read_waiter(call('LINDEX', queue, index))
+      if waiter and waiter.expiry > now then return waiter end
     end
   end
 
@@ -183,8 +193,7 @@ local function run(key, fence_key, at)
       return {list, describe()}
     end
 
-    local mode, tokens, channel = match(ARGV[at + 3], '^([^|]+)|(%d+)|(.*)$')
-    local label = ARGV[at + 4]
+    local mode, tokens, channel, label = match(options, '^([^|]+)|(%d+)|([^|]*)|(.*)$')
     local first = not leases[id] and hand_over()
     if leases[id] then return extend(leases[id], ttl) end
     local waiter = read_waiter(id)
@@ -201,7 +210,7 @@ local function run(key, fence_key, at)
     local expiry = now + math.min(ttl, LONGEST_QUEUE_TTL)
     local entry = {expiry = expiry, mode = mode, ttl = ttl, tokens = tokens, since = since, channel = channel, label = label}
     if call('HSET', waiters, id, cjson.encode(entry)) == 1 then
-      local length = redis.pcall('RPUSH', queue, id)
+      local length = try('RPUSH', queue, id)
       if type(length) == 'table' then
         call('HDEL', waiters, id)
         error(length)
@@ -210,8 +219,9 @@ local function run(key, fence_key, at)
     call('PEXPIRE', queue, QUEUE_DURATION)
     call('PEXPIRE', waiters, QUEUE_DURATION)
     fence_duration = max(fence_duration, QUEUE_DURATION)
-    -- If the first waiter has crashed, the next one can get the lock once that entry expires.
-    return {'waiting', first and first.expiry - now or false, describe()}
+    -- If the waiter in front has crashed, this waiter may get the lock once that entry expires.
+    local in_front = waiter_in_front()
+    return {'waiting', in_front and in_front.expiry - now or false, describe()}
   end
   local is_done, reply = pcall(change)
 
@@ -237,59 +247,70 @@ local function run(key, fence_key, at)
   return reply
 end
 
+-- The next three functions are faster versions of `run` for the usual case: an exclusive lock without waiters. In all other cases,
+-- they change nothing and return nil.
+
 -- The server's time in microseconds, as text. Nil until a call needs it.
 local now
 
--- A faster version of `run` for the usual case: an exclusive lock without waiters. In all other cases, this function changes
--- nothing and returns nil.
-local function run_usual(key, fence_key, at)
-  local try, sub = redis.pcall, string.sub
-  local name, id, ttl = ARGV[at], ARGV[at + 1], ARGV[at + 2]
-  if name == 'acquire' and sub(ARGV[at + 3], 1, 12) == 'exclusive|1|' then
-    if not now then
-      local time = try('TIME')
-      now = time[1] .. sub('00000' .. time[2], -6)
-    end
-    local fence = try('GET', fence_key)
-    if fence and (#fence ~= #now or fence >= now) then return nil end
-    local value = id .. '|' .. now .. '|' .. now .. '|' .. ARGV[at + 4]
-    if try('SET', key, value, 'NX', 'GET', 'PX', ttl) then return nil end
-    if ttl - KEEP_TOKEN < 0 then try('SET', fence_key, now, 'PX', ttl + KEEP_TOKEN) end
-    return now
-  elseif name == 'renew' or name == 'stay' or name == 'remove' and ttl == '0' then
-    local value = try('GET', key)
-    if type(value) ~= 'string' or sub(value, 1, #id) ~= id then return nil end
-    local tokens, last = string.match(value, '^|(%d+|(%d+))|', #id + 1)
-    if not tokens then return nil end
-    if name == 'remove' then
-      local fence = try('GET', fence_key)
-      if fence and (#fence ~= #last or fence > last) or try('DEL', key) ~= 1 then return nil end
-      try('SET', fence_key, last, 'PX', KEEP_TOKEN)
-      return true
-    end
-    if try('PEXPIRE', key, ttl) ~= 1 then return nil end
-    try('PEXPIRE', fence_key, ttl + KEEP_TOKEN, 'GT')
-    return tokens
+local function acquire_usual(key, fence_key, id, ttl, label)
+  if not now then
+    local time = try('TIME')
+    now = time[1] .. string.sub('00000' .. time[2], -6)
   end
+  local fence = try('GET', fence_key)
+  if fence and (#fence ~= #now or fence >= now) then return nil end
+  if try('SET', key, id .. '|' .. now .. '|' .. now .. '|' .. label, 'NX', 'GET', 'PX', ttl) then return nil end
+  -- Compare the lengths first, because converting text to a number is slow.
+  if #ttl <= #KEEP_TOKEN and ttl - KEEP_TOKEN < 0 then try('SET', fence_key, now, 'PX', ttl + KEEP_TOKEN) end
+  return now
 end
 
-local replies, at = {}, 1
-for i, key in ipairs(KEYS) do
+local function release_usual(key, fence_key, id)
+  local value = try('GET', key)
+  local last = type(value) == 'string' and find(value, id, 1, true) == 1 and match(value, '^|%d+|(%d+)|', #id + 1)
+  if not last then return nil end
+  local fence = try('GET', fence_key)
+  if fence and (#fence ~= #last or fence > last) or try('DEL', key) ~= 1 then return nil end
+  try('SET', fence_key, last, 'PX', KEEP_TOKEN)
+  return true
+end
+
+local function renew_usual(key, fence_key, id, ttl)
+  local value = try('GET', key)
+  local tokens = type(value) == 'string' and find(value, id, 1, true) == 1 and match(value, '^|(%d+|%d+)|', #id + 1)
+  if not tokens or try('PEXPIRE', key, ttl) ~= 1 then return nil end
+  try('PEXPIRE', fence_key, ttl + KEEP_TOKEN, 'GT')
+  return tokens
+end
+
+local keys, args, replies = KEYS, ARGV, {}
+-- The operation that was parsed last, and its parts. Most calls of a request have the same operation, so it is parsed only once.
+local parsed, name, ttl, options, usual_label
+for i = 1, #keys do
+  local key, id, operation = keys[i], args[2 * i - 1], args[2 * i]
   -- The braces keep all keys of a lock on one server of a cluster. A name that contains a closing brace may already have its own hash
   -- tag.
-  local fence_key = string.find(key, '}', 1, true) and key .. '\t\tfence' or '{' .. key .. '}\tfence'
-  local reply = run_usual(key, fence_key, at)
-  if reply == nil then
+  local fence_key = find(key, '}', 1, true) and key .. '\t\tfence' or '{' .. key .. '}\tfence'
+  local reply = operation == 'remove|0' and release_usual(key, fence_key, id)
+  if not reply and operation ~= parsed then
+    parsed = operation
+    name, ttl, options = match(operation, '^(%a+)|(%d+)|?(.*)$')
+    usual_label = name == 'acquire' and match(options, '^exclusive|1|[^|]*|(.*)$')
+  end
+  reply = reply
+    or usual_label and acquire_usual(key, fence_key, id, ttl, usual_label)
+    or (name == 'renew' or name == 'stay') and renew_usual(key, fence_key, id, ttl)
+  if not reply then
     local is_done
-    is_done, reply = pcall(run, key, fence_key, at)
+    is_done, reply = pcall(run, key, fence_key, id, name, tonumber(ttl), options)
     if not is_done then
       -- Redis errors begin with a code, such as WRONGTYPE. Lua errors have no such code, so add one.
       local text = type(reply) == 'table' and reply.err or reply
-      reply = {err = string.match(text, '^%u+ ') and text or 'ERR ' .. text}
+      reply = {err = match(text, '^%u+ ') and text or 'ERR ' .. text}
     end
   end
   replies[i] = reply
-  at = at + ((ARGV[at] == 'acquire' or ARGV[at] == 'stay') and 5 or 3)
 end
 -- For a single call, return the reply itself, because this is faster than returning a table.
 if #replies == 1 then return replies[1] end
