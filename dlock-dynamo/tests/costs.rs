@@ -72,13 +72,16 @@ async fn many_tasks_of_one_client_poll_like_a_single_waiter() {
     while holder.inspect("k").await.unwrap().waiters.map_or(0, |waiters| waiters.len()) < 1 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    proxy.take_log();
-    // Waiters also write every 5 s, so measure for less than 5 s.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    // At the start of its wait, the client reads more often.
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    let early_reads = proxy.take_log().iter().filter(|request| request.operation == "GetItem").count();
+    assert!(early_reads <= 16 + 3, "{early_reads} reads at the start");
+    // Waiters also write every 5 s, so stop measuring before then.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     let log = proxy.take_log();
     let reads = log.iter().filter(|request| request.operation == "GetItem").count();
-    println!("{reads} reads and {} writes of 20 waiters in 3 s", log.len() - reads);
-    assert!((1..=7).contains(&reads), "{reads} reads");
+    println!("{reads} reads and {} writes of 20 waiters in 2 s", log.len() - reads);
+    assert!((1..=5).contains(&reads), "{reads} reads");
     assert_eq!(log.len(), reads, "they wait without writing");
     for waiter in waiting {
         waiter.abort();

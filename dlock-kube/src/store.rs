@@ -130,6 +130,11 @@ impl RecordStore for KubeStore {
         Ok(())
     }
 
+    /// Waiters poll only if the server refuses their watch.
+    fn poll_interval(&self) -> Option<Duration> {
+        None
+    }
+
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Lease>)>> {
         let this = self.clone();
         let prefix = prefix.to_owned();

@@ -12,7 +12,7 @@
 //!   locked in the folder `<file>-alive`.
 //! - A lease held by `dlock run` stays valid past its TTL while the command or any of its child processes is running. To release the lock
 //!   earlier, use `dlock break`.
-//! - Waiters poll every 10 ms. Waiters in the holder's own process are notified directly.
+//! - Waiters poll at least every 10 ms. Waiters in the holder's own process are notified directly.
 //!
 //! # Who may share a file
 //!

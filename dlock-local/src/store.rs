@@ -295,7 +295,7 @@ fn try_write(
         transaction.commit()?;
         return Ok(Some(SwapOutcome::Written { version: None, reading: None }));
     }
-    let version = i64::from_ne_bytes(uuid::Uuid::new_v4().as_u64_pair().0.to_ne_bytes());
+    let version = rand::random::<i64>();
     let record = next.encode();
     let rows = match expected {
         Some(expected) => connection
@@ -345,6 +345,15 @@ impl RecordStore for LocalStore {
         let change = change.clone();
         let swap = move |shared: &StoreInner, connection: &mut Connection| {
             let Change { key, expected, next, .. } = &change;
+            if expected.is_none() {
+                // The lock is probably free, so try to create its record without reading first. Don't wait for other writers yet,
+                // because a read may show that no write is needed.
+                connection.busy_timeout(Duration::ZERO)?;
+                if let Ok(Some(written)) = try_write(connection, key, None, next) {
+                    return Ok(written);
+                }
+                connection.busy_timeout(answer_by.since(shared.clock.now()))?;
+            }
             let mut present = Snapshot::decode(read_row(connection, key)?, None)?;
             if present.version == *expected {
                 // If `dlock run` was killed but its command is still running, extend the command's lease and reject the change.

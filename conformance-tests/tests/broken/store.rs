@@ -505,6 +505,10 @@ impl RecordStore for Store {
         Ok(outcome)
     }
 
+    fn poll_interval(&self) -> Option<Duration> {
+        None
+    }
+
     fn max_batch_size(&self) -> usize {
         if self.has(Flaw::BatchResultsSorted) || self.has(Flaw::BatchCutShort) { 100 } else { 1 }
     }

@@ -2,13 +2,13 @@
 
 use crate::HolderId;
 use crate::time::clock::locked;
-use std::collections::HashMap;
+use crate::types::FastMap;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
 /// Wakes the waiters of one process, which then ask the store whether they hold the lock. All clones wake the same waiters.
 #[derive(Clone, Debug, Default)]
-pub struct WaiterNotifier(Arc<Mutex<HashMap<HolderId, Arc<Notify>>>>);
+pub struct WaiterNotifier(Arc<Mutex<FastMap<HolderId, Arc<Notify>>>>);
 
 impl WaiterNotifier {
     /// Wakes one waiter. Does nothing if the waiter belongs to another process.

@@ -14,11 +14,11 @@ use crate::client::queue::{Queue, QueueSettings};
 use crate::client::renewal::Renewals;
 use crate::client::requests::MAX_WITHDRAWALS;
 use crate::time::clock::locked;
+use crate::types::FastMap;
 use crate::{Capabilities, Clock, Error, ErrorKind, LockBackend, LockInfo, LockKey, LostCause, Result};
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -36,7 +36,7 @@ pub(crate) struct Client {
     /// The runtime that renews leases and finishes calls whose futures were dropped.
     pub(crate) runtime: Handle,
     pub(crate) renewals: Renewals,
-    queues: Mutex<HashMap<QueueSettings, Weak<Queue>>>,
+    queues: Mutex<FastMap<QueueSettings, Weak<Queue>>>,
     /// The calls in flight, which `close` waits for.
     calls: TaskTracker,
     withdrawals: Semaphore,

@@ -2,9 +2,9 @@
 
 use crate::client::held_lease::{HeldLease, LONGEST_HAND_OVER};
 use crate::time::clock::{Alarm, locked};
+use crate::types::FastMap;
 use crate::{Clock, Error, ErrorKind, Lifetime, Moment, Result};
 use futures_util::FutureExt;
-use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,7 +27,7 @@ struct Schedule {
 }
 
 struct State {
-    leases: HashMap<usize, Entry>,
+    leases: FastMap<usize, Entry>,
     /// No lease needs a check before this time.
     wakes_at: Moment,
     /// Whether a lease has been added since the last [`PULSE`] timer fired.
@@ -55,7 +55,7 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_se
 
 impl Renewals {
     pub(crate) fn start(runtime: &Handle, clock: Clock, lifetime: Lifetime) -> Self {
-        let state = State { leases: HashMap::new(), wakes_at: Moment::MAX, is_busy: false };
+        let state = State { leases: FastMap::default(), wakes_at: Moment::MAX, is_busy: false };
         let schedule = Arc::new(Schedule { state: Mutex::new(state), has_changed: Notify::new(), clock, lifetime });
         let task = runtime.spawn(schedule.clone().run());
         Self { schedule, task }

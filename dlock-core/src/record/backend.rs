@@ -1,6 +1,7 @@
 //! [`RecordBackend`]: turns a [`RecordStore`] into a [`LockBackend`].
 
 use super::lease::RecordLease;
+use super::planner::QueueSpeed;
 use super::transitions::queue_ttl;
 use super::updater::{Purpose, RecordUpdater, Updated};
 use super::{AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, RecordStore, Snapshot, time_to_next_read};
@@ -81,6 +82,7 @@ impl<S: RecordStore> RecordBackend<S> {
         request: &Request,
         subscription: &Subscription,
         queued: Updated<AcquireOutcome, S::Version>,
+        speed: &mut QueueSpeed,
     ) -> Result<Option<Arc<dyn Lease>>> {
         let updater = &self.0;
         let key = request.key();
@@ -93,9 +95,13 @@ impl<S: RecordStore> RecordBackend<S> {
             let Some(at_most) = time_to_next_read(&snapshot.record, &id, &view).filter(|_| !time_left.is_zero()) else {
                 break None;
             };
+            // If the queue moves quickly, don't leave the lock unused for a whole poll interval.
+            let pause = speed.pause(&snapshot.record, &id, &view, updater.clock.now());
+            let reads_early = updater.store.poll_interval().is_some_and(|interval| pause < interval);
             tokio::select! {
                 biased;
                 () = subscription.notified() => {}
+                () = updater.clock.sleep(pause), if reads_early => {}
                 _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), time_left.min(at_most)) => {}
             }
             snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;
@@ -151,6 +157,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
         let mut kind = if request.was_queued() { AcquireKind::Refresh } else { AcquireKind::Enqueue };
         let mut subscription = self.0.notifier.subscribe(request.holder());
         let mut pauses = crate::backoff();
+        let mut speed = QueueSpeed::default();
         while !request.cancel().is_fired() {
             let updated = self.request(request, kind).await?;
             kind = match &updated.answer {
@@ -170,7 +177,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
             request.report_queued(Some(lock_info(request.key(), &updated.snapshot, &updated.view)));
             let granted = async {
                 if kind == AcquireKind::Refresh {
-                    return self.wait_for_grant(request, &subscription, updated).await;
+                    return self.wait_for_grant(request, &subscription, updated, &mut speed).await;
                 }
                 // On stores that need polling, `wait_for_change` sleeps for the poll interval, because reads may cost money.
                 let pause = pauses.next().unwrap_or_default();

@@ -5,6 +5,7 @@ use super::{Holder, RecordStore};
 use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Result};
 use async_trait::async_trait;
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,10 +74,11 @@ impl<S: RecordStore> Lease for RecordLease<S> {
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let updater = &self.updater;
         let id = &self.holder.entry.id;
-        let remove = async {
-            let update = updater.update(&self.key, Purpose::Release, answer_by, |record, view| record.remove(id, view));
+        let purpose = Purpose::Release { is_still_wanted: self.holder.entry.tokens > 1 };
+        let remove = pin!(async {
+            let update = updater.update(&self.key, purpose, answer_by, |record, view| record.remove(id, view));
             Ok(update.await?.answer)
-        };
+        });
         self.state.release(&self.deadline, &updater.clock, remove).await
     }
 }

@@ -35,7 +35,7 @@
 //! conflict with another client, the client starts over with the latest record.
 //!
 //! - **Acquire.** If the lock is free, the client adds itself to `holders`. Otherwise, the client adds itself to the end of `queue` and
-//!   polls the record. It also reads the record after each notification.
+//!   polls the record, more often if the queue moves quickly. It also reads the record after each notification.
 //! - **Renewal.** A holder extends its `expires` time, and a waiter extends its `alive_until` time.
 //! - **Release.** In a single write, the holder removes itself and moves the first waiter from `queue` to `holders`. The waiter
 //!   sees the change when it reads the record.
@@ -52,7 +52,7 @@
 //! | `planner.rs` | when a client writes, and when it reads |
 //! | `store.rs` | [`RecordStore`], which the author of a store implements |
 //! | `polling.rs` | [`Polling`]: settings of stores that are polled, most of them over HTTP |
-//! | `updater.rs`, `renewal_batcher.rs` | reads and writes records, and retries after conflicts |
+//! | `updater.rs`, `write_order.rs`, `renewal_batcher.rs` | reads and writes records, and retries after conflicts |
 //! | `backend.rs`, `lease.rs` | the [`LockBackend`](crate::LockBackend) and its leases |
 //!
 //! The code in the first four rows of this table does no I/O. Nor does it read a clock, except in [`ClockReading::of_this_machine`]. The
@@ -71,6 +71,7 @@ mod store;
 mod store_clock;
 mod transitions;
 mod updater;
+mod write_order;
 
 pub use crate::backend::notifier::WaiterNotifier;
 pub use backend::RecordBackend;

@@ -2,7 +2,7 @@
 //! to read the record again.
 
 use super::{Entry, ExpiryView, Record, StoreTime};
-use crate::{HolderId, drift};
+use crate::{HolderId, Moment, drift};
 use std::time::Duration;
 
 /// What to do next when updating a record.
@@ -65,27 +65,80 @@ pub fn time_to_next_read(record: &Record, waiter: &HolderId, view: &ExpiryView) 
     Some(next.map_or(Duration::MAX, |next| next + Duration::from_millis(1)))
 }
 
+/// Estimates how fast a queue moves. A waiter that polls uses the estimate to read the record at about the time of its grant.
+#[derive(Debug, Default)]
+pub(super) struct QueueSpeed {
+    /// When the waiter joined the queue, and its position at that time. The first waiter has position 1.
+    start: Option<(Moment, u32)>,
+    /// When the waiter first saw its current position, and that position.
+    current: Option<(Moment, u32)>,
+}
+
+/// The shortest pause between two reads of a waiter.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(1);
+
+impl QueueSpeed {
+    /// How long the waiter may pause before its next read: half of the time that it probably still has to wait. While the queue
+    /// stands still, each pause is longer than the previous one.
+    pub(super) fn pause(&mut self, record: &Record, waiter: &HolderId, view: &ExpiryView, now: Moment) -> Duration {
+        let index = record.queue.iter().position(|other| other.entry.id == *waiter).unwrap_or_default();
+        let position = u32::try_from(index + 1).unwrap_or(u32::MAX);
+        let (joined, first_position) = *self.start.get_or_insert((now, position));
+        self.current.take_if(|(_, earlier)| *earlier != position);
+        let (moved, _) = *self.current.get_or_insert((now, position));
+        let average_hold = now.since(joined) / (first_position.saturating_sub(position) + 1);
+        // A holder that has had the lock for a long time will probably not release it in the next few milliseconds.
+        let current_hold = now.since(moved).max(age_of_newest_lease(record, view));
+        (average_hold.max(current_hold).saturating_mul(position) / 2).max(SHORTEST_PAUSE)
+    }
+}
+
+/// The newest lease is at least this old, even if the store's clock is not known exactly.
+fn age_of_newest_lease(record: &Record, view: &ExpiryView) -> Duration {
+    let granted = record.holders.iter().map(|holder| holder.entry.since).max().unwrap_or(u64::MAX);
+    let uncertainty = view.now.latest.since(view.now.earliest);
+    Duration::from_micros(view.now.unix_micros.saturating_sub(granted)).saturating_sub(uncertainty)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Mode;
     use crate::record::{AcquireKind, StoreNow};
 
+    fn entry(id: &str) -> Entry {
+        let id = HolderId::from_store(id);
+        Entry { id, mode: Mode::Exclusive, ttl_ms: 10_000, label: String::new(), since: 0, tokens: 1, origin: None }
+    }
+
+    fn at(seconds: u64) -> ExpiryView {
+        let now = StoreTime(seconds * 1_000_000);
+        ExpiryView { now: StoreNow { earliest: now, latest: now, unix_micros: now.0 }, ..ExpiryView::default() }
+    }
+
+    #[test]
+    fn pause_is_half_of_the_expected_wait() {
+        let mut record = Record::default();
+        for id in ["a", "b", "c"] {
+            record.acquire(entry(id), AcquireKind::Enqueue, &at(100));
+        }
+        let waiter = entry("c").id;
+        let after = |millis| Moment::MIN + Duration::from_millis(millis);
+        let mut speed = QueueSpeed::default();
+        assert_eq!(speed.pause(&record, &waiter, &at(100), after(0)), SHORTEST_PAUSE);
+        // The first hold has taken 40 ms so far, and the waiter has to wait for two holds.
+        assert_eq!(speed.pause(&record, &waiter, &at(100), after(40)), Duration::from_millis(40));
+        record.remove(&entry("a").id, &at(100));
+        assert_eq!(speed.pause(&record, &waiter, &at(100), after(60)), Duration::from_millis(15));
+        // The second hold takes longer than the average.
+        assert_eq!(speed.pause(&record, &waiter, &at(100), after(260)), Duration::from_millis(100));
+        // For a waiter that has just arrived, only the age of the lease counts.
+        assert_eq!(QueueSpeed::default().pause(&record, &waiter, &at(108), after(0)), Duration::from_secs(4));
+    }
+
     #[test]
     fn waiter_reads_when_the_lease_ends_and_does_not_spin_if_the_end_is_unknown() {
-        let [a, b] = ["a", "b"].map(|id| Entry {
-            id: HolderId::from_store(id),
-            mode: Mode::Exclusive,
-            ttl_ms: 10_000,
-            label: String::new(),
-            since: 0,
-            tokens: 1,
-            origin: None,
-        });
-        let at = |seconds: u64| {
-            let now = StoreTime(seconds * 1_000_000);
-            ExpiryView { now: StoreNow { earliest: now, latest: now, unix_micros: now.0 }, ..ExpiryView::default() }
-        };
+        let [a, b] = ["a", "b"].map(entry);
         let mut record = Record::default();
         record.acquire(a.clone(), AcquireKind::Enqueue, &at(100));
         record.acquire(b.clone(), AcquireKind::Enqueue, &at(100));

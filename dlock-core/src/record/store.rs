@@ -1,7 +1,7 @@
 //! [`RecordStore`]: what a store must do to keep lock records.
 
 use super::{ClockReading, MAX_QUEUE, Record, WaiterNotifier};
-use crate::{Capabilities, Clock, HolderId, LockKey, Moment, Result};
+use crate::{Capabilities, Clock, HolderId, LockKey, Moment, Result, Wake};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use std::fmt;
@@ -128,6 +128,16 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         since: Option<&Self::Version>,
         at_most: Duration,
     ) -> Result<()>;
+
+    /// How long [`wait_for_change`](Self::wait_for_change) usually sleeps. `None` if waiters are usually notified.
+    ///
+    /// If a lock changes hands faster than this, its waiters read the record earlier.
+    fn poll_interval(&self) -> Option<Duration> {
+        match self.capabilities().wake {
+            Wake::Poll(interval) => Some(interval),
+            Wake::Event => None,
+        }
+    }
 
     /// Reads all records whose key begins with `prefix`. No character of the prefix is a wildcard. If a record can't be decoded,
     /// return an error in its place, and continue with the next record. Like a read, a scan must see all earlier writes.

@@ -1,6 +1,7 @@
 //! [`RecordUpdater`]: changes records by compare-and-swap.
 
 use super::renewal_batcher::RenewalBatcher;
+use super::write_order::{Write, WriteOrder};
 use super::{
     Change, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, WaiterNotifier,
     plan_update,
@@ -8,7 +9,9 @@ use super::{
 use crate::time::clock::locked;
 use crate::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result, backoff};
 use lru::LruCache;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 /// Changes lock records for one client. The client's backend and all its leases share this updater.
@@ -21,6 +24,7 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     expiry: Mutex<ExpiryTracker>,
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
     cache: Mutex<LruCache<LockKey, Snapshot<S::Version>>>,
+    order: WriteOrder,
 }
 
 /// The maximum number of cached records, not counting the records of held locks.
@@ -28,6 +32,9 @@ const CACHED: usize = 4096;
 
 /// How long conflicting updates are retried without backoff. Under contention, immediate retries succeed more often.
 const NO_PAUSE: Duration = Duration::from_millis(20);
+
+/// For this many conflicts, [`NO_PAUSE`] starts again whenever the lock changes hands. Some stores charge for each failed write.
+const QUICK_RETRIES: u32 = 16;
 
 /// The maximum pause after a conflict. If the store is slow, the pause can be longer: see `SLOW_PAUSE`.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
@@ -46,7 +53,10 @@ pub(super) enum Purpose {
     Acquire(Duration),
     /// Renew a lease that has this TTL.
     Renew(Duration),
-    Release,
+    Release {
+        /// Whether other tasks of this client probably want the lock. Their lease then has a range of tokens.
+        is_still_wanted: bool,
+    },
     /// Remove a holder or a waiter.
     Remove,
     /// Cancel an acquire request that may still be in flight. The client writes the record even if it is unchanged, to force a new
@@ -73,6 +83,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             renewals: RenewalBatcher::new(store.clone(), clock.clone()),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
+            order: WriteOrder::new(clock.clone()),
             clock,
             store,
         }
@@ -86,9 +97,13 @@ impl<S: RecordStore> RecordUpdater<S> {
         answer_by: Moment,
         mut transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
     ) -> Result<Updated<T, S::Version>> {
+        let _write = self.begin_write(key, purpose, answer_by).await;
         let begun = self.clock.now();
         let mut may_batch = matches!(purpose, Purpose::Renew(_));
         let mut throttled_pauses = backoff();
+        // The token of the last exclusive lease, and the time at which this update first saw that token.
+        let mut last_hand_over = (0, begun);
+        let mut conflicts = 0;
         // Start with the cached record, if possible. The `bool` is `true` for records that were read from the store.
         let mut start = self.cached(key, purpose).map(|snapshot| (snapshot, false));
         loop {
@@ -99,6 +114,9 @@ impl<S: RecordStore> RecordUpdater<S> {
             // Read the local clock before computing the lease's expiry time, because the process may be paused between the two
             // steps (rule E3).
             let sent = self.clock.now();
+            if snapshot.record.last_exclusive != last_hand_over.0 && conflicts < QUICK_RETRIES {
+                last_hand_over = (snapshot.record.last_exclusive, sent);
+            }
             let view = self.view(key, &snapshot)?;
             let always_write = purpose == Purpose::Withdraw;
             let plan = plan_update(&snapshot.record, was_read, always_write, |record| transition(record, &view));
@@ -141,10 +159,12 @@ impl<S: RecordStore> RecordUpdater<S> {
                     continue;
                 }
             }
+            conflicts += 1;
             // Renewals and releases retry immediately, so that they usually win against competing updates (rule E7).
-            let may_pause = !matches!(purpose, Purpose::Renew(_) | Purpose::Release);
+            let may_pause = !matches!(purpose, Purpose::Renew(_) | Purpose::Release { .. });
             let now = self.clock.now();
-            let elapsed = now.since(begun);
+            // If the lock has just changed hands, the retries are not crowding out the holders' writes, so no pause is needed.
+            let elapsed = now.since(last_hand_over.1);
             if may_pause && was_read && elapsed >= NO_PAUSE {
                 let longest = MAX_PAUSE.max(now.since(sent) * SLOW_PAUSE);
                 // Leave time for several more attempts.
@@ -160,6 +180,32 @@ impl<S: RecordStore> RecordUpdater<S> {
         }
     }
 
+    /// Keeps a client's acquire requests and releases from conflicting with each other. The client's next request for the same lock
+    /// waits briefly until the returned value is dropped.
+    async fn begin_write<'a>(&'a self, key: &'a LockKey, purpose: Purpose, answer_by: Moment) -> Option<Write<'a>> {
+        match purpose {
+            Purpose::Renew(_) | Purpose::Remove | Purpose::Withdraw => return None,
+            Purpose::Release { is_still_wanted: false } => return Some(self.order.begin(key)),
+            // The client is about to request the lock again. If it never paused, the writes of other clients would always conflict.
+            Purpose::Release { is_still_wanted: true } if !self.may_have_waiters(key) => {
+                return Some(self.order.begin(key).with_gap());
+            }
+            // Let the client's next request join the queue before the release. After the release, that request would have to compete
+            // with the writes of the next holder.
+            Purpose::Release { is_still_wanted: true } => yield_once().await,
+            Purpose::Acquire(_) => {}
+        }
+        let write = self.order.begin(key);
+        let now = self.clock.now();
+        write.wait_for_previous(now + MAX_PAUSE.min(answer_by.since(now) / 4)).await;
+        Some(write)
+    }
+
+    fn may_have_waiters(&self, key: &LockKey) -> bool {
+        // The cache does not contain a record while it is being updated.
+        locked(&self.cache).peek(key).is_none_or(|snapshot| !snapshot.record.queue.is_empty())
+    }
+
     /// Returns the cached record for an update, or an empty record if none is cached. If a record turns out to exist, the write
     /// fails, and the reply often contains that record.
     ///
@@ -169,7 +215,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         self.store.read_clock().iter().for_each(|reading| expiry.observe(reading));
         let lease_ttl = match purpose {
             Purpose::Acquire(ttl) | Purpose::Renew(ttl) => ttl,
-            Purpose::Release | Purpose::Remove | Purpose::Withdraw => Duration::MAX,
+            Purpose::Release { .. } | Purpose::Remove | Purpose::Withdraw => Duration::MAX,
         };
         // Remove the record from the cache, because it may be outdated if the update fails.
         let cached = locked(&self.cache).pop(key);
@@ -214,4 +260,17 @@ impl<S: RecordStore> RecordUpdater<S> {
     pub(super) fn valid_until(&self, holder: &Holder, sent: Moment, ttl: Duration) -> Moment {
         locked(&self.expiry).valid_until(holder, sent, ttl, self.clock.now())
     }
+}
+
+/// Lets other tasks run. Unlike [`tokio::task::yield_now`], this also works if the caller blocks a tokio thread with another executor.
+async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

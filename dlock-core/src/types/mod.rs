@@ -6,3 +6,6 @@ pub(crate) mod info;
 pub(crate) mod key;
 pub(crate) mod mode;
 pub(crate) mod ttl;
+
+/// A hash map with a faster hash function than the standard one. Each acquisition uses several such maps.
+pub(crate) type FastMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;

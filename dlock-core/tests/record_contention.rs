@@ -1,0 +1,199 @@
+//! Tests how clients share a contended lock on a slow store whose waiters poll. The tests use a simulated clock.
+#![allow(clippy::unwrap_used)]
+
+use async_trait::async_trait;
+use dlock_core::memory::{Memory, MemoryStore};
+use dlock_core::record::{Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome};
+use dlock_core::{Capabilities, Clock, HolderId, LockKey, Locks, Moment, Result, Wake};
+use futures_core::stream::BoxStream;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A [`Memory`] store behind a simulated network.
+#[derive(Clone, Debug)]
+struct RemoteStore {
+    inner: MemoryStore,
+    /// How long each request and each reply takes.
+    delay: Duration,
+    reads: Arc<AtomicU32>,
+    conflicts: Arc<AtomicU32>,
+    /// Whether the record gets a new exclusive token just before each write, as if the lock had changed hands.
+    has_rival: bool,
+}
+
+impl RemoteStore {
+    fn new(memory: &Memory, delay_ms: u64) -> Self {
+        let delay = Duration::from_millis(delay_ms);
+        Self {
+            inner: memory.store().clone(),
+            delay,
+            reads: Arc::default(),
+            conflicts: Arc::default(),
+            has_rival: false,
+        }
+    }
+
+    fn client(&self) -> Locks {
+        Locks::new(RecordBackend::with_store(self.clone())).unwrap()
+    }
+}
+
+#[async_trait]
+impl RecordStore for RemoteStore {
+    type Version = u64;
+
+    fn name(&self) -> &'static str {
+        "remote"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { wake: Wake::Poll(POLL_INTERVAL), ..self.inner.capabilities() }
+    }
+
+    fn clock(&self) -> Clock {
+        self.inner.clock()
+    }
+
+    fn read_clock(&self) -> Option<ClockReading> {
+        // Derive the wall-clock time from the simulated clock as well.
+        self.inner.read_clock().map(|reading| ClockReading { unix_micros: reading.at.0, ..reading })
+    }
+
+    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
+        self.reads.fetch_add(1, Ordering::SeqCst);
+        self.clock().sleep(self.delay).await;
+        let snapshot = self.inner.read(key, answer_by).await;
+        self.clock().sleep(self.delay).await;
+        snapshot
+    }
+
+    async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
+        self.clock().sleep(self.delay).await;
+        if self.has_rival {
+            let token = u64::from(self.conflicts.load(Ordering::SeqCst)) + 1;
+            let record = Record { last_token: token, last_exclusive: token, ..Record::default() };
+            self.inner.put_bytes(&change.key, record.encode().as_bytes());
+        }
+        let outcome = self.inner.swap(change).await?;
+        self.clock().sleep(self.delay).await;
+        if let SwapOutcome::Conflict(_) = outcome {
+            self.conflicts.fetch_add(1, Ordering::SeqCst);
+            return Ok(SwapOutcome::Conflict(None));
+        }
+        Ok(outcome)
+    }
+
+    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, _: Duration) -> Result<()> {
+        self.clock().sleep(POLL_INTERVAL).await;
+        Ok(())
+    }
+
+    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
+        self.inner.scan(prefix)
+    }
+}
+
+fn start() -> (Clock, Memory) {
+    let clock = Clock::manual();
+    (clock.clone(), Memory::with_clock(clock))
+}
+
+/// Advances the clock by this many milliseconds. All tasks can run after each millisecond.
+async fn pass(clock: &Clock, millis: u32) {
+    for _ in 0..millis {
+        clock.advance(Duration::from_millis(1));
+        for _ in 0..20 {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Starts four tasks that keep acquiring the lock, and hold it for 1 ms each time. Returns their number of acquisitions.
+fn keep_busy(client: &Locks, clock: &Clock) -> Arc<AtomicU32> {
+    let acquisitions = Arc::new(AtomicU32::new(0));
+    for _ in 0..4 {
+        let lock = client.lock("a");
+        let clock = clock.clone();
+        let acquisitions = acquisitions.clone();
+        let _: JoinHandle<Result<()>> = tokio::spawn(async move {
+            loop {
+                let guard = lock.acquire().await?;
+                acquisitions.fetch_add(1, Ordering::SeqCst);
+                clock.sleep(Duration::from_millis(1)).await;
+                guard.release().await?;
+            }
+        });
+    }
+    acquisitions
+}
+
+#[tokio::test]
+async fn waiter_gets_a_briefly_held_lock_long_before_its_next_poll() {
+    let (clock, memory) = start();
+    let guard = RemoteStore::new(&memory, 0).client().lock("a").acquire().await.unwrap();
+    let waiter = tokio::spawn(RemoteStore::new(&memory, 1).client().lock("a").acquire());
+    pass(&clock, 30).await;
+    guard.release().await.unwrap();
+    pass(&clock, 20).await;
+    assert!(waiter.is_finished());
+}
+
+#[tokio::test]
+async fn early_reads_end_if_the_queue_stands_still() {
+    let (clock, memory) = start();
+    let _guard = RemoteStore::new(&memory, 0).client().lock("a").acquire().await.unwrap();
+    let store = RemoteStore::new(&memory, 1);
+    let _waiter = tokio::spawn(store.client().lock("a").acquire());
+    pass(&clock, 1_500).await;
+    let reads = store.reads.swap(0, Ordering::SeqCst);
+    assert!(reads <= 16 + 3, "{reads} reads at the start");
+    pass(&clock, 3_000).await;
+    let reads = store.reads.load(Ordering::SeqCst);
+    assert!((5..=6).contains(&reads), "{reads} reads in six poll intervals");
+}
+
+#[tokio::test]
+async fn busy_clients_get_equal_shares_without_conflicts() {
+    let (clock, memory) = start();
+    let store = RemoteStore::new(&memory, 1);
+    let clients = [(); 4].map(|()| keep_busy(&store.client(), &clock));
+    pass(&clock, 500).await;
+    store.conflicts.store(0, Ordering::SeqCst);
+    clients.iter().for_each(|acquisitions| acquisitions.store(0, Ordering::SeqCst));
+    pass(&clock, 2_000).await;
+    let shares = clients.map(|acquisitions| acquisitions.load(Ordering::SeqCst));
+    let least = *shares.iter().min().unwrap();
+    assert!(least > 100 && shares.iter().all(|share| share * 9 <= least * 10), "{shares:?}");
+    assert_eq!(store.conflicts.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn busy_client_lets_another_client_join_the_queue() {
+    // Each request takes longer than the busy client keeps a lease.
+    for arrival_ms in (300..400).step_by(7) {
+        let (clock, memory) = start();
+        let store = RemoteStore::new(&memory, 10);
+        keep_busy(&store.client(), &clock);
+        pass(&clock, arrival_ms).await;
+        let newcomer = tokio::spawn(store.client().lock("a").acquire());
+        pass(&clock, 500).await;
+        assert!(newcomer.is_finished(), "the client that arrived after {arrival_ms} ms is still waiting");
+    }
+}
+
+#[tokio::test]
+async fn client_retries_quickly_for_a_while_if_the_lock_changes_hands() {
+    let (clock, memory) = start();
+    let store = RemoteStore { has_rival: true, ..RemoteStore::new(&memory, 1) };
+    let _waiter = tokio::spawn(store.client().lock("a").acquire());
+    pass(&clock, 70).await;
+    let conflicts = store.conflicts.swap(0, Ordering::SeqCst);
+    assert!(conflicts >= 16, "each attempt takes 4 ms, but the client made only {conflicts}");
+    pass(&clock, 1_000).await;
+    let conflicts = store.conflicts.load(Ordering::SeqCst);
+    assert!(conflicts <= 30, "{conflicts} more attempts in a second");
+}
