@@ -127,6 +127,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.swap(&typed(change)).await.map(erase_outcome)
     }
 
+    fn max_batch_size(&self) -> usize {
+        self.0.max_batch_size()
+    }
+
     async fn swap_many(&self, changes: &[Change<AnyVersion>]) -> Result<Vec<SwapOutcome<AnyVersion>>> {
         let changes: Vec<_> = changes.iter().map(typed).collect();
         Ok(self.0.swap_many(&changes).await?.into_iter().map(erase_outcome).collect())

@@ -4,6 +4,7 @@ use crate::Fault;
 use crate::context::CaseContext;
 use dlock_core::{Capabilities, Lifetime, Wake};
 use futures_util::future::LocalBoxFuture;
+use std::time::Duration;
 
 /// A test of one requirement. It panics if the backend does not meet the requirement.
 #[derive(Clone, Copy, Debug)]
@@ -45,8 +46,11 @@ pub(crate) enum Requirement {
     Session,
     /// The backend supports `Lease::fence_floor`. On other backends, that method returns `None`.
     Floor,
+    LeasesSurviveRestart,
     TokensSurviveRestart,
     TokensSurviveLoss,
+    /// A lease with the shortest TTL expires within a few seconds. On other stores, the case would take too long.
+    QuickExpiry,
     /// The suite can make a client crash.
     Crash,
     /// The harness supports this [`Fault`].
@@ -69,8 +73,14 @@ impl Requirement {
             Requirement::OwnTtl => (!has_session, "leases end with their session"),
             Requirement::Session => (has_session, "no sessions"),
             Requirement::Floor => (capabilities.fence_floor, "no fence floors"),
+            Requirement::LeasesSurviveRestart => {
+                (capabilities.leases_survive_restart, "leases do not survive a restart")
+            }
             Requirement::TokensSurviveRestart => (survives.restart, "tokens do not survive a restart"),
             Requirement::TokensSurviveLoss => (survives.data_loss, "tokens do not survive the loss of all data"),
+            Requirement::QuickExpiry => {
+                (capabilities.expires_within(capabilities.ttl.min) <= Duration::from_secs(4), "leases expire slowly")
+            }
             Requirement::Crash => {
                 (!has_session || Fault::Death.is_offered_by(faults), "the harness can't crash a session")
             }
@@ -113,15 +123,22 @@ pub fn cases() -> Vec<Case> {
         crate::cases::harness::CASES,
         crate::cases::exclusion::CASES,
         crate::cases::lease::CASES,
+        crate::cases::expiry::CASES,
+        crate::cases::sessions::CASES,
         crate::cases::tokens::CASES,
         crate::cases::waiting::CASES,
         crate::cases::local_queue::CASES,
         crate::cases::cancellation::CASES,
         crate::cases::modes::CASES,
         crate::cases::inspect::CASES,
+        crate::cases::extremes::CASES,
+        crate::cases::sequences::CASES,
         crate::cases::record_store::CASES,
+        crate::cases::races::CASES,
         crate::cases::lost_replies::CASES,
+        crate::cases::late_requests::CASES,
         crate::cases::outages::CASES,
+        crate::cases::recovery::CASES,
         crate::cases::processes::CASES,
         crate::cases::auth::CASES,
     ]

@@ -151,7 +151,7 @@ pub(crate) async fn sleep(duration: Duration) {
 }
 
 /// Retries a call that failed only because this machine was too busy.
-async fn with_retries<T, F: Future<Output = Result<T>>>(mut call: impl FnMut() -> F) -> Result<T> {
+pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(mut call: impl FnMut() -> F) -> Result<T> {
     let end = now() + PATIENCE;
     loop {
         let stopwatch = Stopwatch::start();
@@ -274,6 +274,12 @@ impl Waiting {
 
     pub(crate) fn is_finished(&self) -> bool {
         self.0.is_finished()
+    }
+
+    /// Waits until the store has confirmed the request's queue entry, or the call has returned.
+    pub(crate) async fn queued(&self, request: &Request) {
+        let what = format!("a waiter for {} joins the queue and calls Request::report_queued", request.key());
+        eventually(PATIENCE, &what, async || request.was_queued() || self.is_finished()).await;
     }
 
     pub(crate) async fn finished(&self) {

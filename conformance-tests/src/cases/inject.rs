@@ -1,8 +1,8 @@
 //! [`for_each_request`] repeats an operation, each time with a fault in a different request.
 
-use crate::context::{CaseContext, Client, OP_TIMEOUT, eventually, expect_holders, is_unused, within};
+use crate::context::{CaseContext, Client, OP_TIMEOUT, PATIENCE, eventually, expect_holders, is_unused, within};
 use crate::proxy::{Action, Proxy, Requests, Rule};
-use dlock_core::{Error, ErrorKind, Lease, LockKey, Request, Result};
+use dlock_core::{Cancel, Error, ErrorKind, Lease, LockKey, Request, Result};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -51,6 +51,10 @@ impl Round<'_> {
         self.rules.lock().expect("the rules").iter().any(Rule::is_triggered)
     }
 
+    pub(crate) fn action(&self) -> Action {
+        self.action
+    }
+
     pub(crate) fn fault(&self) -> String {
         format!("{:?} of request {} (from 0)", self.action, self.nth)
     }
@@ -93,6 +97,7 @@ impl Round<'_> {
 }
 
 /// Runs `play` repeatedly for each fault in `actions`, injecting the fault into a different request each time.
+#[allow(clippy::future_not_send, reason = "a case runs on one thread")]
 pub(crate) async fn for_each_request(
     context: &CaseContext,
     proxy: &Proxy,
@@ -100,16 +105,61 @@ pub(crate) async fn for_each_request(
     play: impl AsyncFn(&Round<'_>),
 ) {
     for &action in actions {
-        for nth in 0..MOST_REQUESTS {
-            let part = format!("{action:?}{nth}-").to_lowercase();
-            let round = Round { context, proxy, action, nth, part, rules: Mutex::default() };
-            play(&round).await;
-            if !round.was_triggered() {
-                assert!(nth > 0, "no request with the lock's key came through the proxy");
-                break;
-            }
+        for_first_requests(context, proxy, "", action, MOST_REQUESTS, &play).await;
+    }
+}
+
+/// Runs `play` once for each of its first `count` requests, and injects the fault into that request. The keys begin with `variant`.
+pub(crate) async fn for_first_requests(
+    context: &CaseContext,
+    proxy: &Proxy,
+    variant: &str,
+    action: Action,
+    count: usize,
+    play: impl AsyncFn(&Round<'_>),
+) {
+    for nth in 0..count {
+        let part = format!("{variant}{action:?}{nth}-").to_lowercase();
+        let round = Round { context, proxy, action, nth, part, rules: Mutex::default() };
+        play(&round).await;
+        if !round.was_triggered() {
+            assert!(nth > 0, "no request with the lock's key came through the proxy");
+            break;
         }
     }
+}
+
+/// Forwards a request that the proxy has held back, and gives the server time to carry it out.
+pub(crate) async fn deliver(rule: &Rule) {
+    rule.end();
+    rule.resume();
+    if rule.is_triggered() {
+        // The server does not answer a long poll until the lock changes. It may also have closed the connection.
+        let _ = tokio::time::timeout(OP_TIMEOUT, rule.answered()).await;
+    }
+}
+
+/// Runs `call`. If the proxy holds back one of its requests, runs `meanwhile`, and then forwards the request.
+pub(crate) async fn interrupted<T, U>(
+    rule: &Rule,
+    call: impl Future<Output = T>,
+    meanwhile: impl Future<Output = U>,
+) -> (T, U) {
+    let has_returned = Cancel::new();
+    let call = async {
+        let output = within(PATIENCE, "a call returns after one of its requests was delayed", call).await;
+        has_returned.fire();
+        output
+    };
+    tokio::join!(call, async {
+        tokio::select! {
+            () = rule.triggered() => {}
+            () = has_returned.fired() => rule.end(),
+        }
+        let output = meanwhile.await;
+        deliver(rule).await;
+        output
+    })
 }
 
 /// Retries a call until it succeeds, as dlock-core does.

@@ -5,7 +5,7 @@ use super::tokens::clock_passes;
 use crate::Fault;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, acquire_now, joined, now, sleep};
+use crate::context::{CaseContext, Client, NOTICED, acquire_now, joined, now, sleep};
 use dlock_core::record::{Change, ClockReading, Record, SwapOutcome};
 use dlock_core::{Clock, LockKey};
 use futures_util::TryStreamExt;
@@ -20,8 +20,12 @@ declare! {
     one_of_many_swaps_succeeds [Can(RecordStore)];
     swap_returns_the_version_that_it_wrote [Can(RecordStore)];
     batch_writes_each_record_only_once [Can(RecordStore)];
+    full_batch_reports_the_outcome_of_each_change [Can(RecordStore)];
+    conflict_returns_the_current_record [Can(RecordStore)];
     records_of_any_size_are_kept [Can(RecordStore)];
+    scan_returns_all_large_records Alone [Can(RecordStore)];
     clock_readings_are_right [Can(RecordStore)];
+    all_replies_show_the_same_clock [Can(RecordStore)];
 }
 
 /// A key and its stored record.
@@ -60,9 +64,23 @@ async fn swap(store: &AnyRecordStore, key: &LockKey, old: Option<&AnyVersion>, n
 
 impl Row {
     async fn new(context: &CaseContext, key: &str) -> Self {
+        Self::of(context, &context.client().await, store(context).await, key).await
+    }
+
+    /// Creates several records, without connecting a client for each of them.
+    async fn many(context: &CaseContext, count: usize) -> Vec<Self> {
         let client = context.client().await;
         let store = store(context).await;
-        let lease = acquire_now(&client, &context.request(key).with_label(r#"a "label" – 🔒"#)).await;
+        let mut rows = Vec::new();
+        for number in 0..count {
+            // The keys are deliberately unsorted, because a store may return sorted results.
+            rows.push(Self::of(context, &client, store.clone(), &format!("{}-{number}", number * 7 % 10)).await);
+        }
+        rows
+    }
+
+    async fn of(context: &CaseContext, client: &Client, store: AnyRecordStore, key: &str) -> Self {
+        let lease = acquire_now(client, &context.request(key).with_label(r#"a "label" – 🔒"#)).await;
         let key = context.key(key);
         let found = read(&store, &key).await;
         drop(lease);
@@ -76,6 +94,18 @@ impl Row {
         let next = swap(&self.store, &self.key, Some(&self.version), &self.record).await;
         let next = next.expect("a swap with the present version was refused");
         std::mem::replace(&mut self.version, next)
+    }
+
+    /// Returns a change that increases the record's last token.
+    fn next_change(&self, expected: Option<&AnyVersion>) -> Change<AnyVersion> {
+        let next = Record { last_token: self.record.last_token + 1, ..self.record.clone() };
+        Change {
+            key: self.key.clone(),
+            expected: expected.cloned(),
+            next,
+            granted: Vec::new(),
+            answer_by: now() + LIMIT,
+        }
     }
 
     async fn check_unchanged(&self, after: &str) {
@@ -249,6 +279,96 @@ async fn batch_writes_each_record_only_once(context: CaseContext) {
     let (record, version) = written.remove(0);
     (row.record, row.version) = (record, version.expect("the record is in use"));
     row.check_unchanged("a refused change in the same batch").await;
+}
+
+async fn full_batch_reports_the_outcome_of_each_change(context: CaseContext) {
+    let count = store(&context).await.max_batch_size().clamp(4, 128);
+    let mut rows = Row::many(&context, count).await;
+    let is_stale = |number: usize| number % 3 == 1;
+    let mut expected = Vec::new();
+    for (number, row) in rows.iter_mut().enumerate() {
+        expected.push(if is_stale(number) { row.change().await } else { row.version.clone() });
+    }
+    let changes: Vec<_> = rows.iter().zip(&expected).map(|(row, version)| row.next_change(Some(version))).collect();
+    let store = rows[0].store.clone();
+    let mut outcomes = Vec::new();
+    for batch in changes.chunks(store.max_batch_size().max(1)) {
+        let written = store.swap_many(batch).await;
+        outcomes.extend(written.unwrap_or_else(|error| panic!("swap_many of a full batch failed: {}", error.chain())));
+    }
+    assert_eq!(outcomes.len(), count, "swap_many must return one outcome per change");
+    for (number, (row, outcome)) in rows.iter_mut().zip(outcomes).enumerate() {
+        let reported = format!("change {number} of {count}, which swap_many reported as {outcome:?},");
+        if let SwapOutcome::Written { version, .. } = outcome {
+            assert!(!is_stale(number), "{reported} expected an old version");
+            (row.record, row.version) = (changes[number].next.clone(), version.expect("the record is in use"));
+        }
+        let stored = read(&store, &row.key).await;
+        assert!(stored == Some((row.record.clone(), row.version.clone())), "{reported} left this record: {stored:?}");
+    }
+}
+
+async fn conflict_returns_the_current_record(context: CaseContext) {
+    let mut row = Row::new(&context, "a").await;
+    let old = row.change().await;
+    let other = store(&context).await;
+    for expected in [Some(&old), None] {
+        let outcome = other.swap(&row.next_change(expected)).await.expect("swap");
+        assert!(!matches!(outcome, SwapOutcome::Written { .. }), "a swap with the wrong version succeeded");
+        if let SwapOutcome::Conflict(Some(shown)) = outcome {
+            assert_eq!(shown.version.as_ref(), Some(&row.version), "a conflict returned the wrong version (left)");
+            assert_eq!(shown.record, row.record, "a conflict returned the wrong record (left)");
+        }
+    }
+}
+
+/// Together, the records are larger than 1 MB. Many stores end a page at that size, or earlier.
+async fn scan_returns_all_large_records(context: CaseContext) {
+    let mut rows = Row::many(&context, 18).await;
+    for row in &mut rows {
+        row.record.holders = vec![row.record.holders[0].clone(); 400];
+        row.change().await;
+    }
+    let found: Vec<_> = rows[0].store.scan(context.prefix()).try_collect().await.expect("scan");
+    assert_eq!(found.len(), rows.len(), "scan found the wrong number (left) of large records");
+    for row in &mut rows {
+        let is_found = found.iter().any(|(key, found)| *key == row.key && found.record == row.record);
+        assert!(is_found, "scan did not return the current record of {}", row.key);
+        row.record.holders.truncate(1);
+        row.change().await;
+    }
+}
+
+/// Compares the clock readings of writes, conflicts and scans with the reading of a read.
+async fn all_replies_show_the_same_clock(context: CaseContext) {
+    let row = Row::new(&context, "a").await;
+    let store = &row.store;
+    let first = store.read(&row.key, now() + LIMIT).await.expect("read").reading.or_else(|| store.read_clock());
+    let first = first.expect("neither a read nor the store itself shows the store's clock");
+    for call in ["a write", "a conflict", "a scan", "a read of a missing record"] {
+        // A reading that shows the time of the last write is now wrong.
+        sleep(Duration::from_millis(350)).await;
+        let start = now();
+        let reading = match call {
+            "a write" | "a conflict" => match store.swap(&row.next_change(Some(&row.version))).await.expect("swap") {
+                SwapOutcome::Written { reading, .. } => reading,
+                SwapOutcome::Conflict(shown) => shown.and_then(|shown| shown.reading),
+                SwapOutcome::Throttled(_) => None,
+            },
+            "a scan" => store.scan(context.prefix()).try_next().await.expect("scan").and_then(|(_, row)| row.reading),
+            _ => store.read(&context.key("missing"), now() + LIMIT).await.expect("read").reading,
+        };
+        let Some(reading) = reading else { continue };
+        assert!(
+            [start, reading.sent, reading.received, now()].is_sorted(),
+            "`sent` and `received` in the clock reading of {call} do not lie within the call: {reading:?}"
+        );
+        let slack = first.granularity.max(reading.granularity) + store.clock_margin() + Duration::from_millis(20);
+        let earliest = first.at + reading.sent.since(first.received);
+        let latest = first.at + reading.received.since(first.sent);
+        let error = earliest.since(reading.at).max(reading.at.since(latest));
+        assert!(error <= slack, "the clock reading of {call} differs by {error:.1?} from that of an earlier read");
+    }
 }
 
 async fn records_of_any_size_are_kept(context: CaseContext) {

@@ -1,6 +1,7 @@
 //! Checks that fencing tokens increase.
 
 use super::inject::MOST_REQUESTS;
+use super::variants::permit;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, OP_TIMEOUT, PATIENCE, acquire_now, expect_held, expect_holders, joined, now, only_holder,
@@ -9,7 +10,6 @@ use crate::context::{
 use crate::proxy::{Action, Requests};
 use dlock_core::fence::Gate;
 use dlock_core::{Attempt, FencingToken, Lease, Mode};
-use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -17,6 +17,7 @@ declare! {
     tokens:
     grow_after_a_release [];
     grow_after_an_expiry [OwnTtl];
+    grow_after_a_long_pause Slow [OwnTtl, QuickExpiry];
     grow_after_a_break [];
     grow_across_clients [];
     grow_after_a_restart Alone [TokensSurviveRestart, Can(Restart)];
@@ -98,6 +99,22 @@ async fn grow_after_an_expiry(context: CaseContext) {
     release(&next.lease).await;
 }
 
+/// The store may let the token counter expire some time after the last grant.
+async fn grow_after_a_long_pause(context: CaseContext) {
+    let client = context.client().await;
+    let mut order = TokenOrderCheck::default();
+    for _ in 0..3 {
+        let lease = acquire_now(&client, &context.short_request("a")).await;
+        order.next(&lease, "a release");
+        release(&lease).await;
+    }
+    sleep(Duration::from_secs(6)).await;
+    if context.capabilities.shared {
+        order.next_reader_of(&client, &context, "the lock was unused for six seconds").await;
+    }
+    order.next_of(&client, &context, "the lock was unused for six seconds").await;
+}
+
 async fn grow_after_a_break(context: CaseContext) {
     let [one, two] = context.clients().await;
     let mut order = TokenOrderCheck::default();
@@ -130,9 +147,17 @@ async fn grow_across_clients(context: CaseContext) {
 
 async fn grow_after_a_restart(context: CaseContext) {
     let mut order = TokenOrderCheck::default();
-    order.next_of(&context.client().await, &context, "nothing").await;
+    let client = context.client().await;
+    for _ in 0..3 {
+        order.next_range_of(&client, &context, 1000, "a release").await;
+    }
+    clock_passes(order.0).await;
     context.harness.restart().await.expect("the harness restarts the server");
-    order.next_of(&context.client().await, &context, "a restart of the server").await;
+    let client = context.client().await;
+    if context.capabilities.shared {
+        order.next_reader_of(&client, &context, "a restart of the server").await;
+    }
+    order.next_of(&client, &context, "a restart of the server").await;
 }
 
 async fn grow_across_modes(context: CaseContext) {
@@ -149,10 +174,6 @@ async fn grow_across_modes(context: CaseContext) {
         order.next(&lease, "a shared lease");
         release(&lease).await;
     }
-}
-
-fn permit(limit: u32) -> Mode {
-    Mode::Permit { limit: NonZeroU32::new(limit).expect("a limit") }
 }
 
 async fn grow_across_permits(context: CaseContext) {
@@ -216,6 +237,9 @@ async fn grow_after_a_loss_of_data(context: CaseContext) {
     order.next_range_of(&context.client().await, &context, 1000, "nothing").await;
     clock_passes(order.0).await;
     context.harness.lose_data().await.expect("the harness deletes all data");
+    if context.capabilities.shared {
+        order.next_reader_of(&context.client().await, &context, "the loss of all data").await;
+    }
     order.next_of(&context.client().await, &context, "the loss of all data").await;
 }
 

@@ -28,13 +28,13 @@ flaws! {
     LongTtl, ShortTtl, TtlInWholeSeconds, TtlOverflows, TtlRoundedDown, RenewalsAddUp, RenewalNotStored,
     RenewalLastsLikeAQueueEntry, AnyReaderRenews, RenewTakesOver, RenewRevives, LateRenewRevives, RenewalIgnoresBreak,
     RenewalForgetsTheMode, ReadersShareAnExpiry, RenewsForever, LocksShareADeadline, ClientWallClock,
-    NewWaiterExtendsTheHolder, TryShortensTheLease, TryTakesOverHalfway,
+    NewWaiterExtendsTheHolder, TryShortensTheLease, TryTakesOverHalfway, ReadersShareTheLongestTtl, RestartUndoesRenewals,
     // Holders that trust their lease for too long.
     ValidFromReply, RenewalValidFromReply, ValidFromTheStartOfTheWait, HandOverBelievedLonger, LateGrantBelieved,
-    LostByReplyOnly,
+    LostByReplyOnly, UnansweredRenewalExtends,
     // Releases.
     ReleaseForgotten, ReleaseOfAnother, BrokenLockIsReleased, SecondReleaseOfAnother, ReleaseChecksThenDeletes,
-    RenewalEndsAReleasedLease, ReleaseWaitsForRenewals, CloseFailsTwice,
+    RenewalEndsAReleasedLease, ReleaseWaitsForRenewals, CloseFailsTwice, ExpiredLeaseNotReleased,
     // Fencing tokens.
     TokenConstant, TokenResetByExpiry, TokenResetByBreak, TokensOnlyCount, TokensInMilliseconds, TokenOfEachClient,
     TokenOfEachMode, TokenOfEachCall, TokenShared, TokenRenewed, TokenInSecondTrip, RangeNotReserved, FloorIsOwnToken,
@@ -44,16 +44,18 @@ flaws! {
     OnlyReleasesNotify, WakesEverybody, WakesOtherQueues, WaitsUseUpConnections, WaiterLeftBehind, LockLeftWhenCancelled,
     Lifo, WritersFirst, ServesItselfFirst, PlaceNotRefreshed, RefreshMovesToTheEnd, WaitersOutliveTheirTtl, WaitersKeepTheirLongTtl, QueuedReportedOnce,
     WaitEndsWithOpTimeout, WaitEndsAfterTenSeconds, CancelClosesTheConnection, BlocksTheThread, QueueOfAHundred,
-    PermitWakeLost, PermitNoticedLate, WakesFirstPoller, TermsOfFirstRequest, FailureEndsNotifications,
+    PermitWakeLost, PermitNoticedLate, WakesFirstPoller, TermsOfFirstRequest, FailureEndsNotifications, QueueEntriesLastFiveSeconds,
     // `inspect`, `list` and `break_lock`.
     WrongHolderShown, LeaseStartsWithTheWait, InspectJoinsEarlierRead, ListWithoutWaiters, ListForgetsHandOvers, ListForgetsOtherReaders,
     RemainingOfTheLastHolder, ListIgnoresRenewals, ListEndsAtEmptyPage, LabelWithoutQuotes, RemainingFromTheGrant,
     DroppedInspectMixesReplies, ListStopsEarly, ListPagesByOffset, ListIgnoresPrefix, ListPrefixIsAPattern, ListEndsAtGarbage,
-    OverwritesGarbage, BreaksWhoeverHolds, BreakRemovesAllHolders, BreakIgnoresWaiters,
+    OverwritesGarbage, BreaksWhoeverHolds, BreakRemovesAllHolders, BreakIgnoresWaiters, ListRangeEndsEarly, ListEndsAtOneMegabyte,
+    OnlyTwentyHolders, HoldersSortedByExpiry,
     // Record store.
     VersionsCountedPerKey, VersionIsAHash, VersionComparedByPrefix, VersionFromSecondRequest, BatchCountsByKey,
     SwapReadsThenWrites, SwapWithoutCondition, RecordLimitedTo64K, ClockInMilliseconds, IdleRecordsRemoved,
-    IdleRecordsRemovedSoon, DuplicateCounts, VersionsStartOver, BatchResultsSorted, BatchCutShort,
+    IdleRecordsRemovedSoon, DuplicateCounts, VersionsStartOver, BatchResultsSorted, BatchCutShort, ConflictReturnsOwnRecord,
+    WriteShowsTheEarlierTime,
     // Failed connections and servers.
     RetryLocksItselfOut, RetryTakesOwnLock, RetryRevivesItsLease, DoubtNotReported, AcquireInDoubtLeft,
     SecondErrorHidesTheFirst, WithdrawalDisturbsOthers, LostReleaseForgotten, LostReleaseIsLoss, LostUndoForgotten,
@@ -64,7 +66,8 @@ flaws! {
     PasswordTold, PasswordInDebug, AnyCertificateWillDo,
     // Sessions.
     KeepAliveValidFromReply, NewLeaseOutlivesItsSession, SessionEndNotNoticed, HeldEntryNotWatched, CancelledWaitEndsTheWatch,
-    GrantDetachesTheEntry, EndedWaiterHolds, EndedWaiterFails,
+    GrantDetachesTheEntry, EndedWaiterHolds, EndedWaiterFails, SessionTtlCapped, ErrorEndsTheWatch, RestartEndsWatches,
+    NoCleanUp, CleanUpOfOtherSessions, EndedSessionIsUnexpected,
 }
 
 impl Flaw {
@@ -81,6 +84,12 @@ impl Flaw {
                 | GrantDetachesTheEntry
                 | EndedWaiterHolds
                 | EndedWaiterFails
+                | SessionTtlCapped
+                | ErrorEndsTheWatch
+                | RestartEndsWatches
+                | NoCleanUp
+                | CleanUpOfOtherSessions
+                | EndedSessionIsUnexpected
         )
     }
 }

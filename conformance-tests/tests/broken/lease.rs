@@ -102,6 +102,7 @@ impl Lease for Broken {
                 self.extend();
                 return Ok(());
             }
+            Some(Flaw::UnansweredRenewalExtends) if renewed.as_ref().is_err_and(Error::is_retryable) => self.extend(),
             Some(Flaw::RenewalValidFromReply) if renewed.is_ok() => self.extend(),
             _ => {}
         }
@@ -133,6 +134,9 @@ impl Lease for Broken {
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         if self.has(Flaw::ReleaseForgotten) {
             return Ok(Release::Released);
+        }
+        if self.has(Flaw::ExpiredLeaseNotReleased) && self.deadline.at() <= self.backend.clock().now() {
+            return Ok(Release::AlreadyLost);
         }
         if self.has(Flaw::ReleaseChecksThenDeletes) {
             let holders = self.backend.inspect(self.request.key()).await?.holders;

@@ -116,7 +116,7 @@ impl Suite for Harness {
             Fault::Processes,
         ];
         match (&self.sessions, &self.file) {
-            (Some(_), _) => &[Fault::Proxy, Fault::EndSession, Fault::Death],
+            (Some(_), _) => &[Fault::Proxy, Fault::EndSession, Fault::Death, Fault::Restart],
             (None, Some(_)) => FAULTS,
             (None, None) => &FAULTS[..FAULTS.len() - 1],
         }
@@ -124,6 +124,13 @@ impl Suite for Harness {
 
     async fn restart(&self) -> Result<()> {
         self.restarts.fetch_add(1, Ordering::SeqCst);
+        if self.flaw == Some(Flaw::RestartUndoesRenewals) {
+            self.store.undo_renewals();
+        }
+        if self.flaw == Some(Flaw::RestartEndsWatches) {
+            let clients = self.session_clients.lock().unwrap();
+            clients.iter().filter_map(Weak::upgrade).for_each(|client| client.end_watches());
+        }
         self.tokens.lock().unwrap().clear();
         Ok(())
     }

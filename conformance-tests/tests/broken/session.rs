@@ -23,6 +23,8 @@ pub(crate) struct Server {
     records: Arc<dyn LockBackend>,
     sessions: Mutex<HashMap<u64, Entries>>,
     last_id: AtomicU64,
+    /// The entries that a clean-up has deleted. The server's thread removes them from the records.
+    deleted: Mutex<Vec<(LockKey, HolderId)>>,
 }
 
 #[derive(Debug)]
@@ -31,11 +33,18 @@ struct Entries {
     client: u64,
     expires: Moment,
     entries: Vec<(LockKey, HolderId)>,
+    /// The holders whose leases were dropped.
+    dropped: Vec<HolderId>,
 }
 
 impl Server {
     pub(crate) fn start(records: Arc<dyn LockBackend>) -> Arc<Self> {
-        let server = Arc::new(Self { records, sessions: Mutex::default(), last_id: AtomicU64::new(0) });
+        let server = Arc::new(Self {
+            records,
+            sessions: Mutex::default(),
+            last_id: AtomicU64::new(0),
+            deleted: Mutex::default(),
+        });
         let weak = Arc::downgrade(&server);
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
@@ -50,7 +59,7 @@ impl Server {
 
     async fn remove_expired(&self) {
         let now = Clock::system().now();
-        let mut expired = Vec::new();
+        let mut expired = std::mem::take(&mut *self.deleted.lock().unwrap());
         self.sessions.lock().unwrap().retain(|_, session| {
             let is_live = session.expires > now;
             if !is_live {
@@ -69,7 +78,8 @@ impl Server {
 
     fn open(&self, client: u64, ttl: Duration) -> u64 {
         let id = self.next_id();
-        let session = Entries { client, expires: Clock::system().now() + ttl, entries: Vec::new() };
+        let session =
+            Entries { client, expires: Clock::system().now() + ttl, entries: Vec::new(), dropped: Vec::new() };
         self.sessions.lock().unwrap().insert(id, session);
         id
     }
@@ -83,6 +93,17 @@ impl Server {
 
     fn add(&self, id: u64, key: &LockKey, holder: HolderId) -> bool {
         self.with(id, |session| session.entries.push((key.clone(), holder)))
+    }
+
+    /// Deletes the entries of a session's dropped leases (rule R5).
+    fn clean_up(&self, id: u64, flaw: Option<Flaw>) {
+        for (other, Entries { entries, dropped, .. }) in self.sessions.lock().unwrap().iter_mut() {
+            let is_deleted = |(_, holder): &mut (LockKey, HolderId)| match *other == id {
+                true => dropped.contains(holder) && flaw != Some(Flaw::NoCleanUp),
+                false => flaw == Some(Flaw::CleanUpOfOtherSessions),
+            };
+            self.deleted.lock().unwrap().extend(entries.extract_if(.., is_deleted));
+        }
     }
 
     /// Ends all sessions of a client.
@@ -167,7 +188,7 @@ async fn keep_alive(link: Link, mut id: u64, ttl: Duration, deadline: Deadline) 
         match is_alive {
             Ok(false) if link.has(Flaw::SessionEndNotNoticed) => id = link.server.open(link.client, ttl),
             Ok(false) => return deadline.end(LostCause::SessionEnded),
-            Ok(true) => {}
+            Ok(true) => link.server.clean_up(id, link.flaw),
             Err(_) => continue,
         }
         if !deadline.extend(clock.now(), valid_until(sent, ttl)) {
@@ -190,6 +211,10 @@ impl SessionBackend {
         Self { records, link, sessions: tokio::sync::Mutex::default(), watches: Mutex::default() }
     }
 
+    pub(crate) fn end_watches(&self) {
+        self.watches.lock().unwrap().values().for_each(AbortHandle::abort);
+    }
+
     pub(crate) fn number(&self) -> u64 {
         self.link.client
     }
@@ -205,7 +230,8 @@ impl SessionBackend {
         }
         let sent = clock.now();
         let client = self.link.client;
-        let id = self.link.ask(limit, move |server| server.open(client, ttl.get())).await?;
+        let granted = if self.link.has(Flaw::SessionTtlCapped) { ttl.get().min(2 * limit) } else { ttl.get() };
+        let id = self.link.ask(limit, move |server| server.open(client, granted)).await?;
         let deadline = Deadline::new(valid_until(sent, ttl.get()));
         let keep_alive = tokio::spawn(keep_alive(self.link.clone(), id, ttl.get(), deadline.clone())).abort_handle();
         let session = Arc::new(Session { id, deadline, keep_alive });
@@ -234,23 +260,35 @@ impl SessionBackend {
             }
             _ => Deadline::in_session(&session.deadline),
         };
-        let watch = watch(self.records.clone(), request.key().clone(), inner.holder(), deadline.clone());
+        let watch =
+            watch(self.records.clone(), request.key().clone(), inner.holder(), deadline.clone(), self.link.flaw);
         let watch = tokio::spawn(watch).abort_handle();
         if self.link.has(Flaw::HeldEntryNotWatched) || self.link.has(Flaw::SessionEndNotNoticed) {
             watch.abort();
         }
         self.watches.lock().unwrap().insert(request.key().clone(), watch.clone());
         let ttl = request.ttl().get();
-        Ok(Some(Attempt::Acquired(Arc::new(SessionLease { inner, ttl, deadline, watch, _session: session }))))
+        Ok(Some(Attempt::Acquired(Arc::new(SessionLease {
+            inner,
+            ttl,
+            deadline,
+            watch,
+            session,
+            link: self.link.clone(),
+        }))))
     }
 }
 
 /// Ends the lease as soon as its holder disappears from the store.
-async fn watch(records: Arc<dyn LockBackend>, key: LockKey, holder: HolderId, deadline: Deadline) {
+async fn watch(records: Arc<dyn LockBackend>, key: LockKey, holder: HolderId, deadline: Deadline, flaw: Option<Flaw>) {
     let clock = Clock::system();
     loop {
         clock.sleep(Duration::from_millis(20)).await;
-        let Ok(info) = records.inspect(&key).await else { continue };
+        let info = match records.inspect(&key).await {
+            Ok(info) => info,
+            Err(_) if flaw == Some(Flaw::ErrorEndsTheWatch) => return,
+            Err(_) => continue,
+        };
         if !info.holders.iter().any(|other| other.id == holder) {
             return deadline.mark_gone(clock.now());
         }
@@ -266,7 +304,8 @@ impl LockBackend for SessionBackend {
 
     fn capabilities(&self) -> Capabilities {
         let shows = InspectFields { remaining: false, ..Memory::CAPABILITIES.shows };
-        let ttl = TtlRange { min: Duration::from_secs(1), ..Memory::CAPABILITIES.ttl };
+        let max = if self.link.has(Flaw::SessionTtlCapped) { Ttl::MAX_DURATION } else { Duration::from_secs(3600) };
+        let ttl = TtlRange { min: Duration::from_secs(1), max, ..Memory::CAPABILITIES.ttl };
         let lateness = Duration::from_millis(100);
         Capabilities { lifetime: Lifetime::Session, lateness, ttl, shows, ..Memory::CAPABILITIES }
     }
@@ -341,12 +380,14 @@ struct SessionLease {
     ttl: Duration,
     deadline: Deadline,
     watch: AbortHandle,
-    _session: Arc<Session>,
+    session: Arc<Session>,
+    link: Link,
 }
 
 impl Drop for SessionLease {
     fn drop(&mut self) {
         self.watch.abort();
+        self.link.server.with(self.session.id, |session| session.dropped.push(self.inner.holder()));
     }
 }
 
@@ -390,6 +431,9 @@ impl Lease for SessionLease {
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         self.watch.abort();
+        if self.link.has(Flaw::EndedSessionIsUnexpected) && !self.link.server.with(self.session.id, |_| {}) {
+            return Err(Error::new(ErrorKind::Unexpected, "there is no such session"));
+        }
         self.inner.release(answer_by).await
     }
 }

@@ -1,5 +1,8 @@
 //! A record store into which tests can inject a bug.
 
+mod scan;
+mod spoil;
+
 use super::Flaw;
 use async_trait::async_trait;
 use dlock_core::memory::Memory;
@@ -8,7 +11,6 @@ use dlock_core::record::{
 };
 use dlock_core::{Capabilities, Clock, Error, ErrorKind, HolderId, LockKey, Mode, Moment, Result, TokenSurvives};
 use futures_util::stream::BoxStream;
-use futures_util::{Stream, StreamExt};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -136,6 +138,21 @@ impl Store {
         }
     }
 
+    /// Gives each lease the expiry time that it had before its first renewal.
+    pub(crate) fn undo_renewals(&self) {
+        let now = StoreTime(micros(self.clock().now()));
+        self.with(|table| {
+            for row in table.rows.values_mut() {
+                let mut record = Record::decode(row.record.as_bytes()).unwrap();
+                for holder in &mut record.holders {
+                    let age = Duration::from_micros(unix_micros().saturating_sub(holder.entry.since));
+                    holder.expires = now + holder.entry.ttl().saturating_sub(age);
+                }
+                row.record = record.encode();
+            }
+        });
+    }
+
     pub(crate) fn remove(&self, key: &LockKey) {
         self.with(|table| table.rows.remove(key.as_str()));
     }
@@ -212,7 +229,8 @@ impl Store {
             && !self.has(Flaw::SwapWithoutCondition)
             && !self.is_expected(present.as_ref().map(|row| row.version), change.expected)
         {
-            return Ok(SwapOutcome::Conflict(None));
+            let own = present.map(|row| (row.version, next)).filter(|_| self.has(Flaw::ConflictReturnsOwnRecord));
+            return Ok(SwapOutcome::Conflict(own.map(|own| Snapshot::new(Some(own), None))));
         }
         let text = next.encode();
         if self.has(Flaw::RecordLimitedTo64K) && text.len() > 65_535 {
@@ -251,7 +269,9 @@ impl Store {
                 .iter()
                 .for_each(|client| waiters.iter().for_each(|id| client.notify(id)));
         }
-        Ok(SwapOutcome::Written { version: Some(told), reading: None })
+        let reading = self.read_clock().filter(|_| self.has(Flaw::WriteShowsTheEarlierTime));
+        let reading = reading.zip(present).map(|(reading, row)| ClockReading { at: StoreTime(row.written), ..reading });
+        Ok(SwapOutcome::Written { version: Some(told), reading })
     }
 
     fn notify(&self, key: &LockKey, before: &Record, next: &Record) {
@@ -276,161 +296,6 @@ impl Store {
             next.holders.iter().filter(is_notified).for_each(|holder| client.notify(&holder.entry.id));
         }
     }
-
-    /// Simulates the injected bug by changing the record.
-    fn spoil(&self, before: &Record, mut next: Record, now: u64) -> Record {
-        let Some(flaw) = self.flaw else { return next };
-        let old = |id: &HolderId| before.holders.iter().find(|holder| holder.entry.id == *id);
-        let has_new_waiter = next.queue.len() > before.queue.len();
-        match flaw {
-            Flaw::FloorFromTheStartOfTheWait => {
-                let mut waited = self.shared.waited.lock().unwrap();
-                for waiter in &next.queue {
-                    waited.entry(waiter.entry.id.clone()).or_insert(before.last_exclusive);
-                }
-                for holder in &mut next.holders {
-                    holder.floor = waited.get(&holder.entry.id).copied().unwrap_or(holder.floor);
-                }
-            }
-            Flaw::PermitTakenTwice if before.queue.is_empty() && next.holders.len() < before.holders.len() => {
-                next.holders.extend(next.holders.last().cloned());
-            }
-            Flaw::NewWaiterExtendsTheHolder if has_new_waiter => {
-                for holder in &mut next.holders {
-                    holder.expires = StoreTime(now) + holder.entry.ttl();
-                }
-            }
-            Flaw::RemovedWaiterNotNotified
-                if next.holders == before.holders && next.queue.len() < before.queue.len() =>
-            {
-                let removed = before.queue.iter().find(|waiter| !next.queue.contains(waiter));
-                *self.shared.removed_label.lock().unwrap() = removed.map(|waiter| waiter.entry.label.clone());
-            }
-            Flaw::RenewalLastsLikeAQueueEntry => {
-                for holder in &mut next.holders {
-                    if old(&holder.entry.id).is_some_and(|old| old.expires != holder.expires) {
-                        holder.expires = StoreTime(now) + holder.entry.ttl().min(Duration::from_secs(15));
-                    }
-                }
-            }
-            Flaw::WaitersKeepTheirLongTtl => {
-                for waiter in &mut next.queue {
-                    waiter.alive_until = StoreTime(now) + waiter.entry.ttl();
-                }
-            }
-            Flaw::Lifo if has_new_waiter => next.queue.rotate_right(1),
-            Flaw::WritersFirst if has_new_waiter => {
-                next.queue.sort_by_key(|waiter| waiter.entry.mode == Mode::Shared);
-            }
-            Flaw::ServesItselfFirst if has_new_waiter => {
-                let label = next.queue.last().map(|waiter| waiter.entry.label.clone());
-                if next.holders.iter().any(|holder| Some(&holder.entry.label) == label.as_ref()) {
-                    next.queue.rotate_right(1);
-                }
-            }
-            Flaw::ExpiredLockForAllWaiters => {
-                let has_expired =
-                    !before.holders.is_empty() && before.holders.iter().all(|holder| holder.expires < StoreTime(now));
-                if has_expired && !next.holders.is_empty() {
-                    for waiter in std::mem::take(&mut next.queue) {
-                        next.last_token += 1;
-                        let token = next.last_token;
-                        let expires = waiter.alive_until;
-                        next.holders.push(Holder { entry: waiter.entry, token, floor: token, expires });
-                    }
-                }
-            }
-            Flaw::RenewalsAddUp | Flaw::RenewalForgetsTheMode => {
-                for holder in &mut next.holders {
-                    let Some(old) = old(&holder.entry.id).filter(|old| old.expires != holder.expires) else { continue };
-                    if flaw == Flaw::RenewalsAddUp {
-                        // Change the TTL too, because dlock-core checks it against the expiry time.
-                        holder.expires = holder.expires + old.expires.since(StoreTime(now));
-                        let left = holder.expires.since(StoreTime(now));
-                        holder.entry.ttl_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-                    } else {
-                        holder.entry.mode = Mode::Exclusive;
-                    }
-                }
-            }
-            Flaw::ReadersShareAnExpiry => {
-                let is_new = |holder: &&Holder| old(&holder.entry.id).is_none_or(|old| old.expires != holder.expires);
-                if let Some(expires) = next.holders.iter().find(is_new).map(|holder| holder.expires) {
-                    next.holders.iter_mut().for_each(|holder| holder.expires = expires);
-                }
-            }
-            Flaw::LeaseStartsWithTheWait => {
-                for holder in &mut next.holders {
-                    if let Some(waiter) = before.queue.iter().find(|waiter| waiter.entry.id == holder.entry.id) {
-                        holder.entry.since = waiter.entry.since;
-                    }
-                }
-            }
-            Flaw::PlaceNotRefreshed => {
-                for waiter in &mut next.queue {
-                    if let Some(old) = before.queue.iter().find(|old| old.entry.id == waiter.entry.id) {
-                        waiter.alive_until = old.alive_until;
-                    }
-                }
-            }
-            Flaw::RefreshMovesToTheEnd if !has_new_waiter => {
-                next.queue.sort_by_key(|waiter| !before.queue.contains(waiter));
-            }
-            Flaw::HandOverSkipsBlockedWaiters if next.holders.len() < before.holders.len() => {
-                let has_readers = next.holders.iter().any(|holder| holder.entry.mode == Mode::Shared);
-                for waiter in next.queue.extract_if(.., |waiter| has_readers && waiter.entry.mode == Mode::Shared) {
-                    next.last_token += 1;
-                    let floor = next.last_exclusive;
-                    let expires = waiter.alive_until;
-                    next.holders.push(Holder { entry: waiter.entry, token: next.last_token, floor, expires });
-                }
-            }
-            Flaw::WaitersOutliveTheirTtl => {
-                for waiter in &mut next.queue {
-                    waiter.alive_until = StoreTime(now) + Duration::from_secs(5);
-                }
-            }
-            _ => {}
-        }
-        next
-    }
-}
-
-impl Store {
-    /// Reads the records page by page, by offset. Skips some records if locks are released between page requests.
-    fn pages(&self, prefix: String) -> impl Stream<Item = Result<(LockKey, Snapshot<u64>)>> + use<> {
-        let store = self.clone();
-        let pages = futures_util::stream::unfold(0, move |offset| {
-            let rows = store.with(|table| table.rows.clone());
-            let found = rows.iter().filter(|(key, _)| key.starts_with(&prefix));
-            let found = found.map(|(key, row)| Ok((LockKey::new(key.as_str())?, store.snapshot(Some(row))?)));
-            let is_used =
-                |found: &Result<(_, Snapshot<u64>)>| !found.as_ref().is_ok_and(|(_, row)| row.record.is_idle());
-            let page: Vec<_> = match store.flaw {
-                // Remove unused records only after choosing the page. If no record is left, the empty page ends the list.
-                Some(Flaw::ListEndsAtEmptyPage) => found.skip(offset).take(50).filter(is_used).collect(),
-                _ => found.filter(is_used).skip(offset).take(50).collect(),
-            };
-            std::future::ready((!page.is_empty()).then(|| (futures_util::stream::iter(page), offset + 50)))
-        });
-        pages.flatten()
-    }
-}
-
-/// Whether `text` begins with `prefix`, treating `_` and `%` as SQL `LIKE` wildcards.
-fn begins_like(text: &str, prefix: &str) -> bool {
-    let mut letters = text.chars();
-    for (at, wanted) in prefix.char_indices() {
-        if wanted == '%' {
-            let rest = &prefix[at + 1..];
-            return letters.as_str().char_indices().any(|(at, _)| begins_like(&letters.as_str()[at..], rest));
-        }
-        match letters.next() {
-            Some(letter) if wanted == '_' || letter == wanted => {}
-            _ => return false,
-        }
-    }
-    true
 }
 
 #[async_trait]
@@ -556,32 +421,7 @@ impl RecordStore for Store {
     }
 
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
-        let is_listed = |key: &str| match self.flaw {
-            Some(Flaw::ListIgnoresPrefix) => true,
-            Some(Flaw::ListPrefixIsAPattern) => begins_like(key, prefix),
-            _ => key.starts_with(prefix),
-        };
-        if self.has(Flaw::ListPagesByOffset) || self.has(Flaw::ListEndsAtEmptyPage) {
-            return self.pages(prefix.to_owned()).boxed();
-        }
-        let rows = self.with(|table| table.rows.clone());
-        let unlisted = self.shared.unlisted.lock().unwrap();
-        let found = rows.iter().filter(|(key, _)| is_listed(key) && !unlisted.contains(*key));
-        let mut found: Vec<_> =
-            found.map(|(key, row)| Ok((LockKey::new(key.as_str())?, self.snapshot(Some(row))?))).collect();
-        if self.has(Flaw::ListEndsAtGarbage) {
-            let end = found.iter().position(Result::is_err).map_or(found.len(), |at| at + 1);
-            found.truncate(end);
-        } else if self.has(Flaw::ListStopsEarly) {
-            found.truncate(100);
-        } else if self.has(Flaw::ListWithoutWaiters) {
-            found.iter_mut().flatten().for_each(|(_, snapshot)| snapshot.record.queue.clear());
-        } else if self.has(Flaw::ListCutsLongKeys) {
-            for (key, _) in found.iter_mut().flatten() {
-                *key = LockKey::new(key.as_str().chars().take(128).collect::<String>()).unwrap();
-            }
-        }
-        futures_util::stream::iter(found).boxed()
+        self.scan_with_flaw(prefix)
     }
 
     async fn close(&self) -> Result<()> {

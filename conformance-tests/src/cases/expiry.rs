@@ -1,0 +1,293 @@
+//! Checks that each lease and queue entry expires at the right time, whatever its mode, origin and neighbours are.
+
+use super::variants::{CROWDED, Origin, expect_stored, key_of, modes, permit, rival};
+use crate::case::declare;
+use crate::context::{
+    CaseContext, Client, NOTICED, PATIENCE, acquire_now, eventually, expect_held, expect_holders, inspect, list, now,
+    release, renew, sleep, wait_for, waiters, with_retries, within,
+};
+use crate::stopwatch::Stopwatch;
+use dlock_core::{Attempt, Clock, ErrorKind, Lifetime, Mode, Request, Ttl};
+use futures_util::future::join_all;
+use std::time::Duration;
+
+declare! {
+    expiry:
+    every_kind_of_lease_ends_after_its_deadline Slow [OwnTtl, QuickExpiry];
+    every_kind_of_lease_gets_its_whole_ttl [OwnTtl, QuickExpiry, Remaining];
+    longest_ttl_is_granted_in_full_or_refused Slow [];
+    short_ttl_of_a_neighbour_does_not_shorten_other_entries Slow [OwnTtl, Waiters];
+    calls_of_other_clients_do_not_extend_a_lease Slow [OwnTtl, QuickExpiry];
+    dead_waiters_delay_others_only_until_their_entries_expire Slow [Crash, QuickExpiry, Fifo, Waiters];
+    expired_lock_goes_to_the_first_waiter Slow [OwnTtl, QuickExpiry, Fifo, Waiters];
+    expired_entries_are_not_shown Slow [OwnTtl, Waiters];
+}
+
+async fn every_kind_of_lease_ends_after_its_deadline(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let ttl = context.ttl(1_000);
+    for is_renewed in [false, true] {
+        join_all(Origin::in_all_modes(&context).into_iter().map(async |(origin, mode)| {
+            let part = key_of((origin, mode, is_renewed));
+            let lease = origin.lease(&context, [&one, &two], &context.request_for(&part, ttl).with_mode(mode)).await;
+            let what = format!("a lease ({mode}, origin: {origin:?}, renewed: {is_renewed})");
+            if is_renewed {
+                sleep(ttl / 4).await;
+                // On a busy machine, the renewal may fail because the lease has expired.
+                let _ = renew(&lease).await;
+            }
+            let extended = Stopwatch::start();
+            let waiting = wait_for(&two, &context.request(&part).with_mode(rival(mode)));
+            let next = waiting.granted(&format!("{what} expires")).await;
+            let overlap = lease.deadline().at().since(next.at);
+            assert!(overlap.is_zero(), "another client got the lock {overlap:.1?} before the deadline of {what}");
+            extended.check(context.expiry_limit(lease.ttl()) + CROWDED, next.at, &format!("the expiry of {what}"));
+            assert!(next.lease.token() > lease.last_token(), "the token did not increase after {what} expired");
+            release(&next.lease).await;
+        }))
+        .await;
+    }
+}
+
+async fn every_kind_of_lease_gets_its_whole_ttl(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    join_all(Origin::in_all_modes(&context).into_iter().map(async |(origin, mode)| {
+        let request = context.request(&key_of((origin, mode))).with_mode(mode);
+        let lease = origin.lease(&context, [&one, &two], &request).await;
+        let what = format!("a lease ({mode}, origin: {origin:?})");
+        assert!(lease.ttl() >= request.ttl().get(), "{what} has a TTL of {:?}, not {}", lease.ttl(), request.ttl());
+        expect_stored(&context, &two, request.key(), &lease, "the grant").await;
+        renew(&lease).await.unwrap_or_else(|error| panic!("{what} was not renewed: {}", error.chain()));
+        expect_stored(&context, &two, request.key(), &lease, "a renewal").await;
+        let left = lease.deadline().at().since(now());
+        assert!(left > lease.ttl() / 2, "after a renewal, {what} has {left:.1?} of {:?} left", lease.ttl());
+        release(&lease).await;
+    }))
+    .await;
+}
+
+/// Many servers silently shorten a session to this time or less.
+const USUAL_CAP: Duration = Duration::from_secs(60);
+
+async fn longest_ttl_is_granted_in_full_or_refused(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let capabilities = context.capabilities;
+    let request = context.request_for("a", capabilities.ttl.max);
+    let lease = match with_retries(|| one.try_acquire(&request)).await {
+        Ok(Attempt::Acquired(lease)) => lease,
+        Err(error) if error.kind() == ErrorKind::InvalidConfig => return,
+        other => panic!("try_acquire of a free lock with the longest TTL of {} returned {other:?}", request.ttl()),
+    };
+    assert!(lease.ttl() >= request.ttl().get(), "{} were requested, and {:?} granted", request.ttl(), lease.ttl());
+    expect_stored(&context, &two, request.key(), &lease, "a request with the longest TTL").await;
+    renew(&lease).await.expect("a renewal");
+    expect_stored(&context, &two, request.key(), &lease, "a renewal with the longest TTL").await;
+    // If `inspect` does not show the remaining time, only waiting reveals a limit that the backend has overlooked. A store that needs
+    // several TTLs to end a session would need too long a wait.
+    let declares_no_limit = capabilities.lifetime == Lifetime::Session && capabilities.ttl.max == Ttl::MAX_DURATION;
+    if declares_no_limit && !capabilities.shows.remaining && capabilities.expires_after_ttls == 1 {
+        let end = now() + capabilities.expires_within(USUAL_CAP) + NOTICED;
+        while now() < end {
+            sleep(2 * NOTICED).await;
+            let is_held = inspect(&two, request.key()).await.is_held();
+            assert!(is_held, "the store ended a lease with a TTL of {} after a minute or less", request.ttl());
+        }
+    }
+    release(&lease).await;
+}
+
+/// What another client does to a lock that is in use.
+#[derive(Clone, Copy, Debug)]
+enum Neighbour {
+    /// If the attempt succeeds, the neighbour lets its lease expire.
+    Tries,
+    Renews,
+    Releases,
+    IsBroken,
+    Withdraws,
+    /// The neighbour joins the queue, and then gives up.
+    Waits,
+}
+
+impl Neighbour {
+    fn in_all_modes(context: &CaseContext) -> Vec<(Self, Mode)> {
+        use Neighbour::{IsBroken, Releases, Renews, Tries, Waits, Withdraws};
+        let all = |mode| match mode {
+            Mode::Exclusive => vec![Tries, Withdraws, Waits],
+            _ => vec![Tries, Renews, Releases, IsBroken, Withdraws, Waits],
+        };
+        modes(context, 2).into_iter().flat_map(|mode| all(mode).into_iter().map(move |one| (one, mode))).collect()
+    }
+
+    async fn act(self, client: &Client, request: Request) {
+        let attempt = match self {
+            Neighbour::Waits => {
+                let request = request.clone().with_mode(rival(request.mode()));
+                let gives_up = async {
+                    sleep(NOTICED / 4).await;
+                    request.cancel().fire();
+                };
+                tokio::join!(with_retries(|| client.acquire(&request)), gives_up).0
+            }
+            _ => with_retries(|| client.try_acquire(&request)).await,
+        };
+        match (self, attempt.expect("the request of another client")) {
+            (Neighbour::Withdraws, _) => client.withdraw(&request).await.expect("withdraw"),
+            (Neighbour::Renews, Attempt::Acquired(lease)) => drop(renew(&lease).await),
+            (Neighbour::Releases | Neighbour::Waits, Attempt::Acquired(lease)) => drop(release(&lease).await),
+            (Neighbour::IsBroken, Attempt::Acquired(lease)) => {
+                client.break_lock(request.key(), &lease.holder()).await.expect("break_lock");
+            }
+            _ => {}
+        }
+    }
+}
+
+async fn short_ttl_of_a_neighbour_does_not_shorten_other_entries(context: CaseContext) {
+    let [one, two, three] = context.clients().await;
+    join_all(Neighbour::in_all_modes(&context).into_iter().map(async |(neighbour, mode)| {
+        let part = key_of((neighbour, mode));
+        let key = context.key(&part);
+        let lease = acquire_now(&one, &context.request(&part).with_mode(mode)).await;
+        // Behind an exclusive holder, a waiter does not change what the neighbour can do.
+        let waiting = (mode == Mode::Exclusive).then(|| wait_for(&three, &context.request(&part)));
+        context.queued(&one, &part, waiting.iter().len()).await;
+        let queue = waiters(&one, &key).await;
+        neighbour.act(&two, context.short_request(&part).with_mode(mode)).await;
+        sleep(context.expiry_limit(context.short_ttl()) + NOTICED).await;
+        let after = format!("a call with a short TTL ({neighbour:?}, {mode})");
+        expect_stored(&context, &two, &key, &lease, &after).await;
+        assert_eq!(waiters(&one, &key).await, queue, "after {after}, the queue has changed (left)");
+        release(&lease).await;
+        if let Some(waiting) = waiting {
+            release(&waiting.granted("the waiter gets the lock").await.lease).await;
+        }
+    }))
+    .await;
+}
+
+async fn calls_of_other_clients_do_not_extend_a_lease(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    join_all(Neighbour::in_all_modes(&context).into_iter().map(async |(neighbour, mode)| {
+        let part = key_of((neighbour, mode));
+        let lease = acquire_now(&one, &context.request_for(&part, context.ttl(1_000)).with_mode(mode)).await;
+        let granted = Stopwatch::start();
+        neighbour.act(&two, context.request(&part).with_mode(mode)).await;
+        let what = format!("the expiry of a lease after a call with a long TTL ({neighbour:?}, {mode})");
+        while inspect(&two, &context.key(&part)).await.holders.iter().any(|holder| holder.id == lease.holder()) {
+            granted.check_now(context.expiry_limit(lease.ttl()) + CROWDED, &what);
+            sleep(NOTICED).await;
+        }
+    }))
+    .await;
+}
+
+async fn dead_waiters_delay_others_only_until_their_entries_expire(context: CaseContext) {
+    use Mode::{Exclusive, Shared};
+    let [holds, crashes, waits] = context.clients().await;
+    // The modes of the holder, of the dead waiters, and of the waiter behind them.
+    let mut queues = vec![(Exclusive, vec![Exclusive, Exclusive], Exclusive)];
+    if context.capabilities.shared {
+        queues.extend([(Shared, vec![Exclusive], Shared), (Exclusive, vec![Shared, Shared], Exclusive)]);
+    }
+    if context.capabilities.permits {
+        queues.push((permit(1), vec![permit(1)], permit(1)));
+    }
+    let ttl = context.ttl(1_000);
+    let ready = join_all(queues.iter().map(async |queue @ (held, dead, last)| {
+        let part = key_of(queue);
+        let lease = acquire_now(&holds, &context.request(&part).with_mode(*held)).await;
+        let mut calls = Vec::new();
+        for mode in dead {
+            calls.push(wait_for(&crashes, &context.request_for(&part, ttl).with_mode(*mode)));
+            context.queued(&holds, &part, calls.len()).await;
+        }
+        let request = context.request(&part).with_mode(*last);
+        let waiting = wait_for(&waits, &request);
+        waiting.queued(&request).await;
+        (calls, (lease, waiting))
+    }));
+    let (calls, locks): (Vec<_>, Vec<_>) = ready.await.into_iter().unzip();
+    join_all(calls.into_iter().flatten().map(|call| call.abort())).await;
+    context.harness.crash(crashes).await;
+    let crashed = Stopwatch::start();
+    join_all(queues.iter().zip(locks).map(async |((held, dead, last), (lease, waiting))| {
+        // A reader gets the lock next to the other reader as soon as the dead writer is gone.
+        if *last != Shared {
+            release(&lease).await;
+        }
+        let what = format!("the hand-over ({held} to {last}) past these dead waiters: {dead:?}");
+        let next = waiting.granted(&what).await;
+        crashed.check(context.expiry_limit(ttl) + CROWDED, next.at, &what);
+        release(&next.lease).await;
+        release(&lease).await;
+    }))
+    .await;
+}
+
+async fn expired_lock_goes_to_the_first_waiter(context: CaseContext) {
+    let [one, two, three] = context.clients().await;
+    let variants = modes(&context, 1).into_iter().flat_map(|mode| [(mode, false), (mode, true)]);
+    join_all(variants.map(async |(mode, has_rival)| {
+        let part = key_of((mode, has_rival));
+        let request = |mode| context.request(&part).with_mode(mode);
+        let lease = acquire_now(&one, &context.request_for(&part, context.ttl(1_000)).with_mode(mode)).await;
+        let first = request(rival(mode));
+        let waiting = wait_for(&two, &first);
+        waiting.queued(&first).await;
+        // The waiter has already calculated when the lease expires. The renewal changes that time.
+        sleep(NOTICED).await;
+        let _ = renew(&lease).await;
+        let renewed = Stopwatch::start();
+        Clock::system().sleep_until(lease.deadline().at()).await;
+        let overtake = async {
+            while has_rival && !waiting.is_finished() {
+                let request = request(mode);
+                let attempt = with_retries(|| three.try_acquire(&request)).await.expect("try_acquire");
+                assert!(matches!(attempt, Attempt::Held(_)), "after an expiry, try_acquire ({mode}) overtook a waiter");
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        within(PATIENCE, "the waiter gets the expired lock", overtake).await;
+        let next = waiting.granted("the waiter gets the expired lock").await;
+        renewed.check(
+            context.expiry_limit(lease.ttl()) + CROWDED,
+            next.at,
+            "the hand-over after a renewed lease expired",
+        );
+        expect_held(&three, &request(mode)).await;
+        release(&next.lease).await;
+    }))
+    .await;
+}
+
+/// No client writes to these locks after their entries have expired, so the store can't remove the entries during a write.
+async fn expired_entries_are_not_shown(context: CaseContext) {
+    let [one, crashes, three] = context.clients().await;
+    let mut expired = Vec::new();
+    for mode in modes(&context, 2) {
+        let part = key_of(mode);
+        expired.push((context.key(&part), acquire_now(&one, &context.short_request(&part).with_mode(mode)).await));
+    }
+    let stays = acquire_now(&one, &context.request("stays")).await;
+    let waiting = wait_for(&crashes, &context.short_request("stays"));
+    context.queued(&one, "stays", 1).await;
+    waiting.abort().await;
+    context.harness.crash(crashes).await;
+    sleep(context.expiry_limit(context.short_ttl()) + NOTICED).await;
+    let shown = async || {
+        let listed = list(&three, context.prefix()).await;
+        listed.into_iter().map(|info| (info.key, info.waiters.unwrap_or_default().len())).collect::<Vec<_>>()
+    };
+    // A new client may have to watch an entry for one TTL before it treats the entry as expired (rule C2).
+    let limit = context.expiry_limit(context.short_ttl()) + CROWDED;
+    let what = "list omits expired holders and waiters";
+    eventually(limit, what, async || shown().await == [(context.key("stays"), 0)]).await;
+    assert_eq!(waiters(&three, &context.key("stays")).await, [], "inspect shows a waiter whose entry has expired");
+    for (key, lease) in &expired {
+        expect_holders(&three, key, &[]).await;
+        let broken = three.break_lock(key, &lease.holder()).await.expect("break_lock");
+        assert!(!broken, "break_lock returned true for a holder whose lease had expired");
+    }
+    release(&stays).await;
+}

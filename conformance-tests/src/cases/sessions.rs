@@ -1,0 +1,237 @@
+//! Cases for stores that delete a client's entries when its session ends.
+
+use super::inject::{SOON, for_first_requests, retry};
+use super::variants::{CROWDED, key_of, modes, rival};
+use crate::case::declare;
+use crate::context::{
+    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_holders, in_time, inspect,
+    joined, list, now, release, sleep, wait_for, waiters, within,
+};
+use crate::proxy::Action;
+use crate::{Fault, Proxy};
+use dlock_core::{ErrorKind, Lock, LockGuard, LockKey, Locks, LostCause, Mode};
+use futures_util::future::join_all;
+use std::time::Duration;
+
+declare! {
+    sessions:
+    holder_notices_a_break_at_any_time Slow [Session];
+    holder_notices_a_break_after_a_fault Slow [Session, Can(Proxy)];
+    holder_notices_a_break_after_a_restart Alone Slow [Session, Can(Restart)];
+    clean_up_keeps_the_entries_that_are_in_use Slow [Session, Waiters];
+    clean_up_deletes_the_entries_that_are_not_in_use Slow [Session];
+    every_call_copes_with_an_ended_session [Session, Can(EndSession)];
+}
+
+fn lock(context: &CaseContext, locks: &Locks, part: &str, mode: Mode) -> Lock {
+    let lock = locks.lock(context.name(part)).ttl(context.ttl(3_000));
+    match mode {
+        Mode::Exclusive => lock,
+        Mode::Shared => lock.shared(),
+        Mode::Permit { limit } => lock.permits(limit.get()),
+    }
+}
+
+async fn break_lock(breaker: &Client, key: &LockKey, guard: &LockGuard) {
+    retry("break_lock", async || breaker.break_lock(key, &guard.holder()).await).await;
+}
+
+/// The application makes no call, so only the client's watch can detect the loss.
+async fn expect_loss(guard: &LockGuard, when: &str) {
+    let what = format!("a holder learns that its lock was broken {when}");
+    within(guard.ttl() + SOON, &what, guard.lost()).await;
+}
+
+/// What happens before the lock is broken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Before {
+    Nothing,
+    Pause,
+    /// Another client joins the queue and leaves it again.
+    OtherWaiter,
+    /// The holder waits for the lock. Meanwhile, the store may discard the revision that created the holder's entry.
+    Compaction,
+}
+
+async fn holder_notices_a_break_at_any_time(context: CaseContext) {
+    let locks = context.locks().await;
+    let other = context.client().await;
+    let events = [Before::Nothing, Before::Pause, Before::OtherWaiter, Before::Compaction];
+    let variants = modes(&context, 1).into_iter().flat_map(|mode| events.map(|before| (before, mode)));
+    // Only one compaction runs at a time, because a store may refuse to compact an older revision.
+    let compacting = tokio::sync::Mutex::new(());
+    join_all(variants.map(async |(before, mode)| {
+        let part = key_of((before, mode));
+        let rival = context.request(&part).with_mode(rival(mode));
+        let lock = lock(&context, &locks, &part, mode);
+        let guard = if before == Before::Compaction {
+            let first = acquire_now(&other, &rival).await;
+            let waiting = tokio::spawn(lock.acquire());
+            context.queued(&other, &part, 1).await;
+            release(&acquire_now(&other, &context.request(&format!("{part}unused"))).await).await;
+            if context.can(Fault::Purge) {
+                let _compacting = compacting.lock().await;
+                context.harness.purge(&context.key(&format!("{part}unused"))).await.expect("the harness purges a lock");
+            }
+            release(&first).await;
+            joined(within(PATIENCE, "the waiter gets the lock after a compaction", waiting).await)
+        } else {
+            lock.acquire().await
+        };
+        let guard = guard.expect("acquire");
+        if before != Before::Nothing {
+            sleep(NOTICED).await;
+        }
+        if before == Before::OtherWaiter {
+            let gives_up = async {
+                sleep(NOTICED).await;
+                rival.cancel().fire();
+            };
+            let _ = tokio::join!(other.acquire(&rival), gives_up);
+            sleep(NOTICED).await;
+        }
+        break_lock(&other, &context.key(&part), &guard).await;
+        expect_loss(&guard, &format!("({mode}, before the break: {before:?})")).await;
+    }))
+    .await;
+}
+
+async fn holder_notices_a_break_after_a_fault(context: CaseContext) {
+    let direct = context.client().await;
+    let connect = async || -> (Proxy, Locks) {
+        let proxy = context.proxy().await;
+        let locks = context.locks_through(&proxy).await;
+        (proxy, locks)
+    };
+    let hold = async |locks: &Locks, part: &str| {
+        retry("acquire", async || lock(&context, locks, part, Mode::Exclusive).acquire().await).await
+    };
+    let lost_requests = join_all([Action::LoseRequest, Action::LoseReply, Action::Hold].map(async |action| {
+        let (proxy, locks) = connect().await;
+        for_first_requests(&context, &proxy, "", action, 3, async |round| {
+            let rule = round.arm();
+            let guard = hold(&locks, round.part()).await;
+            sleep(NOTICED).await;
+            break_lock(&direct, &round.key(), &guard).await;
+            rule.resume();
+            expect_loss(&guard, &format!("after {}", round.fault())).await;
+            rule.end();
+        })
+        .await;
+    }));
+    let outage = async {
+        let (proxy, locks) = connect().await;
+        let [during, after] = [hold(&locks, "during").await, hold(&locks, "after").await];
+        sleep(NOTICED).await;
+        proxy.cut().await;
+        break_lock(&direct, &context.key("during"), &during).await;
+        sleep(NOTICED).await;
+        proxy.heal().await;
+        expect_loss(&during, "during an outage").await;
+        sleep(NOTICED).await;
+        break_lock(&direct, &context.key("after"), &after).await;
+        expect_loss(&after, "after an outage").await;
+    };
+    tokio::join!(lost_requests, outage);
+}
+
+async fn holder_notices_a_break_after_a_restart(context: CaseContext) {
+    let locks = context.locks().await;
+    let guard = lock(&context, &locks, "a", Mode::Exclusive).acquire().await.expect("acquire");
+    context.warm_up(locks.backend()).await;
+    sleep(NOTICED).await;
+    context.harness.restart().await.expect("the harness restarts the server");
+    let other = context.client().await;
+    // Give the holder time to watch its entry again.
+    sleep(2 * NOTICED).await;
+    break_lock(&other, &context.key("a"), &guard).await;
+    expect_loss(&guard, "after a restart of the server").await;
+}
+
+/// The client cleans up each session once per TTL (rule R5).
+async fn clean_up_keeps_the_entries_that_are_in_use(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let ttl = context.ttl(2_000);
+    let mut held = Vec::new();
+    for mode in modes(&context, 2) {
+        let part = format!("{}a/b %-x-ü", key_of(mode));
+        // The second lease belongs to another session of the same client, and the third one to another client.
+        for (client, request) in [
+            (&one, context.request_for(&format!("{part}1"), ttl)),
+            (&one, context.request(&format!("{part}2"))),
+            (&two, context.request(&format!("{part}3"))),
+        ] {
+            held.push((request.key().clone(), acquire_now(client, &request.with_mode(mode)).await));
+        }
+    }
+    let first = acquire_now(&two, &context.request("queue")).await;
+    let waiting = wait_for(&one, &context.request_for("queue", ttl));
+    context.queued(&two, "queue", 1).await;
+    let queue = waiters(&two, &context.key("queue")).await;
+    sleep(held[0].1.ttl() + 2 * NOTICED).await;
+    // On a busy machine, the short session may expire.
+    let has_expired = || held[0].1.deadline().at() <= now() && held[0].1.deadline().cause() != Some(LostCause::Revoked);
+    for (key, lease) in &held {
+        let is_kept = inspect(&two, key).await.holders.iter().any(|holder| holder.id == lease.holder());
+        assert!(is_kept || has_expired(), "the entry of {key} was deleted while its holder still used it");
+    }
+    let is_kept = waiters(&two, &context.key("queue")).await == queue;
+    assert!(is_kept || has_expired(), "the entry of a waiter was deleted while the waiter still used it");
+    release(&first).await;
+    release(&waiting.granted("the waiter gets the lock").await.lease).await;
+    join_all(held.iter().map(|(_, lease)| release(lease))).await;
+}
+
+async fn clean_up_deletes_the_entries_that_are_not_in_use(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let ttl = context.ttl(2_000);
+    // This lease keeps the session in use.
+    let stays = acquire_now(&one, &context.request_for("stays", ttl)).await;
+    for mode in modes(&context, 2) {
+        drop(
+            acquire_now(&one, &context.request_for(&format!("dropped{}a/b %", key_of(mode)), ttl).with_mode(mode))
+                .await,
+        );
+    }
+    let is_clean = async || {
+        sleep(NOTICED).await;
+        list(&two, &context.name("dropped")).await.is_empty()
+    };
+    let limit = 2 * stays.ttl() + context.expiry_limit(stays.ttl()) + CROWDED;
+    eventually(limit, "the client deletes the entries of leases that were dropped without a release", is_clean).await;
+    release(&stays).await;
+}
+
+async fn every_call_copes_with_an_ended_session(context: CaseContext) {
+    let other = context.client().await;
+    for call in ["renew", "release", "withdraw", "acquire"] {
+        let client = context.client().await;
+        let request = context.request(call);
+        let lease = acquire_now(&client, &request).await;
+        context.harness.end_session(&client).await.expect("the harness ends the session");
+        let next = wait_for(&other, &context.request(call)).granted("another client gets the lock").await.lease;
+        let what = format!("{call} after the end of the session");
+        let answer_by = || now() + OP_TIMEOUT;
+        match call {
+            "renew" => {
+                let is_lost = async || match lease.renew(answer_by()).await {
+                    Ok(()) => panic!("{what} succeeded, although another client holds the lock"),
+                    Err(error) if error.kind() == ErrorKind::LeaseLost => Ok(()),
+                    Err(error) => Err(error),
+                };
+                retry(&what, is_lost).await;
+            }
+            "release" => drop(retry(&what, async || lease.release(answer_by()).await).await),
+            "withdraw" => retry(&what, async || client.withdraw(&request).await).await,
+            _ => {
+                let free = context.request("free");
+                drop(retry(&what, async || client.acquire(&free).await).await);
+            }
+        }
+        expect_holders(&other, &context.key(call), &[&next]).await;
+        release(&next).await;
+        if let Err(error) = in_time(Duration::from_secs(5) + NOTICED, "close", client.close()).await {
+            assert!(error.is_retryable(), "close failed after the end of the session: {}", error.chain());
+        }
+    }
+}

@@ -1,0 +1,120 @@
+//! The modes of a lease, and the ways to get one. A backend often has separate code for each variant, so many cases try them all.
+
+use crate::context::{CaseContext, Client, NOTICED, acquire_now, inspect, now, release, sleep, wait_for};
+use dlock_core::{Lease, Lifetime, LockKey, Mode, Request};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Cases that use many locks at the same time add this to their time limits, because the calls delay each other. A waiter that has
+/// missed a notification is much later than this.
+pub(crate) const CROWDED: Duration = Duration::from_secs(1);
+
+pub(crate) fn permit(limit: u32) -> Mode {
+    Mode::Permit { limit: NonZeroU32::new(limit).expect("a limit") }
+}
+
+/// The modes that the backend supports. `limit` is the number of permits.
+pub(crate) fn modes(context: &CaseContext, limit: u32) -> Vec<Mode> {
+    let shared = context.capabilities.shared.then_some(Mode::Shared);
+    let permit = context.capabilities.permits.then(|| permit(limit));
+    [Some(Mode::Exclusive), shared, permit].into_iter().flatten().collect()
+}
+
+/// Returns a mode that competes with `mode` for the lock.
+pub(crate) fn rival(mode: Mode) -> Mode {
+    if mode == Mode::Shared { Mode::Exclusive } else { mode }
+}
+
+/// Returns a part of a key that names a variant, so that failure messages show it.
+pub(crate) fn key_of(variant: impl std::fmt::Debug) -> String {
+    let text = format!("{variant:?}").to_lowercase();
+    let words = text.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    words.flat_map(|word| ["-", word]).chain(["-"]).collect()
+}
+
+/// How a client gets a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Try,
+    /// `acquire` finds the lock free.
+    Acquire,
+    /// The client repeats the call, as it would after a lost reply.
+    RepeatedTry,
+    RepeatedAcquire,
+    /// The client waits until the previous holder releases the lock.
+    AfterRelease,
+    AfterBreak,
+    AfterExpiry,
+}
+
+impl Origin {
+    /// Each origin in each mode. A permit lock has one permit.
+    pub(crate) fn in_all_modes(context: &CaseContext) -> Vec<(Self, Mode)> {
+        use Origin::{Acquire, AfterBreak, AfterExpiry, AfterRelease, RepeatedAcquire, RepeatedTry, Try};
+        let mut origins = vec![Try, Acquire, RepeatedTry, RepeatedAcquire, AfterRelease, AfterBreak];
+        origins.extend((context.capabilities.lifetime == Lifetime::Lease).then_some(AfterExpiry));
+        modes(context, 1).into_iter().flat_map(|mode| origins.iter().map(move |origin| (*origin, mode))).collect()
+    }
+
+    /// Gets a lease for `client`. If the origin needs a previous holder, `other` is that holder.
+    pub(crate) async fn lease(
+        self,
+        context: &CaseContext,
+        [client, other]: [&Client; 2],
+        request: &Request,
+    ) -> Arc<dyn Lease> {
+        let part = &request.key().as_str()[context.prefix().len()..];
+        let acquire =
+            async || wait_for(client, request).granted(&format!("acquire returns {}", request.key())).await.lease;
+        match self {
+            Origin::Try => acquire_now(client, request).await,
+            Origin::Acquire => acquire().await,
+            Origin::RepeatedTry => {
+                let _first = acquire_now(client, request).await;
+                sleep(NOTICED).await;
+                acquire_now(client, request).await
+            }
+            Origin::RepeatedAcquire => {
+                let _first = acquire().await;
+                sleep(NOTICED).await;
+                acquire().await
+            }
+            Origin::AfterExpiry => {
+                let _expires = acquire_now(other, &context.short_request(part).with_mode(rival(request.mode()))).await;
+                acquire().await
+            }
+            Origin::AfterRelease | Origin::AfterBreak => {
+                let previous = acquire_now(other, &context.request(part).with_mode(rival(request.mode()))).await;
+                let end = async {
+                    context.queued(other, part, 1).await;
+                    sleep(NOTICED).await;
+                    if self == Origin::AfterBreak {
+                        other.break_lock(request.key(), &previous.holder()).await.expect("break_lock");
+                    } else {
+                        release(&previous).await;
+                    }
+                };
+                tokio::join!(acquire(), end).0
+            }
+        }
+    }
+}
+
+/// Checks that the store keeps a lease at least until the holder's deadline, as far as `inspect` shows it.
+pub(crate) async fn expect_stored(
+    context: &CaseContext,
+    client: &Client,
+    key: &LockKey,
+    lease: &Arc<dyn Lease>,
+    after: &str,
+) {
+    let deadline = lease.deadline().at();
+    let holder = inspect(client, key).await.holders.into_iter().find(|holder| holder.id == lease.holder());
+    let trusted = deadline.since(now());
+    let stored = holder.map_or(Duration::ZERO, |holder| holder.remaining.unwrap_or(trusted));
+    assert!(
+        trusted.is_zero() || !stored.is_zero() && trusted <= stored + context.capabilities.lateness,
+        "after {after}, the holder of {key} trusts its lease for {trusted:.1?}, but the store keeps it for {stored:.1?}"
+    );
+}
