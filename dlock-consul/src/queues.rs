@@ -225,6 +225,21 @@ impl Queues {
         Ok(self.client.txn(&[Operation::check_held(name, session), Operation::delete(name)]).await?.is_ok())
     }
 
+    /// Rewrites the mark of an entry's session, so that a late request can't add the entry again once it is deleted (rule R3).
+    pub(crate) async fn refuse_late_requests(&self, found: &QueueWithSessions, index: usize) -> Result<()> {
+        if consul_lock::is_other_program(&found.queue.entries[index]) {
+            return Ok(());
+        }
+        let session = &found.sessions[index];
+        let mark_name = self.names.mark(session);
+        let value = HolderId::random();
+        match self.client.txn(&[Operation::lock(&mark_name, session, value.as_str().as_bytes())]).await {
+            Err(error) if error.is_retryable() => Err(error),
+            // The session may have ended. A user who may write only this lock's keys can still break the lock.
+            _ => Ok(()),
+        }
+    }
+
     /// Deletes an entry, no matter which client added it. Returns whether it existed.
     pub(crate) async fn break_entry(&self, found: &QueueWithSessions, index: usize) -> Result<bool> {
         let entry = &found.queue.entries[index];

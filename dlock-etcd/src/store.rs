@@ -397,10 +397,24 @@ impl SessionStore for EtcdStore {
 
     async fn break_lock(&self, _: Option<&EtcdSession>, key: &LockKey, holder: &HolderId) -> Result<bool> {
         let found = self.read(key).await?;
-        match found.queue.entries.iter().find(|entry| entry.id == *holder) {
-            Some(entry) => self.delete_entry(entry).await,
-            None => Ok(false),
+        let mut entries = found.queue.entries.iter().zip(&found.leases);
+        let Some((entry, &lease)) = entries.find(|(entry, _)| entry.id == *holder) else { return Ok(false) };
+        if entry.metadata.is_some() && lease != 0 {
+            // Rewrite the marker key of the entry's session, so that a late request can't add the entry again (rule R3).
+            let options = PutOptions::new().with_lease(lease);
+            let mark = TxnOp::put(self.names.mark(&format!("{lease:x}")), "", Some(options));
+            match self.txn(Txn::new().and_then([mark])).await {
+                Err(error) if !is_lease_gone(&error) => {
+                    // A user who may write only this lock's keys can still break the lock.
+                    let error = from_etcd(error);
+                    if error.is_retryable() {
+                        return Err(error);
+                    }
+                }
+                _ => {}
+            }
         }
+        self.delete_entry(entry).await
     }
 }
 

@@ -80,7 +80,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// Closes connections that do not belong to a session. [`SessionBackend`] closes each session with [`end`](Self::end).
     async fn close(&self) {}
 
-    /// Lists all entries of a session. The `revision` and `metadata` of the returned entries may be missing.
+    /// Lists all entries of a session. The `revision` and `metadata` of the returned entries may be missing, but
+    /// [`delete`](Self::delete) must accept the entries.
     async fn entries(&self, session: &Self::Session) -> Result<Vec<QueueEntry>>;
 
     /// Appends the request's entry to the lock's queue. Returns the entry with its revision, and the queue.
@@ -110,7 +111,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// - If one of the entries is already gone, return the current queue or a future that resolves immediately.
     /// - The watch must not miss a deletion that happens while it is being set up.
     /// - For a held lock, `queue.revision` is the revision that created the entry. The store may have discarded its history since
-    ///   then.     /// - The future must also resolve if the watch loses its connection.
+    ///   then. The watch must work anyway.
+    /// - The future must also resolve if the watch loses its connection.
     async fn watch(
         &self,
         session: &Self::Session,
@@ -133,6 +135,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     async fn keys(&self, session: Option<&Self::Session>, prefix: &str) -> Result<Vec<LockKey>>;
 
     /// Deletes the entry with this id from a lock's queue, no matter which client added it. Returns `false` if there is none.
+    ///
+    /// A request that is still in flight must not add the entry again (rule R3).
     async fn break_lock(&self, session: Option<&Self::Session>, key: &LockKey, holder: &HolderId) -> Result<bool>;
 }
 
