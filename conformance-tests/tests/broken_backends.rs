@@ -60,6 +60,7 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("expiry::calls_of_other_clients_do_not_extend_a_lease", &[Flaw::ReadersShareTheLongestTtl]),
     ("expiry::dead_waiters_delay_others_only_until_their_entries_expire", &[Flaw::QueueEntriesLastFiveSeconds]),
     ("expiry::expired_lock_goes_to_the_first_waiter", &[Flaw::ReadersOvertake]),
+    ("expiry::first_call_after_an_expiry_ignores_the_expired_entry", &[Flaw::ExpiredHoldersDisagree]),
     ("expiry::expired_entries_are_not_shown", &[Flaw::QueueEntriesLastFiveSeconds]),
     ("sessions::holder_notices_a_break_at_any_time", &[Flaw::HeldEntryNotWatched]),
     ("sessions::holder_notices_a_break_after_a_fault", &[Flaw::ErrorEndsTheWatch]),

@@ -20,6 +20,7 @@ declare! {
     calls_of_other_clients_do_not_extend_a_lease Slow [OwnTtl, QuickExpiry];
     dead_waiters_delay_others_only_until_their_entries_expire Slow [Crash, QuickExpiry, Fifo, Waiters];
     expired_lock_goes_to_the_first_waiter Slow [OwnTtl, QuickExpiry, Fifo, Waiters];
+    first_call_after_an_expiry_ignores_the_expired_entry Slow [OwnTtl, QuickExpiry, Waiters];
     expired_entries_are_not_shown Slow [OwnTtl, Waiters];
 }
 
@@ -290,4 +291,47 @@ async fn expired_entries_are_not_shown(context: CaseContext) {
         assert!(!broken, "break_lock returned true for a holder whose lease had expired");
     }
     release(&stays).await;
+}
+
+/// An entry expires while another entry with a long TTL keeps the lock's data in the store. The next call is the first one to find the
+/// expired entry.
+async fn first_call_after_an_expiry_ignores_the_expired_entry(context: CaseContext) {
+    let [one, crashes, three] = context.clients().await;
+    let mut variants = Vec::new();
+    for mode in modes(&context, 2) {
+        for (has_waited, is_released) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut next = if is_released { modes(&context, 3) } else { vec![mode] };
+            // Two clients can't hold an exclusive lock, and a permit lock has a waiter only if it is full.
+            next.retain(|_| mode != Mode::Exclusive || has_waited && is_released);
+            next.retain(|_| mode != permit(2) || !has_waited);
+            variants.extend(next.into_iter().map(|next| (mode, has_waited, is_released, next)));
+        }
+    }
+    let ttl = context.ttl(1_000);
+    let ready = join_all(variants.iter().map(async |variant @ &(mode, has_waited, is_released, _)| {
+        let part = key_of(variant);
+        let long = acquire_now(&one, &context.request(&part).with_mode(mode)).await;
+        let short = context.request_for(&part, ttl).with_mode(if has_waited { rival(mode) } else { mode });
+        let waiting = wait_for(&crashes, &short);
+        waiting.queued(&short).await;
+        waiting.abort().await;
+        if is_released {
+            release(&long).await;
+        }
+        long
+    }));
+    let leases = ready.await;
+    context.harness.crash(crashes).await;
+    sleep(context.expiry_limit(ttl) + NOTICED).await;
+    for (index, (variant @ &(mode, has_waited, _, next), long)) in variants.iter().zip(leases).enumerate() {
+        let request = context.request(&key_of(variant)).with_mode(next);
+        let call = || if index % 2 == 0 { three.try_acquire(&request) } else { three.acquire(&request) };
+        let entry = if has_waited { "waiter" } else { "holder" };
+        let what = format!("a request ({next}) after the expiry of a {entry} ({mode} lock)");
+        match within(PATIENCE / 10, &format!("{what} gets the lock"), with_retries(call)).await {
+            Ok(Attempt::Acquired(lease)) => drop(release(&lease).await),
+            other => panic!("{what} must get the lock, but returned {other:?}"),
+        }
+        release(&long).await;
+    }
 }

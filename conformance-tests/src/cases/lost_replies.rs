@@ -679,11 +679,8 @@ async fn acquire_that_arrives_after_a_break_does_not_restore_the_lease(context: 
             within(PATIENCE, "the late request is carried out", rule.answered()).await;
         }
         rule.end();
-        // In a store with sessions, the entry may come back. The holder does not use it, and the withdrawal below removes it.
-        if context.capabilities.lifetime == Lifetime::Lease {
-            let info = inspect(&direct, &round.key()).await;
-            assert!(!info.is_held(), "a late request of a broken holder took the lock again: {info:?}");
-        }
+        let info = inspect(&direct, &round.key()).await;
+        assert!(!info.is_held(), "a late request of a broken holder took the lock again: {info:?}");
         let is_lost = async || match lease.renew(now() + OP_TIMEOUT).await {
             Ok(()) => panic!("the lock was broken, but its old holder could renew the lease after a late request"),
             Err(error) => error.kind() == ErrorKind::LeaseLost,

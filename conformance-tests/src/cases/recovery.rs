@@ -324,8 +324,9 @@ async fn waiter_whose_entry_vanished_in_an_outage_queues_again(context: CaseCont
         release(&lease).await;
         let what = format!("the hand-over to a waiter whose entry was {cause}");
         let next = in_time(SOON + context.hand_over_limit(), &what, waiting.granted(&what)).await.lease;
-        let has_session = context.capabilities.lifetime == Lifetime::Session;
-        assert!(has_session || next.holder() != old_id, "a waiter whose entry was {cause} kept its holder id");
+        // Clients may disagree about whether an entry has just expired, so only a removed entry is certain to be gone.
+        let needs_new_id = cause == "removed" && context.capabilities.lifetime == Lifetime::Lease;
+        assert!(!needs_new_id || next.holder() != old_id, "a waiter whose entry was removed kept its holder id");
         retry("the release", async || next.release(now() + OP_TIMEOUT).await).await;
     }
 }
