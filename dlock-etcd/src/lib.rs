@@ -4,8 +4,10 @@ mod config;
 mod connection;
 mod error;
 mod names;
+mod session;
 mod store;
 mod watches;
 
 pub use config::driver;
-pub use store::{EtcdBackend, EtcdSession, EtcdStore};
+pub use session::EtcdSession;
+pub use store::{EtcdBackend, EtcdStore};

@@ -4,6 +4,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::{LEASE_GONE, from_etcd, is_lease_gone, is_token_old, is_too_long};
 use crate::names::not_shared;
+use crate::session::EtcdSession;
 use crate::watches::Watches;
 use async_trait::async_trait;
 use dlock_core::session::{EntryMetadata, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
@@ -12,9 +13,8 @@ use dlock_core::{
     Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
 };
 use etcd_client::{
-    Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseKeepAliveStream, LeaseKeeper,
-    LeaseTimeToLiveOptions, LeaseTimeToLiveResponse, PutOptions, ResponseHeader, Txn, TxnOp, TxnOpResponse,
-    TxnResponse,
+    Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions, LeaseTimeToLiveResponse,
+    PutOptions, ResponseHeader, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use futures_core::future::BoxFuture;
 use futures_util::future::join_all;
@@ -35,19 +35,6 @@ pub struct EtcdStore {
     op_timeout: Duration,
 }
 
-/// An etcd lease.
-pub struct EtcdSession {
-    lease: i64,
-    ttl: Duration,
-    /// Fires when the lease has expired or been revoked.
-    gone: Cancel,
-    /// The stream of keep-alives. `None` while a keep-alive is in flight.
-    stream: tokio::sync::Mutex<Option<(LeaseKeeper, LeaseKeepAliveStream)>>,
-    /// The latest revision of the session's marker key, or zero if the key does not exist. Each cancelled acquisition rewrites this
-    /// key. The server refuses late requests that contain an older revision (rule R3).
-    mark: AtomicI64,
-}
-
 /// A queue, and the leases of its entries in queue order.
 struct QueueWithLeases {
     queue: Queue,
@@ -59,23 +46,6 @@ pub(crate) const LONGEST: usize = 256 * 1024 * 1024;
 
 /// For each lock, the remaining lease time is fetched for at most this many holders.
 const MOST_SESSIONS: usize = 32;
-
-impl EtcdSession {
-    /// The id of the lease, as `etcdctl lease list` shows it.
-    fn name(&self) -> String {
-        format!("{:x}", self.lease)
-    }
-
-    /// Marks the session as ended if a request failed because the lease is gone.
-    fn check<T>(&self, answer: Result<T, EtcdError>) -> Result<T> {
-        answer.map_err(|error| {
-            if is_lease_gone(&error) {
-                self.gone.fire();
-            }
-            from_etcd(error)
-        })
-    }
-}
 
 impl EtcdStore {
     /// Waits for the reply to a request, and replaces an outdated auth token.
@@ -415,12 +385,6 @@ impl SessionStore for EtcdStore {
             }
         }
         self.delete_entry(entry).await
-    }
-}
-
-impl fmt::Debug for EtcdSession {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name())
     }
 }
 

@@ -1,0 +1,44 @@
+//! [`EtcdSession`]: the client's view of an etcd lease.
+
+use crate::error::{from_etcd, is_lease_gone};
+use dlock_core::{Cancel, Result};
+use etcd_client::{Error as EtcdError, LeaseKeepAliveStream, LeaseKeeper};
+use std::fmt;
+use std::sync::atomic::AtomicI64;
+use std::time::Duration;
+
+/// An etcd lease.
+pub struct EtcdSession {
+    pub(crate) lease: i64,
+    pub(crate) ttl: Duration,
+    /// Fires when the lease has expired or been revoked.
+    pub(crate) gone: Cancel,
+    /// The stream of keep-alives. `None` while a keep-alive is in flight.
+    pub(crate) stream: tokio::sync::Mutex<Option<(LeaseKeeper, LeaseKeepAliveStream)>>,
+    /// The latest revision of the session's marker key, or zero if the key does not exist. Each cancelled acquisition rewrites this
+    /// key. The server refuses late requests that contain an older revision (rule R3).
+    pub(crate) mark: AtomicI64,
+}
+
+impl EtcdSession {
+    /// The id of the lease, as `etcdctl lease list` shows it.
+    pub(crate) fn name(&self) -> String {
+        format!("{:x}", self.lease)
+    }
+
+    /// Marks the session as ended if a request failed because the lease is gone.
+    pub(crate) fn check<T>(&self, answer: Result<T, EtcdError>) -> Result<T> {
+        answer.map_err(|error| {
+            if is_lease_gone(&error) {
+                self.gone.fire();
+            }
+            from_etcd(error)
+        })
+    }
+}
+
+impl fmt::Debug for EtcdSession {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name())
+    }
+}
