@@ -24,8 +24,9 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     let made = made.and_then(|harness| Ok((capabilities(&harness)?, harness)));
     let tested = Arc::new(Mutex::new(Vec::new()));
     let mut cases = cases();
-    // Slow cases start first, and cases that must run alone come last.
-    cases.sort_by_key(|case| (case.runs_alone(), !case.is_slow()));
+    // Slow cases start first, and cases that must run alone come last. Among those, the slow ones come last, because they leave
+    // much data in the store.
+    cases.sort_by_key(|case| (case.runs_alone(), case.is_slow() == case.runs_alone()));
     let trials = cases.into_iter().map(|case| match &made {
         Ok((capabilities, harness)) => {
             let skipped = (is_quick && case.is_slow()).then(|| "slow".to_owned());

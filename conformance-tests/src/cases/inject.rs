@@ -47,6 +47,11 @@ impl Round<'_> {
         rule
     }
 
+    /// Waits for the fault. The call always sends a first request, but it may not send any further ones.
+    pub(crate) async fn wait_for_fault(&self, rule: &Rule, limit: Duration) {
+        let _ = tokio::time::timeout(if self.nth == 0 { PATIENCE } else { limit }, rule.triggered()).await;
+    }
+
     fn was_triggered(&self) -> bool {
         self.rules.lock().expect("the rules").iter().any(Rule::is_triggered)
     }

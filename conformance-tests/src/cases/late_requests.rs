@@ -38,7 +38,7 @@ async fn waiter_that_gave_up_does_not_come_back(context: CaseContext) {
             let request = context.request_for(round.part(), ttl).with_op_timeout(OP_TIMEOUT);
             let rule = round.arm();
             let gives_up = async {
-                let _ = tokio::time::timeout(OP_TIMEOUT, rule.triggered()).await;
+                round.wait_for_fault(&rule, OP_TIMEOUT).await;
                 request.cancel().fire();
             };
             let (waited, ()) =

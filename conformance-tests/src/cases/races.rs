@@ -113,7 +113,7 @@ async fn waiter_notices_a_release_between_any_two_requests(context: CaseContext)
             let (lease, stays) = hold(round.part()).await;
             let rule = round.arm();
             let waiting = wait_through_faults(&client, &context.request(round.part()).with_mode(mode));
-            let _ = tokio::time::timeout(OP_TIMEOUT / 2, rule.triggered()).await;
+            round.wait_for_fault(&rule, OP_TIMEOUT / 2).await;
             release(&lease).await;
             deliver(&rule).await;
             let what = format!("the hand-over ({mode}) after a release during {}", round.fault());
@@ -169,7 +169,7 @@ async fn waiter_that_gives_up_during_a_hand_over_passes_the_lock_on(context: Cas
             waiting.queued(&behind).await;
             let rule = round.arm();
             request.cancel().fire();
-            let _ = tokio::time::timeout(OP_TIMEOUT / 2, rule.triggered()).await;
+            round.wait_for_fault(&rule, OP_TIMEOUT / 2).await;
             release(&lease).await;
             deliver(&rule).await;
             waiting
