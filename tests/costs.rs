@@ -32,7 +32,7 @@ async fn check_costs(name: &str, port: u16, url: impl Fn(&str) -> String) {
     // The holder renews its lease twice. The waiter changes the record before each renewal, so the holder's first write is rejected.
     assert_eq!(of_holder, (2, 4));
     // The waiter repeats its request four times. If the holder has just renewed its lease, the waiter's first write is rejected.
-    // At the start of its wait, the waiter reads up to 16 more times.
+    // The waiter polls faster at the start of its wait, which adds up to 16 reads.
     assert!((25..=44 + 16).contains(&of_waiter.0) && (4..=6).contains(&of_waiter.1), "{of_waiter:?}");
     guard.release().await.unwrap();
     let guard = waiter.await.unwrap().unwrap();

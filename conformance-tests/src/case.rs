@@ -49,7 +49,7 @@ pub(crate) enum Requirement {
     LeasesSurviveRestart,
     TokensSurviveRestart,
     TokensSurviveLoss,
-    /// A lease with the shortest TTL expires within a few seconds. On other stores, the case would take too long.
+    /// A lease with the shortest TTL expires within four seconds. Cases that wait for an expiry would take too long on other stores.
     QuickExpiry,
     /// The suite can make a client crash.
     Crash,

@@ -24,8 +24,8 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     let made = made.and_then(|harness| Ok((capabilities(&harness)?, harness)));
     let tested = Arc::new(Mutex::new(Vec::new()));
     let mut cases = cases();
-    // Slow cases start first, and cases that must run alone come last. Among those, the slow ones come last, because they leave
-    // much data in the store.
+    // Start the slow cases first. The cases that must run alone come last. Within that last group, the slow cases run at the end,
+    // because they leave a lot of data in the store.
     cases.sort_by_key(|case| (case.runs_alone(), case.is_slow() == case.runs_alone()));
     let trials = cases.into_iter().map(|case| match &made {
         Ok((capabilities, harness)) => {

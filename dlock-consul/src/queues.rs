@@ -225,7 +225,8 @@ impl Queues {
         Ok(self.client.txn(&[Operation::check_held(name, session), Operation::delete(name)]).await?.is_ok())
     }
 
-    /// Rewrites the mark of an entry's session, so that a late request can't add the entry again once it is deleted (rule R3).
+    /// Rewrites the marker key (the mark) of the session that owns the entry. Consul then refuses that session's late requests, so they
+    /// can't add the entry again after it is deleted (rule R3).
     pub(crate) async fn refuse_late_requests(&self, found: &QueueWithSessions, index: usize) -> Result<()> {
         if consul_lock::is_other_program(&found.queue.entries[index]) {
             return Ok(());
@@ -235,7 +236,8 @@ impl Queues {
         let value = HolderId::random();
         match self.client.txn(&[Operation::lock(&mark_name, session, value.as_str().as_bytes())]).await {
             Err(error) if error.is_retryable() => Err(error),
-            // The session may have ended. A user who may write only this lock's keys can still break the lock.
+            // Ignore other failures, so that `break_lock` still deletes the entry. The session may have ended, or the caller may have
+            // permission to write the lock's keys but not the mark.
             _ => Ok(()),
         }
     }

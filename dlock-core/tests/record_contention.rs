@@ -1,4 +1,4 @@
-//! Tests how clients share a contended lock on a slow store whose waiters poll. The tests use a simulated clock.
+//! Tests how clients share a contended lock if the store is slow and the waiters poll. The tests use a simulated clock.
 #![allow(clippy::unwrap_used)]
 
 use async_trait::async_trait;
@@ -150,7 +150,7 @@ async fn early_reads_end_if_the_queue_stands_still() {
     let _waiter = tokio::spawn(store.client().lock("a").acquire());
     pass(&clock, 1_500).await;
     let reads = store.reads.swap(0, Ordering::SeqCst);
-    assert!(reads <= 16 + 3, "{reads} reads at the start");
+    assert!(reads <= 16 + 3, "the waiter made {reads} reads in its first 1.5 s");
     pass(&clock, 3_000).await;
     let reads = store.reads.load(Ordering::SeqCst);
     assert!((5..=6).contains(&reads), "{reads} reads in six poll intervals");
@@ -167,7 +167,7 @@ async fn busy_clients_get_equal_shares_without_conflicts() {
     pass(&clock, 2_000).await;
     let shares = clients.map(|acquisitions| acquisitions.load(Ordering::SeqCst));
     let least = *shares.iter().min().unwrap();
-    assert!(least > 100 && shares.iter().all(|share| share * 9 <= least * 10), "{shares:?}");
+    assert!(least > 100 && shares.iter().all(|share| share * 9 <= least * 10), "too few or unequal: {shares:?}");
     assert_eq!(store.conflicts.load(Ordering::SeqCst), 0);
 }
 
@@ -192,7 +192,7 @@ async fn client_retries_quickly_for_a_while_if_the_lock_changes_hands() {
     let _waiter = tokio::spawn(store.client().lock("a").acquire());
     pass(&clock, 70).await;
     let conflicts = store.conflicts.swap(0, Ordering::SeqCst);
-    assert!(conflicts >= 16, "each attempt takes 4 ms, but the client made only {conflicts}");
+    assert!(conflicts >= 16, "the client made only {conflicts} attempts in 70 ms, although each takes just 4 ms");
     pass(&clock, 1_000).await;
     let conflicts = store.conflicts.load(Ordering::SeqCst);
     assert!(conflicts <= 30, "{conflicts} more attempts in a second");

@@ -375,7 +375,7 @@ impl SessionStore for EtcdStore {
             let mark = TxnOp::put(self.names.mark(&format!("{lease:x}")), "", Some(options));
             match self.txn(Txn::new().and_then([mark])).await {
                 Err(error) if !is_lease_gone(&error) => {
-                    // A user who may write only this lock's keys can still break the lock.
+                    // Ignore permanent errors, so that a user without permission to write the marker key can still break the lock.
                     let error = from_etcd(error);
                     if error.is_retryable() {
                         return Err(error);

@@ -130,7 +130,7 @@ impl RecordStore for KubeStore {
         Ok(())
     }
 
-    /// Waiters poll only if the server refuses their watch.
+    /// Returns `None`, because a watch usually notifies the waiters. They poll only if the server refuses the watch.
     fn poll_interval(&self) -> Option<Duration> {
         None
     }

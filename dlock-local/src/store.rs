@@ -346,8 +346,8 @@ impl RecordStore for LocalStore {
         let swap = move |shared: &StoreInner, connection: &mut Connection| {
             let Change { key, expected, next, .. } = &change;
             if expected.is_none() {
-                // The lock is probably free, so try to create its record without reading first. Don't wait for other writers yet,
-                // because a read may show that no write is needed.
+                // The lock is probably free, so try to create its record without reading first. If another connection is writing to the
+                // database, don't wait for it yet, because the read below may show that no write is needed.
                 connection.busy_timeout(Duration::ZERO)?;
                 if let Ok(Some(written)) = try_write(connection, key, None, next) {
                     return Ok(written);

@@ -81,7 +81,7 @@ async fn check_waiting(kind: ObjectServerKind) {
     let of_waiter = counted(&waiting);
     println!("{kind:?}, in 12 s: the holder needs {of_holder:?} reads and writes, a waiter {of_waiter:?}");
     assert!(of_holder.0 <= 2 && (1..=4).contains(&of_holder.1), "{of_holder:?}");
-    // At the start of its wait, the waiter reads up to 16 more times.
+    // The waiter polls faster at the start of its wait, which adds up to 16 reads.
     assert!((9..=16 + 16).contains(&of_waiter.0) && (1..=6).contains(&of_waiter.1), "{of_waiter:?}");
     guard.release().await.unwrap();
     let guard = waiter.await.unwrap().unwrap();

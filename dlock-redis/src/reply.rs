@@ -14,7 +14,7 @@ pub(crate) enum Answer {
     },
     /// The lock is held, and the request was not added to the queue.
     Held(LockInfo),
-    /// The request has been queued. The duration is the time until the queue entry in front of it expires.
+    /// The request has been queued. The duration says when the queue entry in front of this waiter expires, counted from now.
     Waiting(LockInfo, Option<Duration>),
     /// This id is no longer a holder or a waiter, because it was removed.
     Gone,

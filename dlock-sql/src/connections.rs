@@ -20,7 +20,7 @@ pub(crate) struct Connections<DB: SqlDatabase> {
     owns_pool: bool,
     /// One permit for each connection of the pool. Statements wait here in order of arrival.
     permits: Semaphore,
-    /// Unused connections that have not yet gone back to the pool: see [`KEEP`].
+    /// Idle connections that the client keeps for its next statements instead of returning them to the pool: see [`KEEP`].
     kept: Mutex<Vec<Borrowed<DB>>>,
     runtime: Handle,
     /// The default time limit for statements.
@@ -116,7 +116,8 @@ impl<DB: SqlDatabase> Connections<DB> {
         let borrowed = clock.timeout_at(answer_by, borrow).await;
         let (_permit, mut borrowed) = borrowed.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
         let Some(reply) = clock.timeout_at(answer_by, DB::send(&mut borrowed.connection, query)).await else {
-            // The pool would ping this connection without a time limit. A dead connection would then stay in use forever.
+            // Close the connection instead of returning it. The pool would ping it without a time limit, so a dead connection would
+            // occupy a slot in the pool forever.
             drop(borrowed.connection.detach());
             return Err(timed_out());
         };
@@ -133,7 +134,7 @@ impl<DB: SqlDatabase> Connections<DB> {
 
     /// Takes a kept connection, or else a connection from the pool.
     async fn borrow(self: &Arc<Self>) -> sqlx::Result<Borrowed<DB>> {
-        // If this process was paused, the server may have closed the kept connections in the meantime.
+        // Return overdue connections first. If this process was paused, the server may have closed them in the meantime.
         self.return_overdue();
         if let Some(borrowed) = locked(&self.kept).pop() {
             return Ok(borrowed);

@@ -1,4 +1,5 @@
-//! Checks that each lease and queue entry expires at the right time, whatever its mode, origin and neighbours are.
+//! Checks that each lease and queue entry expires at the right time. The cases vary the mode, how the client got the lease, and what
+//! other clients do to the same lock.
 
 use super::variants::{CROWDED, Origin, expect_stored, key_of, modes, permit, rival};
 use crate::case::declare;
@@ -67,7 +68,7 @@ async fn every_kind_of_lease_gets_its_whole_ttl(context: CaseContext) {
     .await;
 }
 
-/// Many servers silently shorten a session to this time or less.
+/// Many servers silently limit a session's TTL to this value or less.
 const USUAL_CAP: Duration = Duration::from_secs(60);
 
 async fn longest_ttl_is_granted_in_full_or_refused(context: CaseContext) {
@@ -79,12 +80,12 @@ async fn longest_ttl_is_granted_in_full_or_refused(context: CaseContext) {
         Err(error) if error.kind() == ErrorKind::InvalidConfig => return,
         other => panic!("try_acquire of a free lock with the longest TTL of {} returned {other:?}", request.ttl()),
     };
-    assert!(lease.ttl() >= request.ttl().get(), "{} were requested, and {:?} granted", request.ttl(), lease.ttl());
+    assert!(lease.ttl() >= request.ttl().get(), "requested a TTL of {}, but got {:?}", request.ttl(), lease.ttl());
     expect_stored(&context, &two, request.key(), &lease, "a request with the longest TTL").await;
     renew(&lease).await.expect("a renewal");
     expect_stored(&context, &two, request.key(), &lease, "a renewal with the longest TTL").await;
-    // If `inspect` does not show the remaining time, only waiting reveals a limit that the backend has overlooked. A store that needs
-    // several TTLs to end a session would need too long a wait.
+    // The server may have shortened the TTL without the backend noticing. If `inspect` does not show the remaining time, the case can
+    // detect this only by waiting. Skip the wait if the store takes several TTLs to end a session, because it would take too long.
     let declares_no_limit = capabilities.lifetime == Lifetime::Session && capabilities.ttl.max == Ttl::MAX_DURATION;
     if declares_no_limit && !capabilities.shows.remaining && capabilities.expires_after_ttls == 1 {
         let end = now() + capabilities.expires_within(USUAL_CAP) + NOTICED;
@@ -150,7 +151,7 @@ async fn short_ttl_of_a_neighbour_does_not_shorten_other_entries(context: CaseCo
         let part = key_of((neighbour, mode));
         let key = context.key(&part);
         let lease = acquire_now(&one, &context.request(&part).with_mode(mode)).await;
-        // Behind an exclusive holder, a waiter does not change what the neighbour can do.
+        // Add a waiter only if the lock is exclusive. In other modes, the waiter would keep the neighbour from getting a lease.
         let waiting = (mode == Mode::Exclusive).then(|| wait_for(&three, &context.request(&part)));
         context.queued(&one, &part, waiting.iter().len()).await;
         let queue = waiters(&one, &key).await;
@@ -213,7 +214,8 @@ async fn dead_waiters_delay_others_only_until_their_entries_expire(context: Case
     context.harness.crash(crashes).await;
     let crashed = Stopwatch::start();
     join_all(queues.iter().zip(locks).map(async |((held, dead, last), (lease, waiting))| {
-        // A reader gets the lock next to the other reader as soon as the dead writer is gone.
+        // If the last waiter is a reader, no release is needed. It shares the lock with the holder once the dead writer's entry
+        // expires.
         if *last != Shared {
             release(&lease).await;
         }
@@ -301,7 +303,8 @@ async fn first_call_after_an_expiry_ignores_the_expired_entry(context: CaseConte
     for mode in modes(&context, 2) {
         for (has_waited, is_released) in [(false, false), (false, true), (true, false), (true, true)] {
             let mut next = if is_released { modes(&context, 3) } else { vec![mode] };
-            // Two clients can't hold an exclusive lock, and a permit lock has a waiter only if it is full.
+            // Skip variants that don't apply. An exclusive lock can't have a second holder, and blocks the next request until it is
+            // released. The permit lock has a free permit, so no client would wait for it.
             next.retain(|_| mode != Mode::Exclusive || has_waited && is_released);
             next.retain(|_| mode != permit(2) || !has_waited);
             variants.extend(next.into_iter().map(|next| (mode, has_waited, is_released, next)));

@@ -27,7 +27,7 @@ declare! {
     lock_with_any_key_and_label_is_handed_over [];
 }
 
-/// Makes up to `most` requests. A slow store gets fewer of them, so that the case does not take too long.
+/// Acquires up to `most` leases, with `at_once` requests in flight. Stops after 1.2 s, so that the case stays short on a slow store.
 async fn acquire_many(
     client: &Client,
     most: usize,
@@ -66,7 +66,7 @@ async fn list_shows_a_thousand_locks(context: CaseContext) {
     expect_keys(list(&two, context.prefix()).await.into_iter().map(|info| info.key).collect(), &held, "list");
     // The following checks would take too long on a slow store.
     if held.len() == MOST {
-        // Other cases have left corrupt records behind.
+        // Ignore errors, because other cases have left corrupt records in the store.
         let all = two.list("").filter_map(|info| ready(info.ok().map(|info| info.key)));
         let own = all.filter(|key| ready(key.as_str().starts_with(context.prefix()))).collect().await;
         expect_keys(own, &held, "list with an empty prefix");
@@ -82,7 +82,7 @@ async fn list_shows_a_thousand_locks(context: CaseContext) {
                 expect_keys(
                     listed,
                     &held,
-                    &format!("after a lost reply to request {nth} (from 0), list reports no error, and"),
+                    &format!("a successful list call that lost the reply to request {nth} (from 0)"),
                 );
             }
             rule.end();
@@ -93,7 +93,8 @@ async fn list_shows_a_thousand_locks(context: CaseContext) {
 
 async fn list_matches_any_prefix(context: CaseContext) {
     let client = context.client().await;
-    // Each name is also a prefix. Many characters are at the end of a range, or have a meaning in paths or escape sequences.
+    // The case uses each name both as a key and as a prefix. Many names contain a character that ends a range, such as `z` or U+FFFF,
+    // or that has a special meaning in paths or escape sequences.
     let names = [
         "a",
         "a/",
@@ -170,7 +171,7 @@ async fn holders_are_shown_oldest_first(context: CaseContext) {
     renew(&readers[0]).await.expect("a renewal");
     let shown: Vec<_> = inspect(&client, &context.key("a")).await.holders.into_iter().map(|holder| holder.id).collect();
     let expected: Vec<_> = readers.iter().map(|lease| lease.holder()).collect();
-    assert_eq!(shown, expected, "inspect shows the holders in another order (left) than they got the lock in");
+    assert_eq!(shown, expected, "inspect must show the oldest holder first (left: the order shown)");
     for lease in &readers {
         release(lease).await;
     }
@@ -178,7 +179,7 @@ async fn holders_are_shown_oldest_first(context: CaseContext) {
 
 async fn any_limit_of_permits_is_kept(context: CaseContext) {
     let [one, two] = context.clients().await;
-    // Some of these limits become zero or negative in a smaller integer.
+    // Some of these limits become zero or negative if the backend stores them in an integer type that is too small.
     for limit in [1, 11, 1 << 16, u32::MAX] {
         let part = format!("{limit}-");
         let request = |mode| context.request(&part).with_mode(mode);
@@ -222,7 +223,7 @@ async fn lock_with_any_key_and_label_is_handed_over(context: CaseContext) {
         let next = in_time(context.hand_over_limit() + CROWDED, &what, waiting.granted(&what)).await.lease;
         renew(&next).await.unwrap_or_else(|error| panic!("the renewal of {key:?} failed: {}", error.chain()));
         if context.capabilities.shows.label {
-            assert_eq!(only_holder(&one, &key).await.label, Some(label.clone()), "the label after a hand-over (left)");
+            assert_eq!(only_holder(&one, &key).await.label, Some(label.clone()), "wrong label (left) after hand-over");
         }
         let listed: Vec<_> = list(&one, key.as_str()).await.into_iter().map(|info| info.key).collect();
         assert_eq!(listed, std::slice::from_ref(&key), "list shows the wrong keys (left)");

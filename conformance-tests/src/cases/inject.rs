@@ -47,7 +47,8 @@ impl Round<'_> {
         rule
     }
 
-    /// Waits for the fault. The call always sends a first request, but it may not send any further ones.
+    /// Waits until the proxy has injected the fault. If the fault targets a request after the first one, waits only for `limit`,
+    /// because the call may never send that request.
     pub(crate) async fn wait_for_fault(&self, rule: &Rule, limit: Duration) {
         let _ = tokio::time::timeout(if self.nth == 0 { PATIENCE } else { limit }, rule.triggered()).await;
     }
@@ -114,7 +115,8 @@ pub(crate) async fn for_each_request(
     }
 }
 
-/// Runs `play` once for each of its first `count` requests, and injects the fault into that request. The keys begin with `variant`.
+/// Runs `play` up to `count` times. Round `n` injects the fault into the `n`th request for the round's key. Stops after a round that
+/// sends no such request. After the case's prefix, each round's key begins with `variant`.
 pub(crate) async fn for_first_requests(
     context: &CaseContext,
     proxy: &Proxy,
@@ -139,12 +141,14 @@ pub(crate) async fn deliver(rule: &Rule) {
     rule.end();
     rule.resume();
     if rule.is_triggered() {
-        // The server does not answer a long poll until the lock changes. It may also have closed the connection.
+        // The reply may never come. The request may be a long poll that waits for a change, or the server may have closed the
+        // connection.
         let _ = tokio::time::timeout(OP_TIMEOUT, rule.answered()).await;
     }
 }
 
-/// Runs `call`. If the proxy holds back one of its requests, runs `meanwhile`, and then forwards the request.
+/// Runs `call` until it returns or the proxy holds back one of its requests. In both cases, then runs `meanwhile`. Finally, forwards
+/// the request if the proxy has held one back.
 pub(crate) async fn interrupted<T, U>(
     rule: &Rule,
     call: impl Future<Output = T>,

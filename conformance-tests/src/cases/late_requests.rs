@@ -128,7 +128,7 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
                 let holders = inspect(&direct, &round.key()).await.holders;
                 assert!(
                     holders.iter().map(|holder| holder.id.clone()).eq(expected.iter().map(|lease| lease.holder())),
-                    "a lease ({mode}) had {end}, and then its late renewal changed the holders: {holders:?}"
+                    "a late renewal of a lease ({mode}, already {end}) changed the holders: {holders:?}"
                 );
                 join_all(expected.iter().map(release)).await;
             })
@@ -147,7 +147,7 @@ async fn withdrawal_is_remembered_for_a_long_time(context: CaseContext) {
         let part = key_of((call, is_repeated));
         let proxy = context.proxy().await;
         let client = context.client_through(&proxy).await;
-        // Afterwards, a client of a record store can write the lock's record without reading it first.
+        // Use another lock first. A client of a record store can then send its write as the first request, without a read before it.
         release(&acquire_now(&client, &context.request(&format!("first{part}"))).await).await;
         let request = context.request(&part).with_op_timeout(OP_TIMEOUT);
         let rule = proxy.on(Requests::with(request.key().as_str()), 0, Action::Hold);
@@ -159,7 +159,7 @@ async fn withdrawal_is_remembered_for_a_long_time(context: CaseContext) {
             _ => drop(direct.break_lock(request.key(), &request.holder()).await.expect("break_lock")),
         }
         let end = now() + VERY_LATE;
-        // Other leases end in every possible way. None of them may make the store forget the first request.
+        // End other leases of this lock in every possible way. The store must still remember that it has to refuse the delayed request.
         let other = || context.short_request(&part);
         let broken = acquire_now(&direct, &other()).await;
         direct.break_lock(request.key(), &broken.holder()).await.expect("break_lock");
@@ -197,7 +197,7 @@ async fn reply_after_the_deadline_does_not_restore_a_lease(context: CaseContext)
         proxy.heal().await;
     });
     assert!(renewed.is_err(), "a renewal succeeded, although its reply arrived after the deadline");
-    assert!(lease.deadline().at() <= deadline, "a reply that arrived after the deadline extended it");
+    assert!(lease.deadline().at() <= deadline, "a late reply extended a deadline that had already passed");
     // The store has extended the lease, so the client must still release it.
     retry("the release", async || lease.release(now() + SOON).await).await;
     let info = inspect(&direct, &context.key("a")).await;
@@ -205,12 +205,12 @@ async fn reply_after_the_deadline_does_not_restore_a_lease(context: CaseContext)
     if has_failed {
         let next = wait_for(&direct, &context.request("unreleased")).granted("the lease expires").await.lease;
         let repeated = release(&unreleased).await;
-        assert_eq!(repeated, Release::AlreadyLost, "a release was repeated after another client had got the lock");
+        assert_eq!(repeated, Release::AlreadyLost, "wrong result of a repeated release of a lost lock");
         release(&next).await;
     }
 }
 
-/// The reply to one renewal or keep-alive arrives after the client has sent the next one. The next one never reaches the store.
+/// The reply to a renewal or keep-alive arrives after the client has sent its next request. That next request never reaches the store.
 async fn late_reply_does_not_confirm_a_later_renewal(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;

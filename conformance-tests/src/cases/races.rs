@@ -130,7 +130,7 @@ async fn waiter_notices_a_release_between_any_two_requests(context: CaseContext)
         let _ = tokio::time::timeout(NOTICED, context.queued(&direct, &part, 1)).await;
         release(&lease).await;
         proxy.heal().await;
-        let what = format!("the hand-over ({mode}) after a release during a slow reply to the waiter");
+        let what = format!("the hand-over ({mode}) of a lock released while the waiter's reply was delayed");
         release(&in_time(limit, &what, waiting.granted(&what)).await.lease).await;
         join_all(stays.iter().map(release)).await;
     }))

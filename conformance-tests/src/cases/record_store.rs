@@ -300,7 +300,7 @@ async fn full_batch_reports_the_outcome_of_each_change(context: CaseContext) {
     for (number, (row, outcome)) in rows.iter_mut().zip(outcomes).enumerate() {
         let reported = format!("change {number} of {count}, which swap_many reported as {outcome:?},");
         if let SwapOutcome::Written { version, .. } = outcome {
-            assert!(!is_stale(number), "{reported} expected an old version");
+            assert!(!is_stale(number), "{reported} must conflict, because it expected a stale version");
             (row.record, row.version) = (changes[number].next.clone(), version.expect("the record is in use"));
         }
         let stored = read(&store, &row.key).await;
@@ -339,14 +339,14 @@ async fn scan_returns_all_large_records(context: CaseContext) {
     }
 }
 
-/// Compares the clock readings of writes, conflicts and scans with the reading of a read.
+/// Checks that the replies to writes, conflicts and scans show the same clock as the reply to a read.
 async fn all_replies_show_the_same_clock(context: CaseContext) {
     let row = Row::new(&context, "a").await;
     let store = &row.store;
     let first = store.read(&row.key, now() + LIMIT).await.expect("read").reading.or_else(|| store.read_clock());
     let first = first.expect("neither a read nor the store itself shows the store's clock");
     for call in ["a write", "a conflict", "a scan", "a read of a missing record"] {
-        // A reading that shows the time of the last write is now wrong.
+        // Let time pass, so that the check fails if a reply shows the time of the last write instead of the current time.
         sleep(Duration::from_millis(350)).await;
         let start = now();
         let reading = match call {

@@ -54,7 +54,8 @@ async fn wait_through_a_fault(context: &CaseContext, round: &Round<'_>, [client,
     let second = wait_for(direct, &behind);
     second.queued(&behind).await;
     sleep(NOTICED).await;
-    // Forward a delayed request. Other faults can still hit a request of the hand-over.
+    // If the proxy has held back a request, forward it now. Other kinds of fault stay armed, and may hit a request during the
+    // hand-over.
     rule.resume();
     if rule.is_triggered() && round.action() == Action::Hold {
         deliver(&rule).await;
@@ -78,7 +79,7 @@ async fn wait_through_a_fault(context: &CaseContext, round: &Round<'_>, [client,
     round.expect_free(direct).await;
 }
 
-/// The locks are released while the client reconnects, and afterwards.
+/// The holder releases some locks while the waiters' client is reconnecting, and the other locks after it has reconnected.
 async fn waiters_are_notified_after_each_outage(context: CaseContext) {
     // A waiter that has missed the notification repeats its request only after five seconds (rule E5).
     let limit = Duration::from_secs(3) + context.hand_over_limit();
@@ -117,7 +118,7 @@ async fn failed_call_that_changed_the_store_is_in_doubt(context: CaseContext) {
         let proxy = context.proxy().await;
         let client = context.client_through(&proxy).await;
         for call in ["try_acquire", "acquire", "release", "withdraw", "break_lock"] {
-            // A stalled `break_lock` takes five seconds.
+            // Skip this combination, because a stalled `break_lock` takes five seconds to time out.
             if (call, action) == ("break_lock", Action::Stall) {
                 continue;
             }
@@ -235,7 +236,7 @@ async fn every_change_survives_a_restart(context: CaseContext) {
         }
     }
     if context.capabilities.lifetime == Lifetime::Lease {
-        // The renewals must move the expiry times by more than the check below tolerates.
+        // Wait before renewing, so that a lost renewal changes the expiry time by more than the tolerance of the check below.
         sleep(context.capabilities.lateness.min(OP_TIMEOUT) + NOTICED).await;
     }
     let renewed = now();
@@ -266,7 +267,8 @@ async fn every_change_survives_a_restart(context: CaseContext) {
 }
 
 async fn old_leases_are_lost_after_a_loss_of_data(context: CaseContext) {
-    // In an empty store, counters for sessions, entries and versions start at the same value again.
+    // Start with an empty store. The store's counters for sessions, entries and versions then repeat their values after the second loss
+    // of data, so old and new leases may get the same numbers.
     context.harness.lose_data().await.expect("the harness deletes all data");
     let one = context.client().await;
     let hold_all = async |client: &Client| {

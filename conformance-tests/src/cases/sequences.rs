@@ -45,7 +45,7 @@ async fn inspect_and_list_show_each_change(context: CaseContext) {
 
 const LOCKS: u64 = 20;
 const STEPS_PER_LOCK: usize = 50;
-/// A slow store gets through fewer steps in this time.
+/// The time limit for all sequences of a case. On a slow store, the case runs fewer steps.
 const PLAY_TIME: Duration = Duration::from_secs(4);
 
 async fn play(context: &CaseContext, focus: Focus) {
@@ -67,7 +67,7 @@ async fn play(context: &CaseContext, focus: Focus) {
         };
         for _ in (0..STEPS_PER_LOCK).take_while(|_| now() < end) {
             lock.step().await;
-            // Leave some time for the cases that run at the same time.
+            // Pause briefly, so that this case does not slow down the cases that run in parallel.
             sleep(Duration::from_millis(1)).await;
         }
         while let Some(waiter) = lock.queue.pop() {
@@ -79,7 +79,7 @@ async fn play(context: &CaseContext, focus: Focus) {
     }
 }
 
-/// One acquisition. Its label is its name in failure messages.
+/// One acquisition. Failure messages identify it by the request's label.
 struct Entry {
     client: usize,
     request: Request,
@@ -97,7 +97,7 @@ struct Waiter {
     call: JoinHandle<Result<Attempt>>,
 }
 
-/// The state that one lock must have.
+/// The expected state of one lock.
 struct Model<'a> {
     context: &'a CaseContext,
     clients: &'a [Client; 3],
@@ -127,7 +127,7 @@ impl Model<'_> {
     }
 
     fn succeeded<T>(&self, result: Result<T>) -> T {
-        result.unwrap_or_else(|error| self.fail(&format!("a call failed without a fault: {}", error.chain())))
+        result.unwrap_or_else(|error| self.fail(&format!("a call failed with no injected fault: {}", error.chain())))
     }
 
     fn note(&mut self, action: &str, entry: &Entry) {
@@ -150,7 +150,8 @@ impl Model<'_> {
         }
     }
 
-    /// A client may take until its next keep-alive to notice that one of its own entries was removed (rule V5).
+    /// Whether the case may break this entry. With sessions, the client that owns the entry must have no waiters, because that client
+    /// may not notice the removal until its next keep-alive (rule V5).
     fn may_break(&self, entry: &Entry) -> bool {
         self.context.capabilities.lifetime == Lifetime::Lease
             || self.queue.iter().all(|waiter| waiter.entry.client != entry.client)
@@ -280,7 +281,7 @@ impl Model<'_> {
                 let broken = self.any_client().break_lock(&self.key(), &entry.request.holder()).await;
                 self.check(self.succeeded(broken), "break_lock did not find a waiter");
                 self.hand_over(started).await;
-                // The removed waiter would rejoin the queue at an unknown time.
+                // Cancel the removed waiter, because it would otherwise rejoin the queue at an unpredictable time.
                 self.cancel(waiter).await;
             }
             1 => {
@@ -320,7 +321,7 @@ impl Model<'_> {
             let (first, last) = tokens(&holder.lease);
             self.check(
                 first == before.0 && last <= before.1,
-                &format!("the tokens {before:?} changed to {first} to {last}"),
+                &format!("the token range changed from {before:?} to ({first}, {last})"),
             );
             self.check_floor(&holder);
         }
@@ -355,7 +356,7 @@ impl Model<'_> {
         }
     }
 
-    /// Waits for the waiters that must now get the lock.
+    /// Checks that each waiter that is no longer blocked gets the lock, and adds these waiters to the holders.
     async fn hand_over(&mut self, started: Stopwatch) {
         let before = self.holders.len();
         while self.queue.first().is_some_and(|waiter| self.has_room_for(waiter.entry.request.mode())) {
@@ -380,7 +381,7 @@ impl Model<'_> {
         let mut by_token: Vec<_> = granted.iter().collect();
         by_token.sort_by_key(|holder| holder.lease.token());
         for holder @ Holder { entry, lease } in by_token {
-            self.check(lease.holder() == entry.request.holder(), "the lease has another holder id than its request");
+            self.check(lease.holder() == entry.request.holder(), "the lease and its request have different holder ids");
             let (first, last) = tokens(lease);
             if self.focus == Focus::Tokens {
                 let earlier = self.last_token;

@@ -185,7 +185,7 @@ async fn clean_up_keeps_the_entries_that_are_in_use(context: CaseContext) {
 async fn clean_up_deletes_the_entries_that_are_not_in_use(context: CaseContext) {
     let [one, two] = context.clients().await;
     let ttl = context.ttl(2_000);
-    // This lease keeps the session in use.
+    // Hold this lease throughout, so that the session stays alive and only the clean-up can delete the other entries.
     let stays = acquire_now(&one, &context.request_for("stays", ttl)).await;
     for mode in modes(&context, 2) {
         drop(

@@ -99,7 +99,7 @@ async fn grow_after_an_expiry(context: CaseContext) {
     release(&next.lease).await;
 }
 
-/// The store may let the token counter expire some time after the last grant.
+/// Detects a store whose token counter expires some time after the last grant and then starts over.
 async fn grow_after_a_long_pause(context: CaseContext) {
     let client = context.client().await;
     let mut order = TokenOrderCheck::default();

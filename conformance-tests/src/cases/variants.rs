@@ -6,8 +6,8 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Cases that use many locks at the same time add this to their time limits, because the calls delay each other. A waiter that has
-/// missed a notification is much later than this.
+/// Extra time for cases that use many locks at once, because their calls delay each other. These cases still detect a missed
+/// notification, because it delays a waiter by much more than this.
 pub(crate) const CROWDED: Duration = Duration::from_secs(1);
 
 pub(crate) fn permit(limit: u32) -> Mode {
@@ -26,7 +26,7 @@ pub(crate) fn rival(mode: Mode) -> Mode {
     if mode == Mode::Shared { Mode::Exclusive } else { mode }
 }
 
-/// Returns a part of a key that names a variant, so that failure messages show it.
+/// Turns a variant's name into a part of a lock key, so that the key in a failure message identifies the variant.
 pub(crate) fn key_of(variant: impl std::fmt::Debug) -> String {
     let text = format!("{variant:?}").to_lowercase();
     let words = text.split(|letter: char| !letter.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
@@ -49,7 +49,7 @@ pub(crate) enum Origin {
 }
 
 impl Origin {
-    /// Each origin in each mode. A permit lock has one permit.
+    /// Returns all supported combinations of an origin and a mode. The permit mode has a limit of 1.
     pub(crate) fn in_all_modes(context: &CaseContext) -> Vec<(Self, Mode)> {
         use Origin::{Acquire, AfterBreak, AfterExpiry, AfterRelease, RepeatedAcquire, RepeatedTry, Try};
         let mut origins = vec![Try, Acquire, RepeatedTry, RepeatedAcquire, AfterRelease, AfterBreak];
@@ -101,7 +101,8 @@ impl Origin {
     }
 }
 
-/// Checks that the store keeps a lease at least until the holder's deadline, as far as `inspect` shows it.
+/// Checks that the store keeps a lease at least until the holder's deadline. If `inspect` does not show the remaining time, checks only
+/// that the lease exists.
 pub(crate) async fn expect_stored(
     context: &CaseContext,
     client: &Client,

@@ -65,7 +65,7 @@ pub fn time_to_next_read(record: &Record, waiter: &HolderId, view: &ExpiryView) 
     Some(next.map_or(Duration::MAX, |next| next + Duration::from_millis(1)))
 }
 
-/// Estimates how fast a queue moves. A waiter that polls uses the estimate to read the record at about the time of its grant.
+/// Estimates how fast a queue moves. A polling waiter uses the estimate to read the record soon after it is granted the lock.
 #[derive(Debug, Default)]
 pub(super) struct QueueSpeed {
     /// When the waiter joined the queue, and its position at that time. The first waiter has position 1.
@@ -93,7 +93,7 @@ impl QueueSpeed {
     }
 }
 
-/// The newest lease is at least this old, even if the store's clock is not known exactly.
+/// Returns a lower bound for the age of the newest lease. The bound allows for the uncertainty of the store's clock.
 fn age_of_newest_lease(record: &Record, view: &ExpiryView) -> Duration {
     let granted = record.holders.iter().map(|holder| holder.entry.since).max().unwrap_or(u64::MAX);
     let uncertainty = view.now.latest.since(view.now.earliest);

@@ -131,7 +131,7 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
 
     /// How long [`wait_for_change`](Self::wait_for_change) usually sleeps. `None` if waiters are usually notified.
     ///
-    /// If a lock changes hands faster than this, its waiters read the record earlier.
+    /// If a lock changes hands more than once per interval, its waiters read the record before the interval ends.
     fn poll_interval(&self) -> Option<Duration> {
         match self.capabilities().wake {
             Wake::Poll(interval) => Some(interval),

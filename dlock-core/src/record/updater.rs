@@ -33,7 +33,8 @@ const CACHED: usize = 4096;
 /// How long conflicting updates are retried without backoff. Under contention, immediate retries succeed more often.
 const NO_PAUSE: Duration = Duration::from_millis(20);
 
-/// For this many conflicts, [`NO_PAUSE`] starts again whenever the lock changes hands. Some stores charge for each failed write.
+/// An update restarts its [`NO_PAUSE`] period whenever the lock gets a new exclusive holder, but only until the update has had this
+/// many conflicts. The limit exists because some stores charge for each failed write.
 const QUICK_RETRIES: u32 = 16;
 
 /// The maximum pause after a conflict. If the store is slow, the pause can be longer: see `SLOW_PAUSE`.
@@ -54,7 +55,8 @@ pub(super) enum Purpose {
     /// Renew a lease that has this TTL.
     Renew(Duration),
     Release {
-        /// Whether other tasks of this client probably want the lock. Their lease then has a range of tokens.
+        /// Whether other tasks of this client probably want the lock. The client assumes so if the lease has more than one token,
+        /// because it reserves extra tokens for its waiting tasks.
         is_still_wanted: bool,
     },
     /// Remove a holder or a waiter.
@@ -163,7 +165,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             // Renewals and releases retry immediately, so that they usually win against competing updates (rule E7).
             let may_pause = !matches!(purpose, Purpose::Renew(_) | Purpose::Release { .. });
             let now = self.clock.now();
-            // If the lock has just changed hands, the retries are not crowding out the holders' writes, so no pause is needed.
+            // Measure from the last hand-over. A recent hand-over shows that holders can still write, so this client need not pause.
             let elapsed = now.since(last_hand_over.1);
             if may_pause && was_read && elapsed >= NO_PAUSE {
                 let longest = MAX_PAUSE.max(now.since(sent) * SLOW_PAUSE);
@@ -180,13 +182,14 @@ impl<S: RecordStore> RecordUpdater<S> {
         }
     }
 
-    /// Keeps a client's acquire requests and releases from conflicting with each other. The client's next request for the same lock
-    /// waits briefly until the returned value is dropped.
+    /// Orders this client's acquire requests and releases for one lock, so that they don't conflict. The caller keeps the returned
+    /// value until its write has ended. The client's next acquire request waits for that write, but for at most [`MAX_PAUSE`].
     async fn begin_write<'a>(&'a self, key: &'a LockKey, purpose: Purpose, answer_by: Moment) -> Option<Write<'a>> {
         match purpose {
             Purpose::Renew(_) | Purpose::Remove | Purpose::Withdraw => return None,
             Purpose::Release { is_still_wanted: false } => return Some(self.order.begin(key)),
-            // The client is about to request the lock again. If it never paused, the writes of other clients would always conflict.
+            // This client is about to request the lock again. Delay that request, so that other clients have time to join the queue.
+            // Without the delay, their writes would always conflict.
             Purpose::Release { is_still_wanted: true } if !self.may_have_waiters(key) => {
                 return Some(self.order.begin(key).with_gap());
             }
@@ -202,7 +205,7 @@ impl<S: RecordStore> RecordUpdater<S> {
     }
 
     fn may_have_waiters(&self, key: &LockKey) -> bool {
-        // The cache does not contain a record while it is being updated.
+        // An update takes its record out of the cache while it runs. So if the record is not cached, assume that it has waiters.
         locked(&self.cache).peek(key).is_none_or(|snapshot| !snapshot.record.queue.is_empty())
     }
 

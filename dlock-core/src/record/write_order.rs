@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::SetOnce;
 
-/// If two writes of a client overlap, one of them fails, and its retry has to compete with other clients.
+/// Makes a client's write wait for its previous write to the same record. If the two writes overlapped, one would fail, and its retry
+/// would have to compete with other clients.
 ///
 /// Waiting only avoids conflicts. It is always safe to write without waiting, because each write is a compare-and-swap.
 #[derive(Debug)]
@@ -20,7 +21,7 @@ pub(super) struct WriteOrder {
 /// A write sets its signal when it ends. The value is the time at which the next write may start.
 type Signal = Arc<SetOnce<Moment>>;
 
-/// Timers can't measure shorter gaps than this.
+/// The client skips gaps that are shorter than this, because timers are not precise enough for them.
 const SHORTEST_GAP: Duration = Duration::from_millis(2);
 
 /// A write that has begun. Dropping this value lets the next write to the same record start.
@@ -29,7 +30,7 @@ pub(super) struct Write<'a> {
     key: &'a LockKey,
     previous: Option<Signal>,
     signal: Signal,
-    /// When the write began. `None` if no gap follows the write.
+    /// When the write began. Only [`with_gap`](Self::with_gap) sets this field, to calculate how long to delay the next write.
     begun: Option<Moment>,
 }
 

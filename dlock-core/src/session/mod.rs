@@ -81,7 +81,7 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     async fn close(&self) {}
 
     /// Lists all entries of a session. The `revision` and `metadata` of the returned entries may be missing, but
-    /// [`delete`](Self::delete) must accept the entries.
+    /// [`delete`](Self::delete) must be able to delete such entries.
     async fn entries(&self, session: &Self::Session) -> Result<Vec<QueueEntry>>;
 
     /// Appends the request's entry to the lock's queue. Returns the entry with its revision, and the queue.

@@ -261,7 +261,8 @@ local function acquire_usual(key, fence_key, id, ttl, label)
   local fence = try('GET', fence_key)
   if fence and (#fence ~= #now or fence >= now) then return nil end
   if try('SET', key, id .. '|' .. now .. '|' .. now .. '|' .. label, 'NX', 'GET', 'PX', ttl) then return nil end
-  -- Compare the lengths first, because converting text to a number is slow.
+  -- If the TTL is shorter than KEEP_TOKEN, also store the token in the fence key. Compare the lengths of the two strings first, because
+  -- converting text to a number is slow.
   if #ttl <= #KEEP_TOKEN and ttl - KEEP_TOKEN < 0 then try('SET', fence_key, now, 'PX', ttl + KEEP_TOKEN) end
   return now
 end
