@@ -312,7 +312,8 @@ async fn repeated_try_does_not_return_another_lease_of_its_client(context: CaseC
             matches!(attempt, Attempt::Held(_)),
             "a client got a lock that another of its tasks holds: {attempt:?}"
         );
-        release(&lease).await;
+        // The fault may have broken the connection just after the call returned.
+        retry("release", async || lease.release(now() + OP_TIMEOUT).await).await;
     })
     .await;
 }

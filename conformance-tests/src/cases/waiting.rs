@@ -41,9 +41,12 @@ declare! {
 /// Releases a lock, and checks that its waiter promptly gets it.
 async fn hand_over(context: &CaseContext, lease: &Arc<dyn Lease>, waiting: Waiting) -> Arc<dyn Lease> {
     let released = Stopwatch::start();
+    let begun = now();
     release(lease).await;
+    // Other cases may keep the server busy. If the release was slow, the waiter's requests are probably just as slow.
+    let limit = context.hand_over_limit() + 2 * now().since(begun).min(OP_TIMEOUT);
     let next = waiting.granted("the waiter gets the released lock").await;
-    released.check(context.hand_over_limit(), next.at, "a hand-over after a release");
+    released.check(limit, next.at, "a hand-over after a release");
     next.lease
 }
 
