@@ -37,7 +37,7 @@ pub(crate) fn is_token_old(error: &EtcdError) -> bool {
 }
 
 /// Whether the server rejects all writes because its database is full.
-fn is_full(error: &EtcdError) -> bool {
+pub(crate) fn is_full(error: &EtcdError) -> bool {
     matches!(error, EtcdError::GRpcStatus(status) if status.message().contains("database space exceeded"))
 }
 

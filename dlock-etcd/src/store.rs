@@ -2,7 +2,7 @@
 
 use crate::config::Settings;
 use crate::connection::Connection;
-use crate::error::{LEASE_GONE, from_etcd, is_lease_gone, is_token_old, is_too_long};
+use crate::error::{LEASE_GONE, from_etcd, is_full, is_lease_gone, is_token_old, is_too_long};
 use crate::names::not_shared;
 use crate::session::EtcdSession;
 use crate::watches::Watches;
@@ -374,7 +374,8 @@ impl SessionStore for EtcdStore {
             let options = PutOptions::new().with_lease(lease);
             let mark = TxnOp::put(self.names.mark(&format!("{lease:x}")), "", Some(options));
             match self.txn(Txn::new().and_then([mark])).await {
-                Err(error) if !is_lease_gone(&error) => {
+                // If the session has ended or the database is full, the server also refuses the late request.
+                Err(error) if !is_lease_gone(&error) && !is_full(&error) => {
                     // Ignore permanent errors, so that a user without permission to write the marker key can still break the lock.
                     let error = from_etcd(error);
                     if error.is_retryable() {

@@ -33,6 +33,7 @@ async fn full_database_is_unavailable_and_the_error_says_what_to_do() {
     let server = EtcdServer::start_with(&EtcdOptions { quota: Some(1_000_000), ..EtcdOptions::default() });
     let (hasty, patient) = clients(&server.url()).await;
     let held = patient.lock("held").acquire().await.unwrap();
+    let broken = patient.lock("broken").acquire().await.unwrap();
     let filler = "x".repeat(100_000);
     while server.etcdctl().args(["put", "filler", &filler]).output().unwrap().status.success() {}
 
@@ -41,6 +42,7 @@ async fn full_database_is_unavailable_and_the_error_says_what_to_do() {
     let error = patient.lock("nobody-has-it").try_acquire().await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("--auto-compaction-retention"), "{}", error.chain());
     held.release().await.expect("locks can be released while the database is full");
+    assert!(patient.break_lock("broken", &broken.holder()).await.expect("locks can be broken while it is full"));
 
     // The error message and docs/OPERATING.md recommend these steps.
     let status = server.ctl(&["endpoint", "status", "-w", "json"]);

@@ -79,7 +79,7 @@ fn pause(request: &Request, lock: &LockInfo, in_front_expires_in: Option<Duratio
     // A holder without a token is a non-dlock client.
     let is_foreign = lock.holders.iter().any(|holder| holder.token.is_none());
     let longest = (request.ttl().get() / 3).min(if is_foreign { ASK_AGAIN_FOREIGN } else { ASK_AGAIN });
-    // The lock may become free when a lease or the queue entry in front of this waiter expires.
+    // The lock may become free when a lease or a queue entry in front of this waiter expires.
     let expiries = lock.holders.iter().filter_map(|holder| holder.remaining).chain(in_front_expires_in);
     expiries.map(|left| left + Duration::from_millis(2)).fold(longest, Duration::min)
 }

@@ -14,7 +14,7 @@ pub(crate) enum Answer {
     },
     /// The lock is held, and the request was not added to the queue.
     Held(LockInfo),
-    /// The request has been queued. The duration says when the queue entry in front of this waiter expires, counted from now.
+    /// The request has been queued. The duration is the time until a queue entry in front of this waiter expires.
     Waiting(LockInfo, Option<Duration>),
     /// This id is no longer a holder or a waiter, because it was removed.
     Gone,

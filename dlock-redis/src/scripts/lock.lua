@@ -219,9 +219,9 @@ local function run(key, fence_key, id, name, ttl, options)
     call('PEXPIRE', queue, QUEUE_DURATION)
     call('PEXPIRE', waiters, QUEUE_DURATION)
     fence_duration = max(fence_duration, QUEUE_DURATION)
-    -- If the waiter in front has crashed, this waiter may get the lock once that entry expires.
+    -- If the first waiter or the waiter in front has crashed, this waiter may get the lock once that entry expires.
     local in_front = waiter_in_front()
-    return {'waiting', in_front and in_front.expiry - now or false, describe()}
+    return {'waiting', first and in_front and math.min(first.expiry, in_front.expiry) - now or false, describe()}
   end
   local is_done, reply = pcall(change)
 
