@@ -23,6 +23,8 @@ pub(crate) enum Flag {
     Alone,
     /// The case takes more than two seconds. Quick mode skips it.
     Slow,
+    /// The case sleeps for longer than most other cases take together, so it starts first.
+    First,
 }
 
 /// What a case requires of the backend or the harness.
@@ -105,6 +107,10 @@ impl Case {
 
     pub(crate) fn is_slow(&self) -> bool {
         self.flags.contains(&Flag::Slow)
+    }
+
+    pub(crate) fn starts_first(&self) -> bool {
+        self.flags.contains(&Flag::First)
     }
 
     /// Returns the requirement that this case tests, and the usual cause of a failure.

@@ -26,7 +26,7 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     let mut cases = cases();
     // Start the slow cases first. The cases that must run alone come last. Within that last group, the slow cases run at the end,
     // because they leave a lot of data in the store.
-    cases.sort_by_key(|case| (case.runs_alone(), case.is_slow() == case.runs_alone()));
+    cases.sort_by_key(|case| (!case.starts_first(), case.runs_alone(), case.is_slow() == case.runs_alone()));
     let trials = cases.into_iter().map(|case| match &made {
         Ok((capabilities, harness)) => {
             let skipped = (is_quick && case.is_slow()).then(|| "slow".to_owned());

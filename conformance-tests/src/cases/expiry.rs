@@ -1,7 +1,9 @@
 //! Checks that each lease and queue entry expires at the right time. The cases vary the mode, how the client got the lease, and what
 //! other clients do to the same lock.
 
+use super::late_requests::expect_late_request_is_refused;
 use super::variants::{CROWDED, Origin, expect_stored, key_of, modes, permit, rival};
+use crate::Fault;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, NOTICED, PATIENCE, acquire_now, eventually, expect_held, expect_holders, inspect, list, now,
@@ -10,12 +12,14 @@ use crate::context::{
 use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, Clock, ErrorKind, Lifetime, Mode, Request, Ttl};
 use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use std::time::Duration;
 
 declare! {
     expiry:
     every_kind_of_lease_ends_after_its_deadline Slow [OwnTtl, QuickExpiry];
     every_kind_of_lease_gets_its_whole_ttl [OwnTtl, QuickExpiry, Remaining];
+    data_of_a_lock_lasts_as_long_as_its_entries First Slow [];
     longest_ttl_is_granted_in_full_or_refused Slow [];
     short_ttl_of_a_neighbour_does_not_shorten_other_entries Slow [OwnTtl, Waiters];
     calls_of_other_clients_do_not_extend_a_lease Slow [OwnTtl, QuickExpiry];
@@ -295,46 +299,150 @@ async fn expired_entries_are_not_shown(context: CaseContext) {
     release(&stays).await;
 }
 
-/// An entry expires while another entry with a long TTL keeps the lock's data in the store. The next call is the first one to find the
-/// expired entry.
+/// What happens to the first holder of a lock before the lock's other entry expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FirstHolder {
+    Stays,
+    Releases,
+    /// The holder's lease expires too, so no call removes an entry or hands the lock over.
+    Expires,
+}
+
+/// A lock has a holder and a second entry, which expires. The next call is the first one to find the expired entry.
 async fn first_call_after_an_expiry_ignores_the_expired_entry(context: CaseContext) {
+    use FirstHolder::{Expires, Releases, Stays};
     let [one, crashes, three] = context.clients().await;
     let mut variants = Vec::new();
-    for mode in modes(&context, 2) {
-        for (has_waited, is_released) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut next = if is_released { modes(&context, 3) } else { vec![mode] };
-            // Skip variants that don't apply. An exclusive lock can't have a second holder, and blocks the next request until it is
-            // released. The permit lock has a free permit, so no client would wait for it.
-            next.retain(|_| mode != Mode::Exclusive || has_waited && is_released);
-            next.retain(|_| mode != permit(2) || !has_waited);
-            variants.extend(next.into_iter().map(|next| (mode, has_waited, is_released, next)));
+    for first in [Stays, Releases, Expires] {
+        // The second client must wait if the lock has one permit, and gets a lease if the lock has two.
+        let waits = modes(&context, 1).into_iter().map(|mode| (mode, true));
+        let holds = modes(&context, 2).into_iter().filter(|mode| *mode != Mode::Exclusive).map(|mode| (mode, false));
+        for (mode, has_waited) in waits.chain(holds) {
+            let mut next = if first == Stays { vec![mode] } else { modes(&context, 3) };
+            // Skip the variants in which the first holder blocks the next request.
+            next.retain(|_| first != Stays || mode == Mode::Shared || !has_waited);
+            variants.extend(next.into_iter().map(|next| (mode, has_waited, first, next)));
         }
     }
     let ttl = context.ttl(1_000);
-    let ready = join_all(variants.iter().map(async |variant @ &(mode, has_waited, is_released, _)| {
+    let ready = join_all(variants.iter().map(async |variant @ &(mode, has_waited, first, _)| {
         let part = key_of(variant);
-        let long = acquire_now(&one, &context.request(&part).with_mode(mode)).await;
+        let request = if first == Expires { context.request_for(&part, ttl) } else { context.request(&part) };
+        let lease = acquire_now(&one, &request.with_mode(mode)).await;
         let short = context.request_for(&part, ttl).with_mode(if has_waited { rival(mode) } else { mode });
         let waiting = wait_for(&crashes, &short);
         waiting.queued(&short).await;
         waiting.abort().await;
-        if is_released {
-            release(&long).await;
+        if first == Releases {
+            release(&lease).await;
         }
-        long
+        lease
     }));
     let leases = ready.await;
     context.harness.crash(crashes).await;
     sleep(context.expiry_limit(ttl) + NOTICED).await;
-    for (index, (variant @ &(mode, has_waited, _, next), long)) in variants.iter().zip(leases).enumerate() {
+    for (index, (variant @ &(mode, has_waited, first, next), lease)) in variants.iter().zip(leases).enumerate() {
         let request = context.request(&key_of(variant)).with_mode(next);
         let call = || if index % 2 == 0 { three.try_acquire(&request) } else { three.acquire(&request) };
         let entry = if has_waited { "waiter" } else { "holder" };
-        let what = format!("a request ({next}) after the expiry of a {entry} ({mode} lock)");
+        let what = format!("a request ({next}) after the expiry of a {entry} ({mode} lock, first holder: {first:?})");
         match within(PATIENCE / 10, &format!("{what} gets the lock"), with_retries(call)).await {
             Ok(Attempt::Acquired(lease)) => drop(release(&lease).await),
             other => panic!("{what} must get the lock, but returned {other:?}"),
         }
-        release(&long).await;
+        release(&lease).await;
     }
+}
+
+/// This pause is longer than two lifetimes of a queue entry (rule E5), but shorter than the TTL of [`CaseContext::request`].
+const LONG_PAUSE: Duration = Duration::from_secs(32);
+
+/// A store may keep a lock's entries in a key, a set or an index that has its own TTL. `inspect` does not show this TTL, so the case
+/// has to wait.
+async fn data_of_a_lock_lasts_as_long_as_its_entries(context: CaseContext) {
+    let withdrawn_id_lasts = async {
+        if context.can(Fault::Proxy)
+            && context.can(Fault::LateRequests)
+            && context.capabilities.lifetime == Lifetime::Lease
+        {
+            expect_late_request_is_refused(&context, &context.client().await, ("withdraw", false), LONG_PAUSE).await;
+        }
+    };
+    tokio::join!(leases_last(&context), queues_last(&context), withdrawn_id_lasts);
+}
+
+async fn leases_last(context: &CaseContext) {
+    /// Limits the load on the store, so that this case does not slow down the cases that run in parallel.
+    const AT_ONCE: usize = 10;
+    let [one, two] = context.clients().await;
+    let mut origins = Origin::in_all_modes(context);
+    let expires_quickly = context.expiry_limit(context.short_ttl()) < LONG_PAUSE / 8;
+    origins.retain(|(origin, _)| expires_quickly || *origin != Origin::AfterExpiry);
+    let variants = origins.into_iter().flat_map(|(origin, mode)| [(origin, mode, false), (origin, mode, true)]);
+    let held = stream::iter(variants).map(async |variant @ (origin, mode, is_renewed)| {
+        let request = context.request(&key_of(variant)).with_mode(mode);
+        let lease = origin.lease(context, [&one, &two], &request).await;
+        if is_renewed {
+            renew(&lease).await.expect("a renewal");
+        }
+        (variant, lease)
+    });
+    let held: Vec<_> = held.buffer_unordered(AT_ONCE).collect().await;
+    sleep(LONG_PAUSE).await;
+    let listed = list(&two, context.prefix()).await;
+    let checks =
+        stream::iter(held).for_each_concurrent(AT_ONCE, async |(variant @ (origin, mode, is_renewed), lease)| {
+            let next = context.request(&key_of(variant)).with_mode(rival(mode));
+            let key = next.key();
+            let what = format!("a lease ({mode}, origin: {origin:?}, renewed: {is_renewed})");
+            let is_stored = inspect(&two, key).await.holders.iter().any(|holder| holder.id == lease.holder());
+            // A lease from a hand-over may last only as long as the waiter's queue entry (rule E6).
+            let left = lease.deadline().at().since(now());
+            if left > CROWDED {
+                assert!(
+                    is_stored,
+                    "{what} vanished from the store within {LONG_PAUSE:?}, but is valid for another {left:.1?}"
+                );
+                assert!(listed.iter().any(|info| info.key == *key), "after {LONG_PAUSE:?}, list omits {what}");
+            }
+            release(&lease).await;
+            let next = wait_for(&two, &next).granted(&format!("another client gets the lock after {what}")).await.lease;
+            assert!(
+                next.token() > lease.last_token(),
+                "the token counter started over within {LONG_PAUSE:?} of {what}"
+            );
+            release(&next).await;
+        });
+    checks.await;
+}
+
+async fn queues_last(context: &CaseContext) {
+    let [holds, one, two] = context.clients().await;
+    join_all(modes(context, 1).into_iter().map(async |mode| {
+        let part = key_of(("queue", mode));
+        let queue = async || {
+            let mut ids = waiters(&holds, &context.key(&part)).await;
+            if !context.capabilities.fifo {
+                ids.sort();
+            }
+            ids
+        };
+        let lease = acquire_now(&holds, &context.request(&part).with_mode(rival(mode))).await;
+        let mut calls = Vec::new();
+        for client in [&one, &two] {
+            calls.push(wait_for(client, &context.request(&part).with_mode(mode)));
+            context.queued(&holds, &part, calls.len()).await;
+        }
+        let before = queue().await;
+        sleep(LONG_PAUSE).await;
+        assert_eq!(
+            queue().await,
+            before,
+            "live waiters ({mode}) lost their queue entries within {LONG_PAUSE:?} (left: now, right: before)"
+        );
+        release(&lease).await;
+        let what = format!("a waiter ({mode}) gets the lock after {LONG_PAUSE:?}");
+        join_all(calls.into_iter().map(async |call| release(&call.granted(&what).await.lease).await)).await;
+    }))
+    .await;
 }

@@ -4,8 +4,8 @@ use super::inject::{SOON, deliver, for_first_requests, retry};
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, inspect, is_unused, now, release, sleep,
-    wait_for, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, inspect, is_unused, now, release,
+    sleep, wait_for, within,
 };
 use crate::proxy::{Action, Direction, Requests};
 use dlock_core::{Attempt, Clock, Effect, Lifetime, LocksBuilder, Release};
@@ -143,38 +143,46 @@ const VERY_LATE: Duration = Duration::from_millis(15_500);
 
 async fn withdrawal_is_remembered_for_a_long_time(context: CaseContext) {
     let direct = context.client().await;
-    join_all([("withdraw", false), ("withdraw", true), ("break_lock", true)].map(async |(call, is_repeated)| {
-        let part = key_of((call, is_repeated));
-        let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
-        // Use another lock first. A client of a record store can then send its write as the first request, without a read before it.
-        release(&acquire_now(&client, &context.request(&format!("first{part}"))).await).await;
-        let request = context.request(&part).with_op_timeout(OP_TIMEOUT);
-        let rule = proxy.on(Requests::with(request.key().as_str()), 0, Action::Hold);
-        if client.try_acquire(&request).await.is_err() && is_repeated {
-            drop(retry("try_acquire", async || client.try_acquire(&request).await).await);
-        }
-        match call {
-            "withdraw" => retry("withdraw", async || client.withdraw(&request).await).await,
-            _ => drop(direct.break_lock(request.key(), &request.holder()).await.expect("break_lock")),
-        }
-        let end = now() + VERY_LATE;
-        // End other leases of this lock in every possible way. The store must still remember that it has to refuse the delayed request.
-        let other = || context.short_request(&part);
-        let broken = acquire_now(&direct, &other()).await;
-        direct.break_lock(request.key(), &broken.holder()).await.expect("break_lock");
-        direct.withdraw(&other()).await.expect("withdraw");
-        release(&acquire_now(&direct, &other()).await).await;
-        if is_repeated {
-            let _expires = acquire_now(&direct, &other()).await;
-        }
-        sleep(end.since(now())).await;
-        deliver(&rule).await;
-        let info = inspect(&direct, request.key()).await;
-        let is_back = info.holders.iter().any(|holder| holder.id == request.holder());
-        assert!(!is_back, "a request arrived {VERY_LATE:?} after {call}, and took the lock: {info:?}");
-    }))
-    .await;
+    let variants = [("withdraw", false), ("withdraw", true), ("break_lock", true)];
+    join_all(variants.map(|variant| expect_late_request_is_refused(&context, &direct, variant, VERY_LATE))).await;
+}
+
+/// Holds back an acquire request, removes its holder id with `call`, and delivers the request after `delay`.
+pub(super) async fn expect_late_request_is_refused(
+    context: &CaseContext,
+    direct: &Client,
+    (call, is_repeated): (&str, bool),
+    delay: Duration,
+) {
+    let part = key_of((call, is_repeated));
+    let proxy = context.proxy().await;
+    let client = context.client_through(&proxy).await;
+    // Use another lock first. A client of a record store can then send its write as the first request, without a read before it.
+    release(&acquire_now(&client, &context.request(&format!("first{part}"))).await).await;
+    let request = context.request(&part).with_op_timeout(OP_TIMEOUT);
+    let rule = proxy.on(Requests::with(request.key().as_str()), 0, Action::Hold);
+    if client.try_acquire(&request).await.is_err() && is_repeated {
+        drop(retry("try_acquire", async || client.try_acquire(&request).await).await);
+    }
+    match call {
+        "withdraw" => retry("withdraw", async || client.withdraw(&request).await).await,
+        _ => drop(direct.break_lock(request.key(), &request.holder()).await.expect("break_lock")),
+    }
+    let end = now() + delay;
+    // End other leases of this lock in every possible way. The store must still remember that it has to refuse the delayed request.
+    let other = || context.short_request(&part);
+    let broken = acquire_now(direct, &other()).await;
+    direct.break_lock(request.key(), &broken.holder()).await.expect("break_lock");
+    direct.withdraw(&other()).await.expect("withdraw");
+    release(&acquire_now(direct, &other()).await).await;
+    if is_repeated {
+        let _expires = acquire_now(direct, &other()).await;
+    }
+    sleep(end.since(now())).await;
+    deliver(&rule).await;
+    let info = inspect(direct, request.key()).await;
+    let is_back = info.holders.iter().any(|holder| holder.id == request.holder());
+    assert!(!is_back, "a request arrived {delay:?} after {call}, and took the lock: {info:?}");
 }
 
 async fn reply_after_the_deadline_does_not_restore_a_lease(context: CaseContext) {

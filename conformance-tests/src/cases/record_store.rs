@@ -2,12 +2,16 @@
 
 use super::inject::retry;
 use super::tokens::clock_passes;
+use super::variants::CROWDED;
 use crate::Fault;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
-use crate::context::{CaseContext, Client, NOTICED, acquire_now, joined, now, sleep};
-use dlock_core::record::{Change, ClockReading, Record, SwapOutcome};
-use dlock_core::{Clock, LockKey};
+use crate::context::{
+    CaseContext, Client, NOTICED, PATIENCE, acquire_now, in_time, joined, now, release, renew, sleep,
+};
+use crate::proxy::Direction;
+use dlock_core::record::{Change, ClockReading, Entry, Record, SwapOutcome, Waiter};
+use dlock_core::{HolderId, LockKey};
 use futures_util::TryStreamExt;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -22,10 +26,12 @@ declare! {
     batch_writes_each_record_only_once [Can(RecordStore)];
     full_batch_reports_the_outcome_of_each_change [Can(RecordStore)];
     conflict_returns_the_current_record [Can(RecordStore)];
+    waiter_is_woken_by_a_grant_at_any_time [Can(RecordStore), Event];
     records_of_any_size_are_kept [Can(RecordStore)];
     scan_returns_all_large_records Alone [Can(RecordStore)];
     clock_readings_are_right [Can(RecordStore)];
     all_replies_show_the_same_clock [Can(RecordStore)];
+    clock_readings_allow_for_slow_replies Slow [Can(RecordStore), Can(Proxy)];
 }
 
 /// A key and its stored record.
@@ -400,7 +406,7 @@ async fn clock_readings_are_right(context: CaseContext) {
         Some(read)
     };
     let first = reading().await.expect("neither a read nor the store itself shows the store's clock");
-    Clock::system().sleep(Duration::from_millis(1_500)).await;
+    sleep(Duration::from_millis(1_500)).await;
     let second = reading().await.expect("the store's clock");
     let slack = first.granularity + row.store.clock_margin() + Duration::from_millis(20);
     let shown = second.at.since(first.at);
@@ -416,4 +422,77 @@ async fn clock_readings_are_right(context: CaseContext) {
         "unix_micros must count microseconds since 1970, but it is {}",
         second.unix_micros
     );
+}
+
+/// All of a client's replies are slow. If its clock readings hide this delay, the client underestimates the store's time, and writes an
+/// expiry time that is too early.
+async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
+    let store = store(&context).await;
+    let key = context.key("a");
+    let read = async || {
+        let found = store.read(&key, now() + LIMIT).await.expect("read");
+        (found.reading.or_else(|| store.read_clock()), found.record)
+    };
+    let granularity = read().await.0.map_or(Duration::ZERO, |reading| reading.granularity);
+    let slack = granularity + store.clock_margin() + Duration::from_millis(20);
+    // The delay must be longer than the slack. With a coarse clock, the case would take too long.
+    if slack > 2 * NOTICED {
+        return;
+    }
+    let proxy = context.proxy().await;
+    let slow = context.client_with_timeout(&proxy, PATIENCE).await;
+    let delay = slack + NOTICED;
+    proxy.delay(Direction::Down, delay);
+    // The TTL is short, because the holder's deadline is 1% of the TTL before the expiry (rule V1).
+    let lease = acquire_now(&slow, &context.request_for("a", context.ttl(10_000)).with_op_timeout(PATIENCE)).await;
+    for is_renewed in [false, true] {
+        // On a busy machine, the renewal may fail because the lease has expired.
+        if is_renewed && renew(&lease).await.is_err() {
+            break;
+        }
+        let (Some(reading), record) = read().await else { break };
+        let Some(holder) = record.holder(&lease.holder()) else { break };
+        let early = lease.deadline().at().since(reading.received).saturating_sub(holder.expires.since(reading.at));
+        assert!(
+            early <= slack,
+            "each reply took {delay:.1?}, and the client wrote an expiry time {early:.1?} before its own deadline"
+        );
+    }
+    proxy.heal().await;
+    release(&lease).await;
+}
+
+/// The case acts as the waiter, so that it can choose when to call `wait_for_change`.
+async fn waiter_is_woken_by_a_grant_at_any_time(context: CaseContext) {
+    let client = context.client().await;
+    let store = store(&context).await;
+    for when in ["before", "during"] {
+        let key = context.key(when);
+        let lease = acquire_now(&client, &context.request(when)).await;
+        let id = HolderId::random();
+        let subscription = store.notifier().subscribe(id.clone());
+        let (mut record, version) =
+            read(&store, &key).await.expect("a lock is held, but the store has no record of it");
+        let holder = &record.holders[0];
+        let entry = Entry { id: id.clone(), origin: store.origin(), ..holder.entry.clone() };
+        record.queue.push(Waiter { entry, alive_until: holder.expires });
+        let since =
+            swap(&store, &key, Some(&version), &record).await.expect("a swap with the present version was refused");
+        let is_woken = async {
+            tokio::select! {
+                () = subscription.notified() => {}
+                _ = store.wait_for_change(&key, &id, Some(&since), 2 * LIMIT) => {}
+            }
+        };
+        let mut is_woken = std::pin::pin!(is_woken);
+        // A store may wake a waiter without a reason.
+        let is_woken_early = when == "during" && tokio::time::timeout(NOTICED / 2, &mut is_woken).await.is_ok();
+        release(&lease).await;
+        if !is_woken_early {
+            sleep(NOTICED / 5).await;
+            let what = format!("waking a waiter that got the lock {when} its call to wait_for_change");
+            in_time(context.hand_over_limit() + CROWDED, &what, is_woken).await;
+        }
+        client.break_lock(&key, &id).await.expect("break_lock");
+    }
 }

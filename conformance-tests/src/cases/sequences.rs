@@ -314,7 +314,11 @@ impl Model<'_> {
             let attempt = self.returned(self.call(&holder.entry), "a repeated request waits for its own lease").await;
             match self.succeeded(attempt) {
                 Attempt::Acquired(lease) if lease.holder() == holder.lease.holder() => holder.lease = lease,
-                other => self.fail(&format!("a repeated request must return the same lease, not {other:?}")),
+                other => {
+                    let call = if holder.entry.may_wait { "acquire" } else { "try_acquire" };
+                    let (mode, position, count) = (holder.entry.request.mode(), index + 1, self.holders.len() + 1);
+                    self.fail(&format!("a repeated {call} ({mode}) by holder {position} of {count} must return the holder's own lease, not {other:?}"))
+                }
             }
         }
         if self.focus == Focus::Tokens {

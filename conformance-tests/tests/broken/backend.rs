@@ -575,7 +575,7 @@ impl LockBackend for Backend {
         if is_blocked {
             return Ok(Attempt::Held(LockInfo::free(request.key().clone())));
         }
-        if self.has(Flaw::ExpiredHoldersDisagree)
+        if (self.has(Flaw::ExpiredHoldersDisagree) || self.has(Flaw::ExpiredWaitersDisagree))
             && let Some(other) =
                 self.store.modes(request.key()).into_iter().find(|other| !request.mode().agrees_with(*other))
         {

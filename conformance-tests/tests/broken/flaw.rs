@@ -21,6 +21,7 @@ flaws! {
     // Granting of locks.
     RaceLost, OwnLocksDoNotCount, ExpiredLockForAllWaiters, ExclusiveIsShared, SharedIsExclusive, OnePermitTooMany,
     DisagreementIgnored, ReadersOvertake, HandOverSkipsBlockedWaiters, EachProcessForItself, PermitFreedTwice, PermitTakenTwice, ExpiredHoldersDisagree,
+    ExpiredWaitersDisagree,
     // Keys.
     LowerCase, CutKey, SwallowedSlash, NestedKeys, EmojiAreEqual, KeysByChecksum, EscapedKeyCut, ListCutsLongKeys,
     QueueNamedLikeALock,
@@ -29,6 +30,7 @@ flaws! {
     RenewalLastsLikeAQueueEntry, AnyReaderRenews, RenewTakesOver, RenewRevives, LateRenewRevives, RenewalIgnoresBreak,
     RenewalForgetsTheMode, ReadersShareAnExpiry, RenewsForever, LocksShareADeadline, ClientWallClock,
     NewWaiterExtendsTheHolder, TryShortensTheLease, TryTakesOverHalfway, ReadersShareTheLongestTtl, RestartUndoesRenewals,
+    QueueExpiresAfterTheLastJoin, KeyKeepsTheTtlOfTheQueueEntry,
     // Holders that trust their lease for too long.
     ValidFromReply, RenewalValidFromReply, ValidFromTheStartOfTheWait, HandOverBelievedLonger, LateGrantBelieved,
     LostByReplyOnly, UnansweredRenewalExtends,
@@ -55,7 +57,7 @@ flaws! {
     VersionsCountedPerKey, VersionIsAHash, VersionComparedByPrefix, VersionFromSecondRequest, BatchCountsByKey,
     SwapReadsThenWrites, SwapWithoutCondition, RecordLimitedTo64K, ClockInMilliseconds, IdleRecordsRemoved,
     IdleRecordsRemovedSoon, DuplicateCounts, VersionsStartOver, BatchResultsSorted, BatchCutShort, ConflictReturnsOwnRecord,
-    WriteShowsTheEarlierTime,
+    WriteShowsTheEarlierTime, ClockSentAfterReply,
     // Failed connections and servers.
     RetryLocksItselfOut, RetryTakesOwnLock, RetryRevivesItsLease, DoubtNotReported, AcquireInDoubtLeft,
     SecondErrorHidesTheFirst, WithdrawalDisturbsOthers, LostReleaseForgotten, LostReleaseIsLoss, LostUndoForgotten,

@@ -176,7 +176,7 @@ impl Suite for Harness {
     }
 
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
-        let records = Records(self.store.clone()).proxied_client(proxy, op_timeout).await?;
+        let records = Records(self.store.behind_proxy()).proxied_client(proxy, op_timeout).await?;
         Ok(self.with_flaw(records, Some(proxy)))
     }
 

@@ -28,6 +28,8 @@ pub(crate) struct Store {
     flaw: Option<Flaw>,
     shared: Arc<StoreState>,
     notifier: WaiterNotifier,
+    /// How far this client's clock readings are behind the store's clock.
+    lag: Duration,
 }
 
 #[derive(Debug)]
@@ -93,7 +95,13 @@ impl Store {
             unlisted: Mutex::default(),
             added_permits: AtomicU32::new(0),
         };
-        Self { flaw, shared: Arc::new(shared), notifier: WaiterNotifier::default() }
+        Self { flaw, shared: Arc::new(shared), notifier: WaiterNotifier::default(), lag: Duration::ZERO }
+    }
+
+    /// Returns the view of a client whose replies are slow.
+    pub(crate) fn behind_proxy(&self) -> Self {
+        let lag = if self.has(Flaw::ClockSentAfterReply) { Duration::from_millis(250) } else { Duration::ZERO };
+        Self { lag, ..self.clone() }
     }
 
     pub(crate) fn connect(&self) -> Self {
@@ -178,15 +186,31 @@ impl Store {
         self.shared.added_permits.load(Ordering::SeqCst)
     }
 
-    /// The modes of all holders in the lock's record, including expired holders.
+    /// The modes of all holders in the lock's record, including expired holders. With [`Flaw::ExpiredWaitersDisagree`], returns
+    /// the modes of all waiters instead.
     pub(crate) fn modes(&self, key: &LockKey) -> Vec<Mode> {
         let row = self.with(|table| table.rows.get(key.as_str()).cloned());
         let record = row.and_then(|row| Record::decode(row.record.as_bytes()).ok()).unwrap_or_default();
+        if self.has(Flaw::ExpiredWaitersDisagree) {
+            return record.queue.iter().map(|waiter| waiter.entry.mode).collect();
+        }
         record.holders.iter().map(|holder| holder.entry.mode).collect()
     }
 
     fn snapshot(&self, row: Option<&Row>) -> Result<Snapshot<u64>> {
-        Snapshot::decode(row.map(|row| (row.version, &row.record)), None)
+        let mut snapshot = Snapshot::decode(row.map(|row| (row.version, &row.record)), None)?;
+        let is_older_than = |since: u64, seconds: u64| since + seconds * 1_000_000 < unix_micros();
+        let Record { holders, queue, .. } = &mut snapshot.record;
+        if self.has(Flaw::QueueExpiresAfterTheLastJoin)
+            && queue.iter().all(|waiter| is_older_than(waiter.entry.since, 20))
+        {
+            queue.clear();
+        }
+        if self.has(Flaw::KeyKeepsTheTtlOfTheQueueEntry) {
+            let waited = self.shared.waited.lock().unwrap();
+            holders.retain(|holder| !waited.contains_key(&holder.entry.id) || !is_older_than(holder.entry.since, 15));
+        }
+        Ok(snapshot)
     }
 
     fn next_version(&self, table: &mut Table, present: Option<&Row>, text: &str) -> u64 {
@@ -322,7 +346,7 @@ impl RecordStore for Store {
         let at = match self.flaw {
             Some(Flaw::ClientWallClock) => unix_micros,
             Some(Flaw::ClockInMilliseconds) => micros(now) / 1000,
-            _ => micros(now),
+            _ => micros(now - self.lag),
         };
         let granularity = Duration::from_micros(1);
         Some(ClockReading { at: StoreTime(at), granularity, unix_micros, sent: now, received: now })

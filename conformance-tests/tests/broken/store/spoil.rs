@@ -21,6 +21,10 @@ impl Store {
                     holder.floor = waited.get(&holder.entry.id).copied().unwrap_or(holder.floor);
                 }
             }
+            Flaw::KeyKeepsTheTtlOfTheQueueEntry => {
+                let waiters = next.queue.iter().map(|waiter| (waiter.entry.id.clone(), before.last_exclusive));
+                self.shared.waited.lock().unwrap().extend(waiters);
+            }
             Flaw::PermitTakenTwice if before.queue.is_empty() && next.holders.len() < before.holders.len() => {
                 next.holders.extend(next.holders.last().cloned());
             }
