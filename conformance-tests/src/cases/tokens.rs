@@ -33,18 +33,45 @@ declare! {
 }
 
 /// Checks that each lease has a larger token than the previous one.
-#[derive(Debug, Default)]
-struct TokenOrderCheck(u64);
+#[derive(Debug)]
+struct TokenOrderCheck {
+    part: &'static str,
+    last: u64,
+}
+
+impl Default for TokenOrderCheck {
+    fn default() -> Self {
+        Self { part: "a", last: 0 }
+    }
+}
+
+/// The key on which a reader gets the first lease after an event.
+const READER_FIRST: &str = "reader-first";
 
 impl TokenOrderCheck {
+    /// Returns checks for two keys. The first lease after an event may restore the token counter, and so hide a mistake in the code
+    /// for the other mode. So a writer goes first on one key, and a reader on the other.
+    fn for_each_first_mode(context: &CaseContext) -> Vec<Self> {
+        let parts = [Some("writer-first"), context.capabilities.shared.then_some(READER_FIRST)];
+        parts.into_iter().flatten().map(|part| Self { part, last: 0 }).collect()
+    }
+
+    /// Checks the first leases after an event, for a key from [`Self::for_each_first_mode`].
+    async fn first_after(&mut self, client: &Client, context: &CaseContext, after: &str) {
+        if self.part == READER_FIRST {
+            self.next_reader_of(client, context, after).await;
+        }
+        self.next_of(client, context, after).await;
+    }
+
     /// Checks the tokens of the next lease. For the failure message, `after` names the previous event, such as "a release".
     fn next(&mut self, lease: &Arc<dyn Lease>, after: &str) {
-        let last = self.0;
+        let last = self.last;
         let first = lease.token().0;
         assert!(first > last, "after {after}, a lease got the token {first}, but an earlier one had {last}");
         let end = lease.last_token().0;
         assert!(first <= end, "the tokens of a lease begin with {first} and end with {end}");
-        self.0 = end;
+        self.last = end;
     }
 
     async fn next_of(&mut self, client: &Client, context: &CaseContext, after: &str) {
@@ -53,8 +80,8 @@ impl TokenOrderCheck {
 
     /// Acquires a shared lease after an exclusive one, and also checks its `fence_floor`.
     async fn next_reader_of(&mut self, client: &Client, context: &CaseContext, after: &str) {
-        let last_exclusive = FencingToken(self.0);
-        let reader = acquire_now(client, &context.request("a").with_mode(Mode::Shared)).await;
+        let last_exclusive = FencingToken(self.last);
+        let reader = acquire_now(client, &context.request(self.part).with_mode(Mode::Shared)).await;
         self.next(&reader, after);
         if context.capabilities.fence_floor {
             check_floor(&reader, last_exclusive);
@@ -64,7 +91,7 @@ impl TokenOrderCheck {
 
     /// Acquires a lease that has several tokens.
     async fn next_range_of(&mut self, client: &Client, context: &CaseContext, tokens: u32, after: &str) {
-        let lease = acquire_now(client, &context.request("a").with_tokens(tokens)).await;
+        let lease = acquire_now(client, &context.request(self.part).with_tokens(tokens)).await;
         self.next(&lease, after);
         release(&lease).await;
     }
@@ -102,17 +129,18 @@ async fn grow_after_an_expiry(context: CaseContext) {
 /// Detects a store whose token counter expires some time after the last grant and then starts over.
 async fn grow_after_a_long_pause(context: CaseContext) {
     let client = context.client().await;
-    let mut order = TokenOrderCheck::default();
-    for _ in 0..3 {
-        let lease = acquire_now(&client, &context.short_request("a")).await;
-        order.next(&lease, "a release");
-        release(&lease).await;
+    let mut orders = TokenOrderCheck::for_each_first_mode(&context);
+    for order in &mut orders {
+        for _ in 0..3 {
+            let lease = acquire_now(&client, &context.short_request(order.part)).await;
+            order.next(&lease, "a release");
+            release(&lease).await;
+        }
     }
     sleep(Duration::from_secs(6)).await;
-    if context.capabilities.shared {
-        order.next_reader_of(&client, &context, "the lock was unused for six seconds").await;
+    for order in &mut orders {
+        order.first_after(&client, &context, "the lock was unused for six seconds").await;
     }
-    order.next_of(&client, &context, "the lock was unused for six seconds").await;
 }
 
 async fn grow_after_a_break(context: CaseContext) {
@@ -146,18 +174,19 @@ async fn grow_across_clients(context: CaseContext) {
 }
 
 async fn grow_after_a_restart(context: CaseContext) {
-    let mut order = TokenOrderCheck::default();
+    let mut orders = TokenOrderCheck::for_each_first_mode(&context);
     let client = context.client().await;
-    for _ in 0..3 {
-        order.next_range_of(&client, &context, 1000, "a release").await;
+    for order in &mut orders {
+        for _ in 0..3 {
+            order.next_range_of(&client, &context, 1000, "a release").await;
+        }
     }
-    clock_passes(order.0).await;
+    clock_passes(orders.iter().map(|order| order.last).max().unwrap_or_default()).await;
     context.harness.restart().await.expect("the harness restarts the server");
     let client = context.client().await;
-    if context.capabilities.shared {
-        order.next_reader_of(&client, &context, "a restart of the server").await;
+    for order in &mut orders {
+        order.first_after(&client, &context, "a restart of the server").await;
     }
-    order.next_of(&client, &context, "a restart of the server").await;
 }
 
 async fn grow_across_modes(context: CaseContext) {
@@ -214,7 +243,7 @@ async fn grow_after_a_purge(context: CaseContext) {
     let mut order = TokenOrderCheck::default();
     for _ in 0..3 {
         order.next_range_of(&one, &context, 1000, "a purge").await;
-        clock_passes(order.0).await;
+        clock_passes(order.last).await;
         context.harness.purge(&context.key("a")).await.expect("the harness purges the lock");
         // The first client must not overwrite the new lease, even if it still has the deleted data in its cache.
         let lease = acquire_now(&two, &context.request("a")).await;
@@ -226,21 +255,23 @@ async fn grow_after_a_purge(context: CaseContext) {
         release(&lease).await;
     }
     if context.capabilities.shared {
-        clock_passes(order.0).await;
+        clock_passes(order.last).await;
         context.harness.purge(&context.key("a")).await.expect("the harness purges the lock");
         order.next_reader_of(&two, &context, "a purge").await;
     }
 }
 
 async fn grow_after_a_loss_of_data(context: CaseContext) {
-    let mut order = TokenOrderCheck::default();
-    order.next_range_of(&context.client().await, &context, 1000, "nothing").await;
-    clock_passes(order.0).await;
-    context.harness.lose_data().await.expect("the harness deletes all data");
-    if context.capabilities.shared {
-        order.next_reader_of(&context.client().await, &context, "the loss of all data").await;
+    let mut orders = TokenOrderCheck::for_each_first_mode(&context);
+    let client = context.client().await;
+    for order in &mut orders {
+        order.next_range_of(&client, &context, 1000, "nothing").await;
     }
-    order.next_of(&context.client().await, &context, "the loss of all data").await;
+    clock_passes(orders.iter().map(|order| order.last).max().unwrap_or_default()).await;
+    context.harness.lose_data().await.expect("the harness deletes all data");
+    for order in &mut orders {
+        order.first_after(&context.client().await, &context, "the loss of all data").await;
+    }
 }
 
 async fn grow_past_the_whole_range_of_a_lease(context: CaseContext) {
