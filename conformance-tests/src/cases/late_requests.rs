@@ -1,15 +1,16 @@
 //! Cases in which a request of a waiter or a holder reaches the store after the client has given up on it.
 
-use super::inject::{SOON, deliver, for_first_requests, retry};
+use super::inject::{Round, SOON, deliver, for_first_requests, retry};
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, inspect, is_unused, now, release,
     sleep, wait_for, within,
 };
-use crate::proxy::{Action, Direction, Requests};
-use dlock_core::{Attempt, Clock, Effect, Lifetime, LocksBuilder, Release};
+use crate::proxy::{Action, Direction, Requests, Rule};
+use dlock_core::{Attempt, Clock, Effect, Lease, Lifetime, LocksBuilder, Release, Request};
 use futures_util::future::join_all;
+use std::sync::Arc;
 use std::time::Duration;
 
 declare! {
@@ -100,19 +101,15 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
         for end in ["released", "expired"] {
             for_first_requests(&context, &proxy, &key_of((end, mode)), Action::Hold, 2, async |round| {
                 let ttl = context.ttl(if end == "expired" { 1_000 } else { 60_000 });
-                let request = context.request_for(round.part(), ttl).with_mode(mode).with_op_timeout(OP_TIMEOUT);
-                let Attempt::Acquired(lease) = retry("try_acquire", async || client.try_acquire(&request).await).await
-                else {
-                    panic!("the lock is free, but was reported as held")
-                };
-                let before = lease.deadline().at();
-                let rule = round.arm();
-                let renewed = lease.renew(now() + NOTICED).await;
-                rule.end();
-                assert!(
-                    renewed.is_ok() || lease.deadline().at() <= before,
-                    "a renewal failed, but extended the deadline"
-                );
+                let request = || context.request_for(round.part(), ttl).with_mode(mode).with_op_timeout(OP_TIMEOUT);
+                let (lease, rule) = within(PATIENCE, "a renewal reaches the proxy", async {
+                    loop {
+                        if let Some(delayed) = delay_a_renewal(round, &client, &request()).await {
+                            return delayed;
+                        }
+                    }
+                })
+                .await;
                 let mut expected = Vec::new();
                 let mut is_released = true;
                 if end == "expired" {
@@ -136,6 +133,29 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
         }
     }))
     .await;
+}
+
+/// Acquires a lease, and renews it with the round's fault. Returns `None` if the machine was so busy that the renewal failed before it
+/// reached the proxy.
+async fn delay_a_renewal(round: &Round<'_>, client: &Client, request: &Request) -> Option<(Arc<dyn Lease>, Rule)> {
+    let Attempt::Acquired(lease) = retry("try_acquire", async || client.try_acquire(request).await).await else {
+        panic!("the lock is free, but was reported as held")
+    };
+    let before = lease.deadline().at();
+    let rule = round.arm();
+    let renewed = lease.renew(now() + NOTICED).await;
+    if renewed.is_err() {
+        assert!(lease.deadline().at() <= before, "a renewal failed, but extended the deadline");
+        // The request may still be on its way to the proxy.
+        let _ = tokio::time::timeout(OP_TIMEOUT, rule.triggered()).await;
+    }
+    rule.end();
+    if renewed.is_ok() || rule.is_triggered() {
+        return Some((lease, rule));
+    }
+    rule.resume();
+    retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await;
+    None
 }
 
 /// This delay is longer than the lifetime of a queue entry (rule E5), but much shorter than the request's TTL.
@@ -232,7 +252,7 @@ async fn late_reply_does_not_confirm_a_later_renewal(context: CaseContext) {
     }
     let next = wait_for(&direct, &context.request("a"));
     tokio::select! {
-        () = next.finished() => {}
+        _ = next.granted_within(guard.ttl() + PATIENCE, "the lease expires, because no renewal reaches the store") => {}
         _ = guard.lost() => return,
     }
     assert!(!guard.is_valid(), "another client got the lock {:.1?} before the holder's deadline", guard.remaining());

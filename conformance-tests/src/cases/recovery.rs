@@ -237,7 +237,7 @@ async fn every_change_survives_a_restart(context: CaseContext) {
     }
     if context.capabilities.lifetime == Lifetime::Lease {
         // Wait before renewing, so that a lost renewal changes the expiry time by more than the tolerance of the check below.
-        sleep(context.capabilities.lateness.min(OP_TIMEOUT) + NOTICED).await;
+        sleep(context.capabilities.lateness.min(2 * SOON) + NOTICED).await;
     }
     let renewed = now();
     for (_, _, lease) in &held {

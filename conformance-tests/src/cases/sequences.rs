@@ -285,11 +285,12 @@ impl Model<'_> {
                 self.cancel(waiter).await;
             }
             1 => {
-                // dlock-core does this after `acquire` has failed.
-                self.note("withdraw of the waiter", entry);
-                waiter.call.abort();
-                let _ = waiter.call.await;
-                self.succeeded(with_retries(|| self.clients[entry.client].withdraw(&entry.request)).await);
+                // dlock-core withdraws a request after `acquire` has failed. `acquire` is not cancel-safe, so let it return first.
+                let Entry { client, request, .. } = entry;
+                let (client, request) = (self.clients[*client].clone(), request.clone());
+                self.cancel(waiter).await;
+                self.steps.push(format!("cancel and withdraw of the waiter {}", request.label()));
+                self.succeeded(with_retries(|| client.withdraw(&request)).await);
             }
             _ => self.cancel(waiter).await,
         }
