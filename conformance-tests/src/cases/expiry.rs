@@ -120,9 +120,13 @@ impl Neighbour {
         use Neighbour::{IsBroken, Releases, Renews, Tries, Waits, Withdraws};
         let all = |mode| match mode {
             Mode::Exclusive => vec![Tries, Withdraws, Waits],
-            _ => vec![Tries, Renews, Releases, IsBroken, Withdraws, Waits],
+            // The neighbour has to wait only if the lock has no free permit.
+            _ if mode == permit(1) => vec![Waits],
+            Mode::Permit { .. } => vec![Tries, Renews, Releases, IsBroken, Withdraws],
+            Mode::Shared => vec![Tries, Renews, Releases, IsBroken, Withdraws, Waits],
         };
-        modes(context, 2).into_iter().flat_map(|mode| all(mode).into_iter().map(move |one| (one, mode))).collect()
+        let modes = modes(context, 2).into_iter().chain(context.capabilities.permits.then(|| permit(1)));
+        modes.flat_map(|mode| all(mode).into_iter().map(move |one| (one, mode))).collect()
     }
 
     async fn act(self, client: &Client, request: Request) {
@@ -188,42 +192,64 @@ async fn calls_of_other_clients_do_not_extend_a_lease(context: CaseContext) {
     .await;
 }
 
+/// A waiter that is ahead of the last waiter in a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ahead {
+    Dead(Mode),
+    /// The waiter gets the exclusive lock, and releases it at once.
+    Live,
+}
+
 async fn dead_waiters_delay_others_only_until_their_entries_expire(context: CaseContext) {
+    use Ahead::{Dead, Live};
     use Mode::{Exclusive, Shared};
-    let [holds, crashes, waits] = context.clients().await;
-    // The modes of the holder, of the dead waiters, and of the waiter behind them.
-    let mut queues = vec![(Exclusive, vec![Exclusive, Exclusive], Exclusive)];
+    let [holds, crashes, lives, waits] = context.clients().await;
+    // The mode of the holder, the waiters ahead of the last waiter, and the mode of the last waiter.
+    let mut queues = vec![
+        (Exclusive, vec![Dead(Exclusive), Dead(Exclusive)], Exclusive),
+        (Exclusive, vec![Live, Dead(Exclusive)], Exclusive),
+    ];
     if context.capabilities.shared {
-        queues.extend([(Shared, vec![Exclusive], Shared), (Exclusive, vec![Shared, Shared], Exclusive)]);
+        queues.extend([
+            (Shared, vec![Dead(Exclusive)], Shared),
+            (Exclusive, vec![Dead(Shared), Dead(Shared)], Exclusive),
+        ]);
     }
     if context.capabilities.permits {
-        queues.push((permit(1), vec![permit(1)], permit(1)));
+        queues.push((permit(1), vec![Dead(permit(1))], permit(1)));
     }
     let ttl = context.ttl(1_000);
-    let ready = join_all(queues.iter().map(async |queue @ (held, dead, last)| {
-        let part = key_of(queue);
+    let ready = join_all(queues.iter().enumerate().map(async |(number, (held, ahead, last))| {
+        let part = key_of(number);
         let lease = acquire_now(&holds, &context.request(&part).with_mode(*held)).await;
-        let mut calls = Vec::new();
-        for mode in dead {
-            calls.push(wait_for(&crashes, &context.request_for(&part, ttl).with_mode(*mode)));
-            context.queued(&holds, &part, calls.len()).await;
+        let (mut dead, mut alive) = (Vec::new(), Vec::new());
+        for waiter in ahead {
+            if let Dead(mode) = waiter {
+                dead.push(wait_for(&crashes, &context.request_for(&part, ttl).with_mode(*mode)));
+            } else {
+                alive.push(wait_for(&lives, &context.request(&part)));
+            }
+            context.queued(&holds, &part, dead.len() + alive.len()).await;
         }
         let request = context.request(&part).with_mode(*last);
         let waiting = wait_for(&waits, &request);
         waiting.queued(&request).await;
-        (calls, (lease, waiting))
+        (dead, (lease, alive, waiting))
     }));
     let (calls, locks): (Vec<_>, Vec<_>) = ready.await.into_iter().unzip();
     join_all(calls.into_iter().flatten().map(|call| call.abort())).await;
     context.harness.crash(crashes).await;
     let crashed = Stopwatch::start();
-    join_all(queues.iter().zip(locks).map(async |((held, dead, last), (lease, waiting))| {
+    join_all(queues.iter().zip(locks).map(async |((held, ahead, last), (lease, alive, waiting))| {
         // If the last waiter is a reader, no release is needed. It shares the lock with the holder once the dead writer's entry
         // expires.
         if *last != Shared {
             release(&lease).await;
         }
-        let what = format!("the hand-over ({held} to {last}) past these dead waiters: {dead:?}");
+        for waiter in alive {
+            release(&waiter.granted("the first waiter gets the lock").await.lease).await;
+        }
+        let what = format!("the hand-over ({held} to {last}) past these waiters: {ahead:?}");
         let next = waiting.granted(&what).await;
         crashed.check(context.expiry_limit(ttl) + CROWDED, next.at, &what);
         release(&next.lease).await;

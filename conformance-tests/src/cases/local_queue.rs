@@ -17,7 +17,7 @@ use tokio::task::{JoinHandle, JoinSet};
 declare! {
     local_queue:
     expired_lease_is_not_passed_on [OwnTtl, Can(Proxy)];
-    other_clients_get_their_turn [Fifo, Waiters];
+    other_clients_get_their_turn [];
     next_task_keeps_the_place_of_a_cancelled_one [Fifo, Waiters];
     task_that_is_not_polled_blocks_others_only_briefly Slow [];
     tasks_with_different_settings_have_their_own_lease [Fifo, Waiters];
@@ -99,9 +99,16 @@ async fn other_clients_get_their_turn(context: CaseContext) {
     }
     let count = || leases.lock().expect("the leases").len();
     eventually(PATIENCE, "the busy client gets the lock", async || count() > 2).await;
-    for _ in 0..10 {
+    let shows_order = context.capabilities.fifo && context.capabilities.shows.waiters;
+    for _ in 0..if shows_order { 10 } else { 2 } {
         let request = context.request("a").with_label("another client");
         let waiting = wait_for(&other, &request);
+        if !shows_order {
+            // Each client has an equal chance, so the number of leases has no limit. But the wait must end.
+            let what = "another client gets a lock that a busy client keeps releasing and acquiring";
+            release(&waiting.granted_within(2 * PATIENCE, what).await.lease).await;
+            continue;
+        }
         let is_queued = async || waiters(&other, &context.key("a")).await.contains(&request.holder());
         eventually(PATIENCE, "another client waits", async || waiting.is_finished() || is_queued().await).await;
         let before = count();

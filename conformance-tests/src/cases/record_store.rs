@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 declare! {
     record_store:
     swap_needs_the_current_version [Can(RecordStore)];
+    swap_to_an_idle_record_needs_the_current_version [Can(RecordStore)];
     version_is_never_used_again [Can(RecordStore)];
     old_version_is_refused_after_a_loss_of_data Alone [Can(RecordStore), Can(LoseData)];
     one_of_many_swaps_succeeds [Can(RecordStore)];
@@ -351,12 +352,13 @@ async fn all_replies_show_the_same_clock(context: CaseContext) {
     let store = &row.store;
     let first = store.read(&row.key, now() + LIMIT).await.expect("read").reading.or_else(|| store.read_clock());
     let first = first.expect("neither a read nor the store itself shows the store's clock");
-    for call in ["a write", "a conflict", "a scan", "a read of a missing record"] {
-        // Let time pass, so that the check fails if a reply shows the time of the last write instead of the current time.
-        sleep(Duration::from_millis(350)).await;
+    // Let time pass, so that the check fails if a reply shows the time of the last write instead of the current time.
+    sleep(first.granularity + store.clock_margin() + 2 * NOTICED).await;
+    for call in ["a conflict", "a scan", "a read of a missing record", "a write"] {
+        let expected = (call == "a write").then_some(&row.version);
         let start = now();
         let reading = match call {
-            "a write" | "a conflict" => match store.swap(&row.next_change(Some(&row.version))).await.expect("swap") {
+            "a write" | "a conflict" => match store.swap(&row.next_change(expected)).await.expect("swap") {
                 SwapOutcome::Written { reading, .. } => reading,
                 SwapOutcome::Conflict(shown) => shown.and_then(|shown| shown.reading),
                 SwapOutcome::Throttled(_) => None,
@@ -406,9 +408,9 @@ async fn clock_readings_are_right(context: CaseContext) {
         Some(read)
     };
     let first = reading().await.expect("neither a read nor the store itself shows the store's clock");
-    sleep(Duration::from_millis(1_500)).await;
-    let second = reading().await.expect("the store's clock");
     let slack = first.granularity + row.store.clock_margin() + Duration::from_millis(20);
+    sleep(Duration::from_millis(1_500).max(slack + 2 * NOTICED)).await;
+    let second = reading().await.expect("the store's clock");
     let shown = second.at.since(first.at);
     let least = second.sent.since(first.received);
     let most = second.received.since(first.sent);
@@ -494,5 +496,23 @@ async fn waiter_is_woken_by_a_grant_at_any_time(context: CaseContext) {
             in_time(context.hand_over_limit() + CROWDED, &what, is_woken).await;
         }
         client.break_lock(&key, &id).await.expect("break_lock");
+    }
+}
+
+/// A store may have separate code for idle records, for example to remove them or to give them a TTL.
+async fn swap_to_an_idle_record_needs_the_current_version(context: CaseContext) {
+    let mut row = Row::new(&context, "a").await;
+    let old = row.change().await;
+    for expected in [Some(&old), None] {
+        let mut change = row.next_change(expected);
+        change.next.holders.clear();
+        let outcome = row.store.swap(&change).await.expect("swap");
+        let is_written = matches!(outcome, SwapOutcome::Written { .. });
+        assert!(
+            !is_written,
+            "a swap to an idle record expected the version {expected:?} and succeeded at {:?}",
+            row.version
+        );
+        row.check_unchanged("a refused swap to an idle record").await;
     }
 }

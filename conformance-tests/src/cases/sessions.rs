@@ -5,9 +5,9 @@ use super::variants::{CROWDED, key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_holders, in_time, inspect,
-    joined, list, now, release, sleep, wait_for, waiters, within,
+    is_unused, joined, list, now, release, sleep, wait_for, waiters, within,
 };
-use crate::proxy::Action;
+use crate::proxy::{Action, Requests};
 use crate::{Fault, Proxy};
 use dlock_core::{ErrorKind, Lock, LockGuard, LockKey, Locks, LostCause, Mode};
 use futures_util::future::join_all;
@@ -20,6 +20,7 @@ declare! {
     holder_notices_a_break_after_a_restart Alone Slow [Session, Can(Restart)];
     clean_up_keeps_the_entries_that_are_in_use Slow [Session, Waiters];
     clean_up_deletes_the_entries_that_are_not_in_use Slow [Session];
+    session_ends_if_its_clean_up_keeps_failing Slow [Session, Can(Proxy), QuickExpiry];
     every_call_copes_with_an_ended_session [Session, Can(EndSession)];
 }
 
@@ -40,6 +41,33 @@ async fn break_lock(breaker: &Client, key: &LockKey, guard: &LockGuard) {
 async fn expect_loss(guard: &LockGuard, when: &str) {
     let what = format!("a holder learns that its lock was broken {when}");
     within(guard.ttl() + SOON, &what, guard.lost()).await;
+}
+
+/// Acquires an exclusive lock whose TTL is long enough for the guard to outlast a fault.
+async fn hold(context: &CaseContext, locks: &Locks, part: &str) -> LockGuard {
+    let lock = locks.lock(context.name(part)).ttl(context.ttl(6_000));
+    retry("acquire", async || lock.acquire().await).await
+}
+
+/// Breaks a lock whose guard is still valid, and returns the guard. A guard that is already lost would not test the watch. If a fault
+/// has ended the guard, this function uses another lock.
+async fn break_valid_lock(
+    context: &CaseContext,
+    locks: &Locks,
+    breaker: &Client,
+    part: &str,
+    mut guard: LockGuard,
+) -> LockGuard {
+    let mut part = part.to_owned();
+    let end = now() + PATIENCE;
+    while !guard.is_valid() {
+        assert!(now() < end, "after a fault, the client keeps losing locks that no client has broken");
+        part = format!("again{}", guard.holder());
+        guard = hold(context, locks, &part).await;
+        sleep(NOTICED).await;
+    }
+    break_lock(breaker, &context.key(&part), &guard).await;
+    guard
 }
 
 /// What happens before the lock is broken.
@@ -103,16 +131,17 @@ async fn holder_notices_a_break_after_a_fault(context: CaseContext) {
         let locks = context.locks_through(&proxy).await;
         (proxy, locks)
     };
-    let hold = async |locks: &Locks, part: &str| {
-        retry("acquire", async || lock(&context, locks, part, Mode::Exclusive).acquire().await).await
-    };
     let lost_requests = join_all([Action::LoseRequest, Action::LoseReply, Action::Hold].map(async |action| {
         let (proxy, locks) = connect().await;
         for_first_requests(&context, &proxy, "", action, 3, async |round| {
             let rule = round.arm();
-            let guard = hold(&locks, round.part()).await;
+            let guard = hold(&context, &locks, round.part()).await;
             sleep(NOTICED).await;
-            break_lock(&direct, &round.key(), &guard).await;
+            if !guard.is_valid() {
+                rule.end();
+                rule.resume();
+            }
+            let guard = break_valid_lock(&context, &locks, &direct, round.part(), guard).await;
             rule.resume();
             expect_loss(&guard, &format!("after {}", round.fault())).await;
             rule.end();
@@ -121,7 +150,7 @@ async fn holder_notices_a_break_after_a_fault(context: CaseContext) {
     }));
     let outage = async {
         let (proxy, locks) = connect().await;
-        let [during, after] = [hold(&locks, "during").await, hold(&locks, "after").await];
+        let [during, after] = [hold(&context, &locks, "during").await, hold(&context, &locks, "after").await];
         sleep(NOTICED).await;
         proxy.cut().await;
         break_lock(&direct, &context.key("during"), &during).await;
@@ -129,7 +158,7 @@ async fn holder_notices_a_break_after_a_fault(context: CaseContext) {
         proxy.heal().await;
         expect_loss(&during, "during an outage").await;
         sleep(NOTICED).await;
-        break_lock(&direct, &context.key("after"), &after).await;
+        let after = break_valid_lock(&context, &locks, &direct, "after", after).await;
         expect_loss(&after, "after an outage").await;
     };
     tokio::join!(lost_requests, outage);
@@ -137,14 +166,14 @@ async fn holder_notices_a_break_after_a_fault(context: CaseContext) {
 
 async fn holder_notices_a_break_after_a_restart(context: CaseContext) {
     let locks = context.locks().await;
-    let guard = lock(&context, &locks, "a", Mode::Exclusive).acquire().await.expect("acquire");
+    let guard = hold(&context, &locks, "a").await;
     context.warm_up(locks.backend()).await;
     sleep(NOTICED).await;
     context.harness.restart().await.expect("the harness restarts the server");
     let other = context.client().await;
     // Give the holder time to watch its entry again.
     sleep(2 * NOTICED).await;
-    break_lock(&other, &context.key("a"), &guard).await;
+    let guard = break_valid_lock(&context, &locks, &other, "a", guard).await;
     expect_loss(&guard, "after a restart of the server").await;
 }
 
@@ -234,4 +263,29 @@ async fn every_call_copes_with_an_ended_session(context: CaseContext) {
             assert!(error.is_retryable(), "close failed after the end of the session: {}", error.chain());
         }
     }
+}
+
+/// All requests that name the lock fail, but keep-alives succeed.
+async fn session_ends_if_its_clean_up_keeps_failing(context: CaseContext) {
+    /// More requests than a client sends during this case.
+    const FAILURES: usize = 2_000;
+    let proxy = context.proxy().await;
+    let direct = context.client().await;
+    let client = context.client_through(&proxy).await;
+    let request = |part| context.request_for(part, context.ttl(2_000)).with_op_timeout(OP_TIMEOUT);
+    // Hold this lease throughout, so that the client has a reason to keep the session alive.
+    let stays = acquire_now(&client, &request("stays")).await;
+    let stuck = request("stuck");
+    let lease = acquire_now(&client, &stuck).await;
+    for nth in 0..FAILURES {
+        proxy.on(Requests::with(stuck.key().as_str()), nth, Action::Refuse);
+    }
+    let _ = client.withdraw(&stuck).await;
+    drop(lease);
+    let is_free = async || {
+        sleep(NOTICED).await;
+        is_unused(&direct, stuck.key()).await
+    };
+    let limit = 4 * stays.ttl() + context.expiry_limit(stays.ttl()) + SOON;
+    eventually(limit, "the client ends a session whose unused entry it can't delete", is_free).await;
 }

@@ -57,7 +57,7 @@ flaws! {
     VersionsCountedPerKey, VersionIsAHash, VersionComparedByPrefix, VersionFromSecondRequest, BatchCountsByKey,
     SwapReadsThenWrites, SwapWithoutCondition, RecordLimitedTo64K, ClockInMilliseconds, IdleRecordsRemoved,
     IdleRecordsRemovedSoon, DuplicateCounts, VersionsStartOver, BatchResultsSorted, BatchCutShort, ConflictReturnsOwnRecord,
-    WriteShowsTheEarlierTime, ClockSentAfterReply,
+    WriteShowsTheEarlierTime, ClockSentAfterReply, IdleSwapWithoutCondition,
     // Failed connections and servers.
     RetryLocksItselfOut, RetryTakesOwnLock, RetryRevivesItsLease, DoubtNotReported, AcquireInDoubtLeft,
     SecondErrorHidesTheFirst, WithdrawalDisturbsOthers, LostReleaseForgotten, LostReleaseIsLoss, LostUndoForgotten,

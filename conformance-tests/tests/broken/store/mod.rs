@@ -251,6 +251,7 @@ impl Store {
             next.holders.iter_mut().for_each(|holder| holder.token += 1);
         } else if !self.has(Flaw::SwapReadsThenWrites)
             && !self.has(Flaw::SwapWithoutCondition)
+            && !(self.has(Flaw::IdleSwapWithoutCondition) && next.is_idle())
             && !self.is_expected(present.as_ref().map(|row| row.version), change.expected)
         {
             let own = present.map(|row| (row.version, next)).filter(|_| self.has(Flaw::ConflictReturnsOwnRecord));
