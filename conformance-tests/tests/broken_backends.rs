@@ -147,7 +147,7 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("inspect::dropped_inspect_does_not_disturb_other_calls", &[Flaw::DroppedInspectMixesReplies]),
     ("inspect::inspect_shows_all_earlier_changes", &[Flaw::InspectJoinsEarlierRead]),
     ("inspect::list_shows_each_held_lock_once", &[Flaw::ListStopsEarly, Flaw::ListEndsAtEmptyPage]),
-    ("inspect::list_is_complete_while_other_locks_are_released", &[Flaw::ListPagesByOffset]),
+    ("inspect::list_is_complete_while_other_locks_change", &[Flaw::ListPagesByOffset]),
     ("inspect::list_takes_its_prefix_literally", &[Flaw::ListPrefixIsAPattern]),
     ("inspect::broken_lock_is_free_and_its_holder_is_notified",
         &[Flaw::RenewalIgnoresBreak, Flaw::HeldEntryNotWatched, Flaw::CancelledWaitEndsTheWatch, Flaw::BrokenLockIsReleased]),

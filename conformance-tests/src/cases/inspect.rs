@@ -26,7 +26,7 @@ declare! {
     dropped_inspect_does_not_disturb_other_calls [];
     inspect_shows_all_earlier_changes [Can(Proxy)];
     list_shows_each_held_lock_once [];
-    list_is_complete_while_other_locks_are_released [];
+    list_is_complete_while_other_locks_change [];
     list_takes_its_prefix_literally [];
     broken_lock_is_free_and_its_holder_is_notified [];
     breaking_an_unknown_holder_changes_nothing [];
@@ -256,7 +256,7 @@ async fn list_shows_each_held_lock_once(context: CaseContext) {
     release(&last).await;
 }
 
-async fn list_is_complete_while_other_locks_are_released(context: CaseContext) {
+async fn list_is_complete_while_other_locks_change(context: CaseContext) {
     let [one, two] = context.clients().await;
     let mut kept = Vec::new();
     let mut released = Vec::new();
@@ -264,18 +264,31 @@ async fn list_is_complete_while_other_locks_are_released(context: CaseContext) {
         let held = if number % 2 == 0 { &mut kept } else { &mut released };
         held.push(acquire_now(&one, &context.request(&format!("{number:03}"))).await);
     }
-    let mut list = two.list(context.prefix());
-    let mut listed = vec![list.next().await.expect("list shows nothing").expect("list").key];
-    for lease in &released {
-        release(lease).await;
-    }
-    while let Some(info) = list.next().await {
-        listed.push(info.expect("list").key);
-    }
-    for number in (0..MANY).step_by(2) {
-        let key = context.key(&format!("{number:03}"));
-        let times = listed.iter().filter(|listed| **listed == key).count();
-        assert_eq!(times, 1, "{key} was held all the time, but list shows it {times} times");
+    // Each kind of change gets its own listing, because new locks and released locks could shift the pages by the same amount.
+    for change in ["acquired", "released"] {
+        let mut list = two.list(context.prefix());
+        let mut listed = vec![list.next().await.expect("list shows nothing").expect("list").key];
+        if change == "acquired" {
+            // In a sorted list, these keys come near the start.
+            for number in 0..7 {
+                released.push(acquire_now(&one, &context.request(&format!("{number:03}-new"))).await);
+            }
+        } else {
+            for lease in &released {
+                release(lease).await;
+            }
+        }
+        while let Some(info) = list.next().await {
+            listed.push(info.expect("list").key);
+        }
+        for number in (0..MANY).filter(|number| change == "acquired" || number % 2 == 0) {
+            let key = context.key(&format!("{number:03}"));
+            let times = listed.iter().filter(|listed| **listed == key).count();
+            assert_eq!(
+                times, 1,
+                "list shows {key} {times} times, although it was held while other locks were {change}"
+            );
+        }
     }
     for lease in &kept {
         release(lease).await;

@@ -86,6 +86,7 @@ async fn waiters_are_notified_after_each_outage(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     let client = context.client_through(&proxy).await;
+    let mut late = Vec::new();
     for outage in 1..=2 {
         let locks = join_all([0, 10, 30, 80, 200, 800].map(async |millis| {
             let part = key_of((outage, millis));
@@ -100,15 +101,25 @@ async fn waiters_are_notified_after_each_outage(context: CaseContext) {
         proxy.cut().await;
         sleep(NOTICED / 5).await;
         proxy.heal().await;
-        join_all(locks.into_iter().map(async |(delay, lease, waiting)| {
+        let healed = now();
+        let took = join_all(locks.into_iter().map(async |(delay, lease, waiting)| {
             sleep(delay).await;
             release(&lease).await;
             let what = format!("the hand-over of a lock that was released {delay:?} after outage {outage}");
-            let next = in_time(limit, &what, waiting.granted(&what)).await.lease;
-            retry("the release", async || next.release(now() + OP_TIMEOUT).await).await;
+            let next = in_time(limit, &what, waiting.granted(&what)).await;
+            retry("the release", async || next.lease.release(now() + OP_TIMEOUT).await).await;
+            next.at.since(healed + delay)
         }))
         .await;
+        // On a busy machine, `in_time` allows so much extra time that it overlooks a missed notification. The last hand-over shows
+        // how slow the machine really is.
+        let last = took[took.len() - 1];
+        late.extend(took.into_iter().max().filter(|slowest| *slowest > limit + 4 * last));
     }
+    assert!(
+        late.len() < 2,
+        "after both outages, the hand-over of a lock that was released while the client reconnected took too long: {late:.1?}"
+    );
 }
 
 async fn failed_call_that_changed_the_store_is_in_doubt(context: CaseContext) {
