@@ -247,13 +247,12 @@ impl Store {
         let swap = (change.expected, change.next.encode());
         let is_duplicate = present.as_ref().is_some_and(|row| row.last_swap == swap);
         let mut next = self.spoil(&before, change.next.clone(), now);
+        let ignores_version = self.has(Flaw::SwapReadsThenWrites)
+            || self.has(Flaw::SwapWithoutCondition)
+            || (self.has(Flaw::IdleSwapWithoutCondition) && next.is_idle());
         if self.has(Flaw::DuplicateCounts) && is_duplicate {
             next.holders.iter_mut().for_each(|holder| holder.token += 1);
-        } else if !self.has(Flaw::SwapReadsThenWrites)
-            && !self.has(Flaw::SwapWithoutCondition)
-            && !(self.has(Flaw::IdleSwapWithoutCondition) && next.is_idle())
-            && !self.is_expected(present.as_ref().map(|row| row.version), change.expected)
-        {
+        } else if !ignores_version && !self.is_expected(present.as_ref().map(|row| row.version), change.expected) {
             let own = present.map(|row| (row.version, next)).filter(|_| self.has(Flaw::ConflictReturnsOwnRecord));
             return Ok(SwapOutcome::Conflict(own.map(|own| Snapshot::new(Some(own), None))));
         }
