@@ -1,15 +1,16 @@
 //! Cases in which a request of a waiter or a holder reaches the store after the client has given up on it.
 
-use super::inject::{SOON, deliver, for_first_requests, retry};
+use super::inject::{Round, SOON, deliver, for_first_requests, retry};
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, inspect, is_unused, now, release, sleep,
-    wait_for, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, inspect, is_unused, now, release,
+    sleep, wait_for, within,
 };
-use crate::proxy::{Action, Direction, Requests};
-use dlock_core::{Attempt, Clock, Effect, Lifetime, LocksBuilder, Release};
+use crate::proxy::{Action, Direction, Requests, Rule};
+use dlock_core::{Attempt, Clock, Effect, Lease, Lifetime, LocksBuilder, Release, Request};
 use futures_util::future::join_all;
+use std::sync::Arc;
 use std::time::Duration;
 
 declare! {
@@ -100,19 +101,15 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
         for end in ["released", "expired"] {
             for_first_requests(&context, &proxy, &key_of((end, mode)), Action::Hold, 2, async |round| {
                 let ttl = context.ttl(if end == "expired" { 1_000 } else { 60_000 });
-                let request = context.request_for(round.part(), ttl).with_mode(mode).with_op_timeout(OP_TIMEOUT);
-                let Attempt::Acquired(lease) = retry("try_acquire", async || client.try_acquire(&request).await).await
-                else {
-                    panic!("the lock is free, but was reported as held")
-                };
-                let before = lease.deadline().at();
-                let rule = round.arm();
-                let renewed = lease.renew(now() + NOTICED).await;
-                rule.end();
-                assert!(
-                    renewed.is_ok() || lease.deadline().at() <= before,
-                    "a renewal failed, but extended the deadline"
-                );
+                let request = || context.request_for(round.part(), ttl).with_mode(mode).with_op_timeout(OP_TIMEOUT);
+                let (lease, rule) = within(PATIENCE, "a renewal reaches the proxy", async {
+                    loop {
+                        if let Some(delayed) = delay_a_renewal(round, &client, &request()).await {
+                            return delayed;
+                        }
+                    }
+                })
+                .await;
                 let mut expected = Vec::new();
                 let mut is_released = true;
                 if end == "expired" {
@@ -138,43 +135,74 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
     .await;
 }
 
+/// Acquires a lease, and renews it with the round's fault. Returns `None` if the machine was so busy that the renewal failed before it
+/// reached the proxy.
+async fn delay_a_renewal(round: &Round<'_>, client: &Client, request: &Request) -> Option<(Arc<dyn Lease>, Rule)> {
+    let Attempt::Acquired(lease) = retry("try_acquire", async || client.try_acquire(request).await).await else {
+        panic!("the lock is free, but was reported as held")
+    };
+    let before = lease.deadline().at();
+    let rule = round.arm();
+    let renewed = lease.renew(now() + NOTICED).await;
+    if renewed.is_err() {
+        assert!(lease.deadline().at() <= before, "a renewal failed, but extended the deadline");
+        // The request may still be on its way to the proxy.
+        let _ = tokio::time::timeout(OP_TIMEOUT, rule.triggered()).await;
+    }
+    rule.end();
+    if renewed.is_ok() || rule.is_triggered() {
+        return Some((lease, rule));
+    }
+    rule.resume();
+    retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await;
+    None
+}
+
 /// This delay is longer than the lifetime of a queue entry (rule E5), but much shorter than the request's TTL.
 const VERY_LATE: Duration = Duration::from_millis(15_500);
 
 async fn withdrawal_is_remembered_for_a_long_time(context: CaseContext) {
     let direct = context.client().await;
-    join_all([("withdraw", false), ("withdraw", true), ("break_lock", true)].map(async |(call, is_repeated)| {
-        let part = key_of((call, is_repeated));
-        let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
-        // Use another lock first. A client of a record store can then send its write as the first request, without a read before it.
-        release(&acquire_now(&client, &context.request(&format!("first{part}"))).await).await;
-        let request = context.request(&part).with_op_timeout(OP_TIMEOUT);
-        let rule = proxy.on(Requests::with(request.key().as_str()), 0, Action::Hold);
-        if client.try_acquire(&request).await.is_err() && is_repeated {
-            drop(retry("try_acquire", async || client.try_acquire(&request).await).await);
-        }
-        match call {
-            "withdraw" => retry("withdraw", async || client.withdraw(&request).await).await,
-            _ => drop(direct.break_lock(request.key(), &request.holder()).await.expect("break_lock")),
-        }
-        let end = now() + VERY_LATE;
-        // End other leases of this lock in every possible way. The store must still remember that it has to refuse the delayed request.
-        let other = || context.short_request(&part);
-        let broken = acquire_now(&direct, &other()).await;
-        direct.break_lock(request.key(), &broken.holder()).await.expect("break_lock");
-        direct.withdraw(&other()).await.expect("withdraw");
-        release(&acquire_now(&direct, &other()).await).await;
-        if is_repeated {
-            let _expires = acquire_now(&direct, &other()).await;
-        }
-        sleep(end.since(now())).await;
-        deliver(&rule).await;
-        let info = inspect(&direct, request.key()).await;
-        let is_back = info.holders.iter().any(|holder| holder.id == request.holder());
-        assert!(!is_back, "a request arrived {VERY_LATE:?} after {call}, and took the lock: {info:?}");
-    }))
-    .await;
+    let variants = [("withdraw", false), ("withdraw", true), ("break_lock", true)];
+    join_all(variants.map(|variant| expect_late_request_is_refused(&context, &direct, variant, VERY_LATE))).await;
+}
+
+/// Holds back an acquire request, removes its holder id with `call`, and delivers the request after `delay`.
+pub(super) async fn expect_late_request_is_refused(
+    context: &CaseContext,
+    direct: &Client,
+    (call, is_repeated): (&str, bool),
+    delay: Duration,
+) {
+    let part = key_of((call, is_repeated));
+    let proxy = context.proxy().await;
+    let client = context.client_through(&proxy).await;
+    // Use another lock first. A client of a record store can then send its write as the first request, without a read before it.
+    release(&acquire_now(&client, &context.request(&format!("first{part}"))).await).await;
+    let request = context.request(&part).with_op_timeout(OP_TIMEOUT);
+    let rule = proxy.on(Requests::with(request.key().as_str()), 0, Action::Hold);
+    if client.try_acquire(&request).await.is_err() && is_repeated {
+        drop(retry("try_acquire", async || client.try_acquire(&request).await).await);
+    }
+    match call {
+        "withdraw" => retry("withdraw", async || client.withdraw(&request).await).await,
+        _ => drop(direct.break_lock(request.key(), &request.holder()).await.expect("break_lock")),
+    }
+    let end = now() + delay;
+    // End other leases of this lock in every possible way. The store must still remember that it has to refuse the delayed request.
+    let other = || context.short_request(&part);
+    let broken = acquire_now(direct, &other()).await;
+    direct.break_lock(request.key(), &broken.holder()).await.expect("break_lock");
+    direct.withdraw(&other()).await.expect("withdraw");
+    release(&acquire_now(direct, &other()).await).await;
+    if is_repeated {
+        let _expires = acquire_now(direct, &other()).await;
+    }
+    sleep(end.since(now())).await;
+    deliver(&rule).await;
+    let info = inspect(direct, request.key()).await;
+    let is_back = info.holders.iter().any(|holder| holder.id == request.holder());
+    assert!(!is_back, "a request arrived {delay:?} after {call}, and took the lock: {info:?}");
 }
 
 async fn reply_after_the_deadline_does_not_restore_a_lease(context: CaseContext) {
@@ -224,7 +252,7 @@ async fn late_reply_does_not_confirm_a_later_renewal(context: CaseContext) {
     }
     let next = wait_for(&direct, &context.request("a"));
     tokio::select! {
-        () = next.finished() => {}
+        _ = next.granted_within(guard.ttl() + PATIENCE, "the lease expires, because no renewal reaches the store") => {}
         _ = guard.lost() => return,
     }
     assert!(!guard.is_valid(), "another client got the lock {:.1?} before the holder's deadline", guard.remaining());

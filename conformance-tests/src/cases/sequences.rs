@@ -285,11 +285,12 @@ impl Model<'_> {
                 self.cancel(waiter).await;
             }
             1 => {
-                // dlock-core does this after `acquire` has failed.
-                self.note("withdraw of the waiter", entry);
-                waiter.call.abort();
-                let _ = waiter.call.await;
-                self.succeeded(with_retries(|| self.clients[entry.client].withdraw(&entry.request)).await);
+                // dlock-core withdraws a request after `acquire` has failed. `acquire` is not cancel-safe, so let it return first.
+                let Entry { client, request, .. } = entry;
+                let (client, request) = (self.clients[*client].clone(), request.clone());
+                self.cancel(waiter).await;
+                self.steps.push(format!("cancel and withdraw of the waiter {}", request.label()));
+                self.succeeded(with_retries(|| client.withdraw(&request)).await);
             }
             _ => self.cancel(waiter).await,
         }
@@ -314,7 +315,11 @@ impl Model<'_> {
             let attempt = self.returned(self.call(&holder.entry), "a repeated request waits for its own lease").await;
             match self.succeeded(attempt) {
                 Attempt::Acquired(lease) if lease.holder() == holder.lease.holder() => holder.lease = lease,
-                other => self.fail(&format!("a repeated request must return the same lease, not {other:?}")),
+                other => {
+                    let call = if holder.entry.may_wait { "acquire" } else { "try_acquire" };
+                    let (mode, position, count) = (holder.entry.request.mode(), index + 1, self.holders.len() + 1);
+                    self.fail(&format!("a repeated {call} ({mode}) by holder {position} of {count} must return the holder's own lease, not {other:?}"))
+                }
             }
         }
         if self.focus == Focus::Tokens {
