@@ -53,8 +53,10 @@ pub fn time_to_next_read(record: &Record, waiter: &HolderId, view: &ExpiryView) 
     if updated != *record {
         return None;
     }
-    // The next waiter may get the lock and then crash. Its lease ends at the expiry time of its queue entry (rule E6).
-    let in_front = record.queue[..position].last().map(|other| (&other.entry, other.alive_until));
+    // A waiter in front may get the lock and then crash. Its lease ends at the expiry time of its queue entry (rule E6). Consider
+    // only the first and the nearest waiter. Otherwise, one waiter with a short TTL would make the whole queue read often.
+    let in_front = [record.queue[..position].first(), record.queue[..position].last()];
+    let in_front = in_front.into_iter().flatten().map(|other| (&other.entry, other.alive_until));
     let holders = record.holders.iter().map(|holder| (&holder.entry, holder.expires + view.margin));
     let expires_in = |(entry, end): (&Entry, StoreTime)| match view.alive.contains(&entry.id) {
         // If the expiry time can't be compared with the store's clock, wait for the entry's full TTL (rule C2).
@@ -134,6 +136,15 @@ mod tests {
         assert_eq!(speed.pause(&record, &waiter, &at(100), after(260)), Duration::from_millis(100));
         // For a waiter that has just arrived, only the age of the lease counts.
         assert_eq!(QueueSpeed::default().pause(&record, &waiter, &at(108), after(0)), Duration::from_secs(4));
+    }
+
+    #[test]
+    fn waiter_reads_when_the_entry_of_the_first_waiter_expires() {
+        let mut record = Record::default();
+        for (id, ttl_ms) in [("holder", 10_000), ("dead", 1_000), ("gives up", 10_000), ("last", 10_000)] {
+            record.acquire(Entry { ttl_ms, ..entry(id) }, AcquireKind::Enqueue, &at(100));
+        }
+        assert_eq!(time_to_next_read(&record, &entry("last").id, &at(100)), Some(Duration::from_millis(1_001)));
     }
 
     #[test]
