@@ -9,7 +9,6 @@ use futures_core::stream::BoxStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
-use tokio::task::JoinHandle;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -119,12 +118,12 @@ fn keep_busy(client: &Locks, clock: &Clock) -> Arc<AtomicU32> {
         let lock = client.lock("a");
         let clock = clock.clone();
         let acquisitions = acquisitions.clone();
-        let _: JoinHandle<Result<()>> = tokio::spawn(async move {
+        tokio::spawn(async move {
             loop {
-                let guard = lock.acquire().await?;
+                let guard = lock.acquire().await.unwrap();
                 acquisitions.fetch_add(1, Ordering::SeqCst);
                 clock.sleep(Duration::from_millis(1)).await;
-                guard.release().await?;
+                guard.release().await.unwrap();
             }
         });
     }
