@@ -130,6 +130,11 @@ fn command_ends_when_the_supervisor_is_killed() {
         children.split_whitespace().next()?.parse::<i32>().ok()
     });
     let supervisor = supervisor.unwrap_or_else(|| panic!("no child in {children}"));
+    // The supervisor starts the command, reports its process group to `dlock`, and then sleeps. Before that report, `dlock` can't
+    // kill the command. The command would then keep its standard error open, and this test would never end.
+    dlock_fixtures::wait_until("the supervisor sleeps", SOON, || {
+        std::fs::read_to_string(format!("/proc/{supervisor}/stat")).unwrap().contains(") S ")
+    });
     kill_process(Pid::from_raw(supervisor).unwrap(), Signal::KILL).unwrap();
     let (code, messages) = wait_for_exit(first, SOON);
     assert_eq!(code, Some(70), "{messages}");
