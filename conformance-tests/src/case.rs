@@ -23,7 +23,7 @@ pub(crate) enum Flag {
     Alone,
     /// The case takes more than two seconds. Quick mode skips it.
     Slow,
-    /// The case sleeps for longer than most other cases take together, so it starts first.
+    /// The case sleeps for a long time. It starts first, so that the other cases run while it sleeps.
     First,
 }
 

@@ -16,7 +16,8 @@ use tokio::sync::{Notify, Semaphore};
 #[derive(Debug)]
 pub(crate) struct Connections<DB: SqlDatabase> {
     pub(crate) pool: Pool<DB>,
-    /// Whether dlock created the pool. If the application shares its own pool, dlock never keeps a connection or closes the pool.
+    /// Whether dlock created the pool. If the pool belongs to the application, dlock returns each connection at once, and leaves
+    /// the pool open.
     owns_pool: bool,
     /// One permit for each connection of the pool. Statements wait here in order of arrival.
     permits: Semaphore,

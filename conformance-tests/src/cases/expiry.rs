@@ -192,7 +192,7 @@ async fn calls_of_other_clients_do_not_extend_a_lease(context: CaseContext) {
     .await;
 }
 
-/// A waiter that is ahead of the last waiter in a queue.
+/// What a waiter does that is queued in front of the waiter under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ahead {
     Dead(Mode),
@@ -204,7 +204,7 @@ async fn dead_waiters_delay_others_only_until_their_entries_expire(context: Case
     use Ahead::{Dead, Live};
     use Mode::{Exclusive, Shared};
     let [holds, crashes, lives, waits] = context.clients().await;
-    // The mode of the holder, the waiters ahead of the last waiter, and the mode of the last waiter.
+    // Each tuple is (the holder's mode, the waiters ahead, the mode of the waiter under test).
     let mut queues = vec![
         (Exclusive, vec![Dead(Exclusive), Dead(Exclusive)], Exclusive),
         (Exclusive, vec![Live, Dead(Exclusive)], Exclusive),
@@ -334,7 +334,7 @@ enum FirstHolder {
     Expires,
 }
 
-/// A lock has a holder and a second entry, which expires. The next call is the first one to find the expired entry.
+/// One client holds a lock, and a second client's entry expires. No call touches the lock between the expiry and the call under test.
 async fn first_call_after_an_expiry_ignores_the_expired_entry(context: CaseContext) {
     use FirstHolder::{Expires, Releases, Stays};
     let [one, crashes, three] = context.clients().await;
@@ -380,7 +380,7 @@ async fn first_call_after_an_expiry_ignores_the_expired_entry(context: CaseConte
     }
 }
 
-/// This pause is longer than two lifetimes of a queue entry (rule E5), but shorter than the TTL of [`CaseContext::request`].
+/// More than twice the 15 s lifetime of a queue entry (rule E5), but less than the TTL of [`CaseContext::request`].
 const LONG_PAUSE: Duration = Duration::from_secs(32);
 
 /// A store may keep a lock's entries in a key, a set or an index that has its own TTL. `inspect` does not show this TTL, so the case
@@ -435,7 +435,7 @@ async fn leases_last(context: &CaseContext) {
             let next = wait_for(&two, &next).granted(&format!("another client gets the lock after {what}")).await.lease;
             assert!(
                 next.token() > lease.last_token(),
-                "the token counter started over within {LONG_PAUSE:?} of {what}"
+                "the token did not increase {LONG_PAUSE:?} after the grant of {what}"
             );
             release(&next).await;
         });

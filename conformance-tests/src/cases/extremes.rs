@@ -93,8 +93,8 @@ async fn list_shows_a_thousand_locks(context: CaseContext) {
 
 async fn list_matches_any_prefix(context: CaseContext) {
     let client = context.client().await;
-    // The case uses each name both as a key and as a prefix. Many names contain a character that ends a range, such as `z` or U+FFFF,
-    // or that has a special meaning in paths or escape sequences.
+    // The case uses each name both as a key and as a prefix. Backends often search from `prefix` to `prefix + "z"` or to U+FFFF, so
+    // some names contain those characters. Other names contain characters that are special in paths or escape sequences.
     let names = [
         "a",
         "a/",

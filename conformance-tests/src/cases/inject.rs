@@ -1,8 +1,8 @@
 //! [`for_each_request`] repeats an operation, each time with a fault in a different request.
 
-use crate::context::{CaseContext, Client, OP_TIMEOUT, PATIENCE, eventually, expect_holders, is_unused, within};
+use crate::context::{CaseContext, Client, OP_TIMEOUT, PATIENCE, eventually, expect_holders, is_unused, now, within};
 use crate::proxy::{Action, Proxy, Requests, Rule};
-use dlock_core::{Cancel, Error, ErrorKind, Lease, LockKey, Request, Result};
+use dlock_core::{Cancel, Error, ErrorKind, Lease, LockKey, Release, Request, Result};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -184,4 +184,9 @@ pub(crate) async fn retry<T>(what: &str, mut call: impl AsyncFnMut() -> Result<T
     })
     .await;
     done.expect("it succeeded")
+}
+
+/// Releases a lease, and retries if an earlier fault has broken the connection.
+pub(crate) async fn release_after_fault(lease: &Arc<dyn Lease>) -> Release {
+    retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await
 }

@@ -264,7 +264,7 @@ async fn list_is_complete_while_other_locks_change(context: CaseContext) {
         let held = if number % 2 == 0 { &mut kept } else { &mut released };
         held.push(acquire_now(&one, &context.request(&format!("{number:03}"))).await);
     }
-    // Each kind of change gets its own listing, because new locks and released locks could shift the pages by the same amount.
+    // Call `list` once per kind of change. New and released locks shift the pages in opposite directions, and could cancel out.
     for change in ["acquired", "released"] {
         let mut list = two.list(context.prefix());
         let mut listed = vec![list.next().await.expect("list shows nothing").expect("list").key];

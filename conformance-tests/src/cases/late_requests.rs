@@ -1,6 +1,6 @@
 //! Cases in which a request of a waiter or a holder reaches the store after the client has given up on it.
 
-use super::inject::{Round, SOON, deliver, for_first_requests, retry};
+use super::inject::{Round, SOON, deliver, for_first_requests, release_after_fault, retry};
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
@@ -120,7 +120,7 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
                 }
                 deliver(&rule).await;
                 if !is_released {
-                    retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await;
+                    release_after_fault(&lease).await;
                 }
                 let holders = inspect(&direct, &round.key()).await.holders;
                 assert!(
@@ -135,8 +135,8 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
     .await;
 }
 
-/// Acquires a lease, and renews it with the round's fault. Returns `None` if the machine was so busy that the renewal failed before it
-/// reached the proxy.
+/// Acquires a lease, arms the round's fault, and renews the lease. Returns `None` if the machine was so busy that the renewal failed
+/// before it reached the proxy.
 async fn delay_a_renewal(round: &Round<'_>, client: &Client, request: &Request) -> Option<(Arc<dyn Lease>, Rule)> {
     let Attempt::Acquired(lease) = retry("try_acquire", async || client.try_acquire(request).await).await else {
         panic!("the lock is free, but was reported as held")
@@ -150,11 +150,11 @@ async fn delay_a_renewal(round: &Round<'_>, client: &Client, request: &Request) 
         let _ = tokio::time::timeout(OP_TIMEOUT, rule.triggered()).await;
     }
     rule.end();
-    if renewed.is_ok() || rule.is_triggered() {
+    if renewed.is_ok() || rule.seen() > 0 {
         return Some((lease, rule));
     }
     rule.resume();
-    retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await;
+    release_after_fault(&lease).await;
     None
 }
 
@@ -167,7 +167,8 @@ async fn withdrawal_is_remembered_for_a_long_time(context: CaseContext) {
     join_all(variants.map(|variant| expect_late_request_is_refused(&context, &direct, variant, VERY_LATE))).await;
 }
 
-/// Holds back an acquire request, removes its holder id with `call`, and delivers the request after `delay`.
+/// Holds back an acquire request, and calls `withdraw` or `break_lock` for its holder id. Delivers the request after `delay`, and
+/// checks that it does not get the lock. With `is_repeated`, the client first repeats the request.
 pub(super) async fn expect_late_request_is_refused(
     context: &CaseContext,
     direct: &Client,

@@ -1,6 +1,6 @@
 //! Checks how long a lease lasts, and how long its holder considers it valid.
 
-use super::inject::{MOST_REQUESTS, retry};
+use super::inject::{MOST_REQUESTS, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, expect_holders,
@@ -255,7 +255,7 @@ async fn release_does_not_wait_for_a_renewal(context: CaseContext) {
     let released = in_time(OP_TIMEOUT + NOTICED, "a release during a renewal without a reply", released).await;
     if let Err(error) = released {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
-        retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await;
+        release_after_fault(&lease).await;
     }
     let _ = joined(within(PATIENCE, "the renewal ends", renewing).await);
 }

@@ -104,7 +104,7 @@ async fn other_clients_get_their_turn(context: CaseContext) {
         let request = context.request("a").with_label("another client");
         let waiting = wait_for(&other, &request);
         if !shows_order {
-            // Each client has an equal chance, so the number of leases has no limit. But the wait must end.
+            // Without a visible FIFO queue, the case can't limit the busy client's leases. Check only that the waiter gets the lock.
             let what = "another client gets a lock that a busy client keeps releasing and acquiring";
             release(&waiting.granted_within(2 * PATIENCE, what).await.lease).await;
             continue;

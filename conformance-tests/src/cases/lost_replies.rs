@@ -1,6 +1,6 @@
 //! Cases in which replies are lost, and requests arrive late or twice.
 
-use super::inject::{SOON, for_each_request, retry};
+use super::inject::{SOON, for_each_request, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, PATIENCE, Waiting, acquire_now, eventually, expect_held,
@@ -313,7 +313,7 @@ async fn repeated_try_does_not_return_another_lease_of_its_client(context: CaseC
             "a client got a lock that another of its tasks holds: {attempt:?}"
         );
         // The fault may have broken the connection just after the call returned.
-        retry("release", async || lease.release(now() + OP_TIMEOUT).await).await;
+        release_after_fault(&lease).await;
     })
     .await;
 }
@@ -361,7 +361,7 @@ async fn repeated_release_affects_only_its_own_lease(context: CaseContext) {
             true => None,
             false => Some(retry("try_acquire", async || client.try_acquire(&request).await).await),
         };
-        let repeated = retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await;
+        let repeated = release_after_fault(&lease).await;
         assert_eq!(repeated, Release::Released, "a repeated release after {}", round.fault());
         if let Some(next) = next {
             let Attempt::Acquired(next) = next else { panic!("the lock is free, but was reported as held: {next:?}") };

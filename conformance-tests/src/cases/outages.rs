@@ -1,6 +1,6 @@
 //! Cases in which the store can't be reached, does not reply, restarts, or resets connections.
 
-use super::inject::{SOON, for_each_request, retry};
+use super::inject::{SOON, for_each_request, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
     CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time, joined,
@@ -102,7 +102,7 @@ async fn calls_fail_in_time(context: &CaseContext, outage: Outage) {
     retry("a renewal after an outage", async || renewed.renew(now() + OP_TIMEOUT).await).await;
     expect_held(&direct, &context.request("renewed")).await;
     retry("the withdrawal", async || client.withdraw(&withdrawn).await).await;
-    retry("the release", async || released.release(now() + OP_TIMEOUT).await).await;
+    release_after_fault(&released).await;
     for key in ["c", "d", "withdrawn", "released"] {
         let waiting = wait_for(&direct, &context.request(key));
         let what = format!("the lock {key:?}, which was given up during an outage, is free");

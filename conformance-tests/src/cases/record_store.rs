@@ -426,8 +426,8 @@ async fn clock_readings_are_right(context: CaseContext) {
     );
 }
 
-/// All of a client's replies are slow. If its clock readings hide this delay, the client underestimates the store's time, and writes an
-/// expiry time that is too early.
+/// The proxy delays every reply to a client. If the client's clock readings omit this delay, the client underestimates the store's
+/// time, and writes an expiry time that is too early.
 async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
     let store = store(&context).await;
     let key = context.key("a");
@@ -445,7 +445,7 @@ async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
     let slow = context.client_with_timeout(&proxy, PATIENCE).await;
     let delay = slack + NOTICED;
     proxy.delay(Direction::Down, delay);
-    // The TTL is short, because the holder's deadline is 1% of the TTL before the expiry (rule V1).
+    // Use a short TTL. The holder's deadline has a safety margin of 1% of the TTL (rule V1), and a large margin would hide the error.
     let lease = acquire_now(&slow, &context.request_for("a", context.ttl(10_000)).with_op_timeout(PATIENCE)).await;
     for is_renewed in [false, true] {
         // On a busy machine, the renewal may fail because the lease has expired.
@@ -510,7 +510,7 @@ async fn swap_to_an_idle_record_needs_the_current_version(context: CaseContext) 
         let is_written = matches!(outcome, SwapOutcome::Written { .. });
         assert!(
             !is_written,
-            "a swap to an idle record expected the version {expected:?} and succeeded at {:?}",
+            "a swap that writes an idle record succeeded, although it expected version {expected:?} and the store had {:?}",
             row.version
         );
         row.check_unchanged("a refused swap to an idle record").await;

@@ -1,17 +1,17 @@
 //! Checks that waiters and holders carry on correctly after a fault, a restart or a loss of data.
 
-use super::inject::{Round, SOON, deliver, for_first_requests, retry};
+use super::inject::{Round, SOON, deliver, for_first_requests, release_after_fault, retry};
 use super::tokens::clock_passes;
 use super::variants::{Origin, expect_stored, key_of, modes, permit, rival};
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time,
-    inspect, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
+    inspect, is_unused, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
 };
 use crate::proxy::{Action, Direction};
 use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, LockInfo, LocksBuilder, Mode};
+use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, LocksBuilder, Mode};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -73,7 +73,7 @@ async fn wait_through_a_fault(context: &CaseContext, round: &Round<'_>, [client,
     round.expect_holder(direct, &next).await;
     expect_stored(context, direct, &round.key(), &next, &fault).await;
     assert!(next.token() > lease.last_token(), "the token did not increase after {fault}");
-    retry("the release", async || next.release(now() + OP_TIMEOUT).await).await;
+    release_after_fault(&next).await;
     let what = format!("the hand-over to the second waiter after {fault} of the first one");
     release(&in_time(SOON + context.hand_over_limit(), &what, second.granted(&what)).await.lease).await;
     round.expect_free(direct).await;
@@ -107,24 +107,23 @@ async fn waiters_are_notified_after_each_outage(context: CaseContext) {
             release(&lease).await;
             let what = format!("the hand-over of a lock that was released {delay:?} after outage {outage}");
             let next = in_time(limit, &what, waiting.granted(&what)).await;
-            retry("the release", async || next.lease.release(now() + OP_TIMEOUT).await).await;
+            release_after_fault(&next.lease).await;
             next.at.since(healed + delay)
         }))
         .await;
-        // On a busy machine, `in_time` allows so much extra time that it overlooks a missed notification. The last hand-over shows
-        // how slow the machine really is.
+        // On a busy machine, `in_time` extends its limit and may overlook a missed notification. So also compare the slowest
+        // hand-over with the last one, which happens after the client has reconnected. One slow outage may be chance, so allow it.
         let last = took[took.len() - 1];
         late.extend(took.into_iter().max().filter(|slowest| *slowest > limit + 4 * last));
     }
     assert!(
         late.len() < 2,
-        "after both outages, the hand-over of a lock that was released while the client reconnected took too long: {late:.1?}"
+        "a lock was released while the client reconnected, and its hand-over was too slow after each of two outages: {late:.1?}"
     );
 }
 
 async fn failed_call_that_changed_the_store_is_in_doubt(context: CaseContext) {
     let direct = context.client().await;
-    let has_entry = |info: LockInfo| info.is_held() || info.waiters.is_some_and(|waiters| !waiters.is_empty());
     join_all([Action::Refuse, Action::LoseReply, Action::Stall].map(async |action| {
         let proxy = context.proxy().await;
         let client = context.client_through(&proxy).await;
@@ -141,7 +140,7 @@ async fn failed_call_that_changed_the_store_is_in_doubt(context: CaseContext) {
                 let Attempt::Acquired(lease) = attempt else { panic!("the lock is free, but was reported as held") };
                 let adds = call.ends_with("acquire");
                 if adds {
-                    retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await;
+                    release_after_fault(&lease).await;
                 }
                 let rule = round.arm();
                 let result = within(PATIENCE, call, async {
@@ -157,7 +156,7 @@ async fn failed_call_that_changed_the_store_is_in_doubt(context: CaseContext) {
                 })
                 .await;
                 rule.end();
-                let has_changed = has_entry(inspect(&direct, &round.key()).await) == adds;
+                let has_changed = is_unused(&direct, &round.key()).await != adds;
                 match result {
                     Ok(()) => {
                         assert!(has_changed, "{call} reported success after {}, but changed nothing", round.fault())
@@ -340,7 +339,7 @@ async fn waiter_whose_entry_vanished_in_an_outage_queues_again(context: CaseCont
         // Clients may disagree about whether an entry has just expired, so only a removed entry is certain to be gone.
         let needs_new_id = cause == "removed" && context.capabilities.lifetime == Lifetime::Lease;
         assert!(!needs_new_id || next.holder() != old_id, "a waiter whose entry was removed kept its holder id");
-        retry("the release", async || next.release(now() + OP_TIMEOUT).await).await;
+        release_after_fault(&next).await;
     }
 }
 

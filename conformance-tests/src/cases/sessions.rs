@@ -9,7 +9,7 @@ use crate::context::{
 };
 use crate::proxy::{Action, Requests};
 use crate::{Fault, Proxy};
-use dlock_core::{ErrorKind, Lock, LockGuard, LockKey, Locks, LostCause, Mode};
+use dlock_core::{ErrorKind, Lock, LockGuard, Locks, LostCause, Mode};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -33,8 +33,8 @@ fn lock(context: &CaseContext, locks: &Locks, part: &str, mode: Mode) -> Lock {
     }
 }
 
-async fn break_lock(breaker: &Client, key: &LockKey, guard: &LockGuard) {
-    retry("break_lock", async || breaker.break_lock(key, &guard.holder()).await).await;
+async fn break_lock(breaker: &Client, guard: &LockGuard) {
+    retry("break_lock", async || breaker.break_lock(guard.key(), &guard.holder()).await).await;
 }
 
 /// The application makes no call, so only the client's watch can detect the loss.
@@ -45,28 +45,20 @@ async fn expect_loss(guard: &LockGuard, when: &str) {
 
 /// Acquires an exclusive lock whose TTL is long enough for the guard to outlast a fault.
 async fn hold(context: &CaseContext, locks: &Locks, part: &str) -> LockGuard {
-    let lock = locks.lock(context.name(part)).ttl(context.ttl(6_000));
+    let lock = locks.lock(context.name(part)).ttl(context.ttl(6_000)).wait_at_most(PATIENCE);
     retry("acquire", async || lock.acquire().await).await
 }
 
-/// Breaks a lock whose guard is still valid, and returns the guard. A guard that is already lost would not test the watch. If a fault
-/// has ended the guard, this function uses another lock.
-async fn break_valid_lock(
-    context: &CaseContext,
-    locks: &Locks,
-    breaker: &Client,
-    part: &str,
-    mut guard: LockGuard,
-) -> LockGuard {
-    let mut part = part.to_owned();
+/// Breaks a lock whose guard is still valid, and returns the guard. A guard that is already lost would not test the watch. If an earlier
+/// fault has made the holder lose its lock, this function acquires a new lock and breaks that one.
+async fn break_valid_lock(context: &CaseContext, locks: &Locks, breaker: &Client, mut guard: LockGuard) -> LockGuard {
     let end = now() + PATIENCE;
     while !guard.is_valid() {
         assert!(now() < end, "after a fault, the client keeps losing locks that no client has broken");
-        part = format!("again{}", guard.holder());
-        guard = hold(context, locks, &part).await;
+        guard = hold(context, locks, &format!("again{}", guard.holder())).await;
         sleep(NOTICED).await;
     }
-    break_lock(breaker, &context.key(&part), &guard).await;
+    break_lock(breaker, &guard).await;
     guard
 }
 
@@ -118,7 +110,7 @@ async fn holder_notices_a_break_at_any_time(context: CaseContext) {
             let _ = tokio::join!(other.acquire(&rival), gives_up);
             sleep(NOTICED).await;
         }
-        break_lock(&other, &context.key(&part), &guard).await;
+        break_lock(&other, &guard).await;
         expect_loss(&guard, &format!("({mode}, before the break: {before:?})")).await;
     }))
     .await;
@@ -141,7 +133,7 @@ async fn holder_notices_a_break_after_a_fault(context: CaseContext) {
                 rule.end();
                 rule.resume();
             }
-            let guard = break_valid_lock(&context, &locks, &direct, round.part(), guard).await;
+            let guard = break_valid_lock(&context, &locks, &direct, guard).await;
             rule.resume();
             expect_loss(&guard, &format!("after {}", round.fault())).await;
             rule.end();
@@ -153,12 +145,12 @@ async fn holder_notices_a_break_after_a_fault(context: CaseContext) {
         let [during, after] = [hold(&context, &locks, "during").await, hold(&context, &locks, "after").await];
         sleep(NOTICED).await;
         proxy.cut().await;
-        break_lock(&direct, &context.key("during"), &during).await;
+        break_lock(&direct, &during).await;
         sleep(NOTICED).await;
         proxy.heal().await;
         expect_loss(&during, "during an outage").await;
         sleep(NOTICED).await;
-        let after = break_valid_lock(&context, &locks, &direct, "after", after).await;
+        let after = break_valid_lock(&context, &locks, &direct, after).await;
         expect_loss(&after, "after an outage").await;
     };
     tokio::join!(lost_requests, outage);
@@ -173,7 +165,7 @@ async fn holder_notices_a_break_after_a_restart(context: CaseContext) {
     let other = context.client().await;
     // Give the holder time to watch its entry again.
     sleep(2 * NOTICED).await;
-    let guard = break_valid_lock(&context, &locks, &other, "a", guard).await;
+    let guard = break_valid_lock(&context, &locks, &other, guard).await;
     expect_loss(&guard, "after a restart of the server").await;
 }
 
@@ -267,7 +259,7 @@ async fn every_call_copes_with_an_ended_session(context: CaseContext) {
 
 /// All requests that name the lock fail, but keep-alives succeed.
 async fn session_ends_if_its_clean_up_keeps_failing(context: CaseContext) {
-    /// More requests than a client sends during this case.
+    /// The number of requests to refuse. The client sends fewer than this during the case, so all of them fail.
     const FAILURES: usize = 2_000;
     let proxy = context.proxy().await;
     let direct = context.client().await;

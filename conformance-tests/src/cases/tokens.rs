@@ -45,18 +45,18 @@ impl Default for TokenOrderCheck {
     }
 }
 
-/// The key on which a reader gets the first lease after an event.
+/// The key on which a reader gets the first lease after a pause, a restart or a loss of data.
 const READER_FIRST: &str = "reader-first";
 
 impl TokenOrderCheck {
-    /// Returns checks for two keys. The first lease after an event may restore the token counter, and so hide a mistake in the code
-    /// for the other mode. So a writer goes first on one key, and a reader on the other.
+    /// Returns one check in which a writer acquires first, and one in which a reader does, if the backend has shared locks.
+    /// If the store loses its token counter, the next lease may restore it. Only the mode of that lease is then tested.
     fn for_each_first_mode(context: &CaseContext) -> Vec<Self> {
         let parts = [Some("writer-first"), context.capabilities.shared.then_some(READER_FIRST)];
         parts.into_iter().flatten().map(|part| Self { part, last: 0 }).collect()
     }
 
-    /// Checks the first leases after an event, for a key from [`Self::for_each_first_mode`].
+    /// Checks the token of an exclusive lease. On the key [`READER_FIRST`], checks a shared lease before it.
     async fn first_after(&mut self, client: &Client, context: &CaseContext, after: &str) {
         if self.part == READER_FIRST {
             self.next_reader_of(client, context, after).await;
@@ -174,18 +174,15 @@ async fn grow_across_clients(context: CaseContext) {
 }
 
 async fn grow_after_a_restart(context: CaseContext) {
-    let mut orders = TokenOrderCheck::for_each_first_mode(&context);
-    let client = context.client().await;
-    for order in &mut orders {
+    // Restart the server once per check, because a store may have one token counter for all keys.
+    for mut order in TokenOrderCheck::for_each_first_mode(&context) {
+        let client = context.client().await;
         for _ in 0..3 {
             order.next_range_of(&client, &context, 1000, "a release").await;
         }
-    }
-    clock_passes(orders.iter().map(|order| order.last).max().unwrap_or_default()).await;
-    context.harness.restart().await.expect("the harness restarts the server");
-    let client = context.client().await;
-    for order in &mut orders {
-        order.first_after(&client, &context, "a restart of the server").await;
+        clock_passes(order.last).await;
+        context.harness.restart().await.expect("the harness restarts the server");
+        order.first_after(&context.client().await, &context, "a restart of the server").await;
     }
 }
 
@@ -262,14 +259,11 @@ async fn grow_after_a_purge(context: CaseContext) {
 }
 
 async fn grow_after_a_loss_of_data(context: CaseContext) {
-    let mut orders = TokenOrderCheck::for_each_first_mode(&context);
-    let client = context.client().await;
-    for order in &mut orders {
-        order.next_range_of(&client, &context, 1000, "nothing").await;
-    }
-    clock_passes(orders.iter().map(|order| order.last).max().unwrap_or_default()).await;
-    context.harness.lose_data().await.expect("the harness deletes all data");
-    for order in &mut orders {
+    // Delete the data once per check, because a store may have one token counter for all keys.
+    for mut order in TokenOrderCheck::for_each_first_mode(&context) {
+        order.next_range_of(&context.client().await, &context, 1000, "nothing").await;
+        clock_passes(order.last).await;
+        context.harness.lose_data().await.expect("the harness deletes all data");
         order.first_after(&context.client().await, &context, "the loss of all data").await;
     }
 }

@@ -105,18 +105,8 @@ fn age_of_newest_lease(record: &Record, view: &ExpiryView) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Mode;
-    use crate::record::{AcquireKind, StoreNow};
-
-    fn entry(id: &str) -> Entry {
-        let id = HolderId::from_store(id);
-        Entry { id, mode: Mode::Exclusive, ttl_ms: 10_000, label: String::new(), since: 0, tokens: 1, origin: None }
-    }
-
-    fn at(seconds: u64) -> ExpiryView {
-        let now = StoreTime(seconds * 1_000_000);
-        ExpiryView { now: StoreNow { earliest: now, latest: now, unix_micros: now.0 }, ..ExpiryView::default() }
-    }
+    use crate::record::AcquireKind;
+    use crate::record::transitions::tests::{at, entry};
 
     #[test]
     fn pause_is_half_of_the_expected_wait() {

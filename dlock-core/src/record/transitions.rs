@@ -141,16 +141,16 @@ impl Record {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::record::StoreNow;
 
-    fn entry(id: &str) -> Entry {
+    pub(crate) fn entry(id: &str) -> Entry {
         let id = HolderId::from_store(id);
         Entry { id, mode: Mode::Exclusive, ttl_ms: 10_000, label: String::new(), since: 0, tokens: 1, origin: None }
     }
 
-    fn at(seconds: u64) -> ExpiryView {
+    pub(crate) fn at(seconds: u64) -> ExpiryView {
         let now = StoreTime(seconds * 1_000_000);
         ExpiryView { now: StoreNow { earliest: now, latest: now, unix_micros: now.0 }, ..ExpiryView::default() }
     }

@@ -104,7 +104,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         let mut may_batch = matches!(purpose, Purpose::Renew(_));
         let mut throttled_pauses = backoff();
         // The token of the last exclusive lease, and the time at which this update first saw that token.
-        let mut last_hand_over = (0, begun);
+        let (mut seen_token, mut seen_at) = (0, begun);
         let mut conflicts = 0;
         // Start with the cached record, if possible. The `bool` is `true` for records that were read from the store.
         let mut start = self.cached(key, purpose).map(|snapshot| (snapshot, false));
@@ -116,8 +116,8 @@ impl<S: RecordStore> RecordUpdater<S> {
             // Read the local clock before computing the lease's expiry time, because the process may be paused between the two
             // steps (rule E3).
             let sent = self.clock.now();
-            if snapshot.record.last_exclusive != last_hand_over.0 && conflicts < QUICK_RETRIES {
-                last_hand_over = (snapshot.record.last_exclusive, sent);
+            if snapshot.record.last_exclusive != seen_token && conflicts < QUICK_RETRIES {
+                (seen_token, seen_at) = (snapshot.record.last_exclusive, sent);
             }
             let view = self.view(key, &snapshot)?;
             let always_write = purpose == Purpose::Withdraw;
@@ -166,7 +166,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             let may_pause = !matches!(purpose, Purpose::Renew(_) | Purpose::Release { .. });
             let now = self.clock.now();
             // Measure from the last hand-over. A recent hand-over shows that holders can still write, so this client need not pause.
-            let elapsed = now.since(last_hand_over.1);
+            let elapsed = now.since(seen_at);
             if may_pause && was_read && elapsed >= NO_PAUSE {
                 let longest = MAX_PAUSE.max(now.since(sent) * SLOW_PAUSE);
                 // Leave time for several more attempts.

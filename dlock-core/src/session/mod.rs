@@ -80,8 +80,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// Closes connections that do not belong to a session. [`SessionBackend`] closes each session with [`end`](Self::end).
     async fn close(&self) {}
 
-    /// Lists all entries of a session. The `revision` and `metadata` of the returned entries may be missing, but
-    /// [`delete`](Self::delete) must be able to delete such entries.
+    /// Lists all entries of a session. The `revision` and `metadata` of the returned entries may be missing. The client passes
+    /// these entries to [`delete`](Self::delete), so that method must work without the two fields.
     async fn entries(&self, session: &Self::Session) -> Result<Vec<QueueEntry>>;
 
     /// Appends the request's entry to the lock's queue. Returns the entry with its revision, and the queue.

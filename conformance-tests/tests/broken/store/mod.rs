@@ -98,7 +98,7 @@ impl Store {
         Self { flaw, shared: Arc::new(shared), notifier: WaiterNotifier::default(), lag: Duration::ZERO }
     }
 
-    /// Returns the view of a client whose replies are slow.
+    /// Returns the store for a client behind a proxy. With [`Flaw::ClockSentAfterReply`], its clock readings are 250 ms behind.
     pub(crate) fn behind_proxy(&self) -> Self {
         let lag = if self.has(Flaw::ClockSentAfterReply) { Duration::from_millis(250) } else { Duration::ZERO };
         Self { lag, ..self.clone() }
