@@ -36,8 +36,14 @@ impl Log {
         let end = self.mark();
         let text = self.text();
         let between = &text[text.find(mark).unwrap()..text.find(&end).unwrap()];
-        // These statements are not part of any client request.
-        let others = ["SELECT '", "@@version", "SELECT current_setting('transaction_read_only')"];
+        // These statements are not part of any client request. The last two set up a new connection to MariaDB.
+        let others = [
+            "SELECT '",
+            "@@version",
+            "SELECT current_setting('transaction_read_only')",
+            "SET sql_mode=",
+            "SET autocommit = 1",
+        ];
         let is_statement = |line: &&str| {
             self.words.iter().any(|word| line.contains(word)) && !others.iter().any(|other| line.contains(other))
         };
