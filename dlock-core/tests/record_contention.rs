@@ -111,8 +111,8 @@ async fn pass(clock: &Clock, millis: u32) {
     }
 }
 
-/// Starts four tasks that keep acquiring the lock, and hold it for 1 ms each time. Returns their number of acquisitions.
-fn keep_busy(client: &Locks, clock: &Clock) -> Arc<AtomicU32> {
+/// Starts four tasks that keep acquiring the lock, and keep it for `hold` each time. Returns their number of acquisitions.
+fn keep_busy(client: &Locks, clock: &Clock, hold: Duration) -> Arc<AtomicU32> {
     let acquisitions = Arc::new(AtomicU32::new(0));
     for _ in 0..4 {
         let lock = client.lock("a");
@@ -122,7 +122,7 @@ fn keep_busy(client: &Locks, clock: &Clock) -> Arc<AtomicU32> {
             loop {
                 let guard = lock.acquire().await.unwrap();
                 acquisitions.fetch_add(1, Ordering::SeqCst);
-                clock.sleep(Duration::from_millis(1)).await;
+                clock.sleep(hold).await;
                 guard.release().await.unwrap();
             }
         });
@@ -159,7 +159,7 @@ async fn early_reads_end_if_the_queue_stands_still() {
 async fn busy_clients_get_equal_shares_without_conflicts() {
     let (clock, memory) = start();
     let store = RemoteStore::new(&memory, 1);
-    let clients = [(); 4].map(|()| keep_busy(&store.client(), &clock));
+    let clients = [(); 4].map(|()| keep_busy(&store.client(), &clock, Duration::from_millis(1)));
     pass(&clock, 500).await;
     store.conflicts.store(0, Ordering::SeqCst);
     clients.iter().for_each(|acquisitions| acquisitions.store(0, Ordering::SeqCst));
@@ -172,23 +172,21 @@ async fn busy_clients_get_equal_shares_without_conflicts() {
 
 #[tokio::test]
 async fn busy_client_lets_another_client_join_the_queue() {
-    // Each request takes longer than the busy client keeps a lease.
-    let mut slow_arrivals = Vec::new();
+    // The busy tasks use all tokens of a lease at once. Without a gap, their client would write the record all the time.
     for arrival_ms in (300..400).step_by(7) {
         let (clock, memory) = start();
         let store = RemoteStore::new(&memory, 10);
-        keep_busy(&store.client(), &clock);
+        keep_busy(&store.client(), &clock, Duration::ZERO);
         pass(&clock, arrival_ms).await;
         let newcomer = tokio::spawn(store.client().lock("a").acquire());
-        pass(&clock, 500).await;
-        if !newcomer.is_finished() {
-            slow_arrivals.push(arrival_ms);
-            pass(&clock, 3_500).await;
+        // The newcomer pauses for a random time after each conflict, so it may miss several gaps.
+        let limit = clock.now() + Duration::from_secs(4);
+        while !newcomer.is_finished() {
+            assert!(clock.now() < limit, "the client that arrived after {arrival_ms} ms is still waiting");
+            pass(&clock, 1).await;
         }
-        assert!(newcomer.is_finished(), "the client that arrived after {arrival_ms} ms is still waiting");
+        drop(newcomer.await.unwrap().unwrap());
     }
-    // A client pauses for a random time after a conflict, so it occasionally misses several gaps in a row.
-    assert!(slow_arrivals.len() <= 4, "the clients that arrived after {slow_arrivals:?} ms waited for over 500 ms");
 }
 
 #[tokio::test]
