@@ -114,6 +114,12 @@ pub(crate) enum Command {
     #[cfg(unix)]
     #[command(name = "__supervisor", hide = true)]
     Supervisor(SupervisorArgs),
+    #[cfg(unix)]
+    #[command(name = "__launcher", hide = true)]
+    Launcher {
+        #[arg(required = true, last = true)]
+        command: Vec<OsString>,
+    },
 }
 
 #[derive(Args, Debug)]

@@ -26,8 +26,10 @@ fn main() -> ExitCode {
         }
     };
     #[cfg(unix)]
-    if let cli::Command::Supervisor(args) = &cli.command {
-        return supervisor::supervise(args);
+    match &cli.command {
+        cli::Command::Supervisor(args) => return supervisor::supervise(args),
+        cli::Command::Launcher { command } => return supervisor::launch(command),
+        _ => {}
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
         Ok(runtime) => runtime,

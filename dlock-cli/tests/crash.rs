@@ -7,6 +7,9 @@ use common::{
     FreeAfterKill, SOON, TestStore, assert_no_overlap, endless_script, on_every, short_script, wait_for_exit,
 };
 use rustix::process::{Pid, Signal, kill_process};
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -130,16 +133,38 @@ fn command_ends_when_the_supervisor_is_killed() {
         children.split_whitespace().next()?.parse::<i32>().ok()
     });
     let supervisor = supervisor.unwrap_or_else(|| panic!("no child in {children}"));
-    // The supervisor starts the command, reports its process group to `dlock`, and then sleeps. Before that report, `dlock` can't
-    // kill the command. The command would then keep its standard error open, and this test would never end.
-    dlock_fixtures::wait_until("the supervisor sleeps", SOON, || {
-        std::fs::read_to_string(format!("/proc/{supervisor}/stat")).unwrap().contains(") S ")
-    });
     kill_process(Pid::from_raw(supervisor).unwrap(), Signal::KILL).unwrap();
     let (code, messages) = wait_for_exit(first, SOON);
     assert_eq!(code, Some(70), "{messages}");
     assert_eq!(store.output(&["run", "k", "--", "sh", "-c", &short_script("second")]).status.code(), Some(0));
     assert_no_overlap(&store.journal(), "first", "second");
+}
+
+#[test]
+fn command_ends_when_the_supervisor_is_killed_during_the_start() {
+    let store = TestStore::local();
+    // `read` is built into the shell, so the script waits without starting a process that could outlive the test.
+    let script = "kill -9 $PPID; read line; echo survived >> $J";
+    for _ in 0..20 {
+        let mut command = store.dlock(&["run", "k", "--", "sh", "-c", script]);
+        let mut run = command.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let mut input = run.stdin.take().unwrap();
+        assert_eq!(wait_for_exit(run, SOON).0, Some(70));
+        // Processes that other tests are starting may hold a copy of the pipe for a moment. The byte is not a complete line.
+        dlock_fixtures::wait_until("no process reads the command's input", SOON, || input.write_all(b"x").is_err());
+    }
+    assert_eq!(store.journal(), "");
+}
+
+#[test]
+fn launcher_does_not_run_the_command_if_the_supervisor_is_killed_first() {
+    let store = TestStore::local();
+    let (supervisor, socket) = UnixStream::pair().unwrap();
+    let mut command = store.dlock(&["__launcher", "--", "sh", "-c", "echo runs >> $J"]);
+    let launcher = command.stdin(OwnedFd::from(socket)).spawn().unwrap();
+    drop(supervisor);
+    assert_eq!(wait_for_exit(launcher, SOON).0, Some(70));
+    assert_eq!(store.journal(), "");
 }
 
 /// Several processes repeatedly add one to the number in a file. If two of them hold the lock at the same time, the sum is too

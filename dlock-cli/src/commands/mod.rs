@@ -56,6 +56,6 @@ async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
         }
         // `main` handles this subcommand.
         #[cfg(unix)]
-        Command::Supervisor(_) => Ok(ExitCode::SUCCESS),
+        Command::Supervisor(_) | Command::Launcher { .. } => Ok(ExitCode::SUCCESS),
     }
 }

@@ -300,11 +300,9 @@ async fn run_command(
         }
     }
     let lock_keeper = locks.backend().liveness_fd();
-    let mut command =
-        SupervisedCommand::start(&args.command, &environment, valid_until.as_nanos(), grace, lock_keeper)?;
+    let mut command = SupervisedCommand::start(&args.command, &environment, valid_until, grace, lock_keeper)?;
     let mut foreground = None;
     let mut lost_cause: Option<LostCause> = None;
-    let mut has_started = false;
     let mut was_told_to_end = false;
     // If the supervisor has not terminated the command by this time, `dlock` kills the command directly.
     let mut kill_at = Moment::MAX;
@@ -312,14 +310,12 @@ async fn run_command(
         tokio::select! {
             biased;
             event = command.next_event() => match event? {
-                Event::Started(group) => {
-                    has_started = true;
-                    foreground = Foreground::give_to(group);
-                }
+                Event::Started(group) => foreground = Foreground::give_to(group),
                 ended => {
                     drop(foreground);
                     return match (ended, lost_cause.or_else(|| guard.lost_cause())) {
-                        (Event::Ended(status), None) => Ok(Outcome { status, has_started, was_told_to_end }),
+                        (Event::Ended(status), None) => Ok(Outcome { status, has_started: true, was_told_to_end }),
+                        (Event::NotExecuted(status), None) => Ok(Outcome { status, has_started: false, was_told_to_end }),
                         (_, Some(cause)) => Err(lost(&args.key, cause)),
                         // The supervisor terminated the command because of `--max-hold`, not because the lease was lost.
                         (_, None) if valid_until + grace >= max_hold_end => Err(lost(&args.key, LostCause::MaxHold)),

@@ -1,21 +1,17 @@
 //! The supervisor process itself.
 
+use super::handoff::Handoff;
 use super::is_empty;
-use super::message::{Instruction, LENGTH, Report};
+use super::launcher::Launcher;
+use super::message::{Instruction, Report};
 use crate::cli::SupervisorArgs;
-use crate::exit::{self, NOT_EXECUTABLE, NOT_FOUND, SIGNAL, SOFTWARE};
+use crate::exit::{self, SIGNAL, SOFTWARE};
 use crate::signals::Signals;
 use dlocks::{Clock, Moment};
-use rustix::io::{Errno, FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process_group, wait};
-use std::fs::File;
-use std::io::{self, IoSliceMut};
-use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd, RawFd};
-use std::os::unix::net::UnixStream as StdStream;
-use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitCode, Stdio};
+use std::io;
+use std::process::ExitCode;
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::net::unix::OwnedReadHalf;
@@ -24,10 +20,6 @@ use tokio::signal::unix::{SignalKind, signal};
 /// How often the supervisor checks whether the process group is empty. The supervisor must poll, because it only gets exit
 /// notifications for its own children.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The lowest number to use for the file descriptor that the command inherits. Shell scripts use lower file descriptors for
-/// their own files.
-const INHERITED_DESCRIPTOR: RawFd = 100;
 
 /// Runs the command, and terminates it when the lock is lost.
 pub(crate) fn supervise(args: &SupervisorArgs) -> ExitCode {
@@ -54,18 +46,9 @@ struct Supervisor {
     has_reported_other_user: bool,
 }
 
-/// What `dlock` sends to the supervisor at startup.
-struct Handoff {
-    deadline: Moment,
-    stdin: OwnedFd,
-    /// With a local store, the lock remains held as long as any process has this file open.
-    lock_keeper: Option<File>,
-}
-
 impl Supervisor {
     async fn run(args: &SupervisorArgs) -> io::Result<()> {
-        let socket = StdStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        let handoff = receive(&socket)?;
+        let (handoff, socket) = Handoff::receive()?;
         // These handlers keep signals such as SIGTERM from terminating the supervisor.
         let _handlers = Signals::new()?;
         let mut children = signal(SignalKind::child())?;
@@ -82,30 +65,24 @@ impl Supervisor {
             Report::Terminated.write(&mut reports).await;
             return Ok(());
         }
-        let child = match start(&args.command, handoff.stdin, handoff.lock_keeper.as_ref()) {
-            Ok(child) => child,
-            Err(error) => {
-                let code = match error.kind() {
-                    io::ErrorKind::NotFound => NOT_FOUND,
-                    _ => NOT_EXECUTABLE,
-                };
-                exit::print_message(&format!("can't start the command {}: {error}", args.command[0].display()));
-                Report::Ended(code.into()).write(&mut reports).await;
-                return Ok(());
-            }
-        };
+        let launcher = Launcher::start(&args.command)?;
+        // Report the process group before the command runs, so that `dlock` can kill the command if this process is killed.
+        Report::Started(launcher.group.as_raw_pid().unsigned_abs().into()).write(&mut reports).await;
+        launcher.run_command(&handoff)?;
         let mut supervisor = Self {
             clock,
             grace,
-            group: Pid::from_child(&child),
+            group: launcher.group,
             status: None,
             deadline: handoff.deadline,
             kill_at: None,
             is_terminated: false,
             has_reported_other_user: false,
         };
-        Report::Started(u64::from(child.id())).write(&mut reports).await;
-        let report = supervisor.watch(&mut instructions, &mut children).await?;
+        let report = match supervisor.watch(&mut instructions, &mut children).await? {
+            Report::Ended(status) if launcher.has_failed() => Report::NotExecuted(status),
+            report => report,
+        };
         // Unlock the file explicitly. If the command has started a daemon, the daemon may still have the file open. The file
         // would then stay locked after this process closes it.
         let _ = handoff.lock_keeper.map(|file| file.unlock());
@@ -216,39 +193,5 @@ impl Supervisor {
             let ended = status.exit_status().or(status.terminating_signal().map(|number| i32::from(SIGNAL) + number));
             self.status = ended.and_then(|code| u64::try_from(code).ok()).or(self.status);
         }
-    }
-}
-
-/// Starts the command in its own process group, with a copy of the file descriptor `lock_keeper`.
-fn start(command: &[std::ffi::OsString], stdin: OwnedFd, lock_keeper: Option<&File>) -> io::Result<Child> {
-    let inherited = lock_keeper.map(|file| {
-        let copy = fcntl_dupfd_cloexec(file, INHERITED_DESCRIPTOR).or_else(|_| file.try_clone().map(OwnedFd::from))?;
-        fcntl_setfd(&copy, FdFlags::empty())?;
-        Ok::<_, io::Error>(copy)
-    });
-    let _inherited = inherited.transpose()?;
-    Command::new(&command[0]).args(&command[1..]).stdin(Stdio::from(stdin)).process_group(0).spawn()
-}
-
-/// Receives the first message from `dlock`.
-fn receive(socket: &StdStream) -> io::Result<Handoff> {
-    let mut bytes = [0; LENGTH];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(socket, &mut [IoSliceMut::new(&mut bytes)], &mut ancillary, RecvFlags::WAITALL)?;
-    let mut descriptors = ancillary
-        .drain()
-        .filter_map(|message| if let RecvAncillaryMessage::ScmRights(rights) = message { Some(rights) } else { None })
-        .flatten();
-    match (received.bytes == LENGTH, descriptors.next(), descriptors.next()) {
-        (true, Some(stdin), lock_keeper) => {
-            // The command must not inherit these file descriptors. No command has been started yet.
-            for descriptor in std::iter::once(&stdin).chain(&lock_keeper) {
-                fcntl_setfd(descriptor, FdFlags::CLOEXEC)?;
-            }
-            let at = bytes[1..].try_into().map_or(0, u64::from_le_bytes);
-            Ok(Handoff { deadline: Moment::from_nanos(at), stdin, lock_keeper: lock_keeper.map(File::from) })
-        }
-        _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "only dlock starts this command; use `dlock run`")),
     }
 }

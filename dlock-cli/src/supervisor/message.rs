@@ -18,10 +18,12 @@ pub(super) enum Instruction {
 /// A message from the supervisor to `dlock`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Report {
-    /// The command has started, and its process group has this id.
+    /// The command is about to start in the process group with this id.
     Started(u64),
     /// The command ended with this status, and its process group is empty.
     Ended(u64),
+    /// The command could not be executed, for example because it does not exist. `dlock` exits with this status.
+    NotExecuted(u64),
     /// The supervisor terminated the command because the lock was lost or about to be lost. The command's process group is now empty.
     Terminated,
 }
@@ -50,6 +52,7 @@ impl Report {
         let bytes = match self {
             Report::Started(group) => encode(b'P', group),
             Report::Ended(status) => encode(b'X', status),
+            Report::NotExecuted(status) => encode(b'N', status),
             Report::Terminated => encode(b'T', 0),
         };
         // Writing fails if `dlock` has exited.
@@ -60,6 +63,7 @@ impl Report {
     pub(super) async fn read(from: &mut (impl AsyncRead + Unpin)) -> Option<Self> {
         match read(from).await? {
             (b'P', group) => Some(Report::Started(group)),
+            (b'N', status) => Some(Report::NotExecuted(status)),
             (b'T', _) => Some(Report::Terminated),
             (_, status) => Some(Report::Ended(status)),
         }
@@ -90,12 +94,10 @@ mod tests {
             here.write_all(&instruction.encode()).await.unwrap();
             assert_eq!(Instruction::read(&mut there).await, Some(instruction));
         }
-        Report::Started(42).write(&mut there).await;
-        Report::Ended(143).write(&mut there).await;
-        assert_eq!(Report::read(&mut here).await, Some(Report::Started(42)));
-        assert_eq!(Report::read(&mut here).await, Some(Report::Ended(143)));
-        Report::Terminated.write(&mut there).await;
-        assert_eq!(Report::read(&mut here).await, Some(Report::Terminated));
+        for report in [Report::Started(42), Report::Ended(143), Report::NotExecuted(127), Report::Terminated] {
+            report.write(&mut there).await;
+            assert_eq!(Report::read(&mut here).await, Some(report));
+        }
         drop(there);
         assert_eq!(Report::read(&mut here).await, None);
     }

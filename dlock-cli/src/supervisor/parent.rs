@@ -1,17 +1,17 @@
 //! Starts the supervisor process and communicates with it.
 
-use super::is_empty;
+use super::handoff::Handoff;
 use super::message::{Instruction, Report};
+use super::{is_empty, own_program};
 use crate::exit::{Failure, SOFTWARE, print_message};
+use dlocks::Moment;
 use rustix::io::Errno;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use std::ffi::OsString;
-use std::io::{self, IoSlice};
-use std::mem::MaybeUninit;
+use std::fs::File;
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream as StdStream;
-use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -33,38 +33,34 @@ pub(crate) struct SupervisedCommand {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
-    /// The command has started in this process group.
+    /// The command is about to start in this process group.
     Started(Pid),
     /// The command ended with this exit status, and its process group is empty.
     Ended(u8),
+    /// The command could not be executed. `dlock` exits with this status.
+    NotExecuted(u8),
     /// The supervisor terminated the command because the lock was lost or about to be lost.
     Terminated,
 }
 
 impl SupervisedCommand {
-    /// Starts the command under a supervisor. The supervisor terminates the command at `deadline`, in nanoseconds since boot.
+    /// Starts the command under a supervisor. The supervisor terminates the command at `deadline`.
     pub(crate) fn start(
         command: &[OsString],
         environment: &[(&str, String)],
-        deadline: u64,
+        deadline: Moment,
         grace: Duration,
         lock_keeper: Option<OwnedFd>,
     ) -> Result<Self, Failure> {
         let (here, there) = StdStream::pair()?;
-        hand_over(&here, deadline, lock_keeper.as_ref())?;
+        let stdin = io::stdin().as_fd().try_clone_to_owned()?;
+        Handoff { deadline, stdin, lock_keeper: lock_keeper.map(File::from) }.send(&here)?;
         here.set_nonblocking(true)?;
-        // This path refers to the running executable, even if an upgrade has replaced the file.
-        let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
-        let supervisor = Command::new(program)
-            .arg0("dlock")
-            .arg("__supervisor")
+        let supervisor = Command::from(own_program("__supervisor", there)?)
             .arg(grace.as_millis().to_string())
             .arg("--")
             .args(command)
             .envs(environment.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::from(OwnedFd::from(there)))
-            // Give the supervisor its own process group, so that it does not receive signals from the terminal.
-            .process_group(0)
             .spawn()
             .map_err(|error| Failure::new(SOFTWARE, format!("can't start the supervisor process: {error}")))?;
         let (reports, instructions) = UnixStream::from_std(here)?.into_split();
@@ -125,12 +121,11 @@ impl SupervisedCommand {
         self.supervisor.wait().await?;
         match self.last_report {
             Some(Report::Ended(status)) => Ok(Event::Ended(u8::try_from(status).unwrap_or(u8::MAX))),
+            Some(Report::NotExecuted(status)) => Ok(Event::NotExecuted(u8::try_from(status).unwrap_or(u8::MAX))),
             Some(Report::Terminated) => Ok(Event::Terminated),
             Some(Report::Started(_)) | None => {
                 let Some(group) = self.group else {
-                    return Err(io::Error::other(
-                        "the supervisor process was killed before it reported whether the command runs",
-                    ));
+                    return Err(io::Error::other("the supervisor process ended before it started the command"));
                 };
                 while !is_empty(group) {
                     if kill_process_group(group, Signal::KILL) == Err(Errno::PERM) && !self.has_reported_other_user {
@@ -147,25 +142,11 @@ impl SupervisedCommand {
     }
 }
 
-/// Sends the supervisor its first deadline and the file descriptors for the command.
-fn hand_over(socket: &StdStream, deadline: u64, lock_keeper: Option<&OwnedFd>) -> io::Result<()> {
-    let stdin = io::stdin();
-    let mut descriptors = vec![stdin.as_fd()];
-    descriptors.extend(lock_keeper.map(AsFd::as_fd));
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-    let mut ancillary = SendAncillaryBuffer::new(&mut space);
-    if !ancillary.push(SendAncillaryMessage::ScmRights(&descriptors)) {
-        return Err(io::Error::other("no room for two descriptors"));
-    }
-    let message = Instruction::Deadline(deadline).encode();
-    sendmsg(socket, &[IoSlice::new(&message)], &mut ancillary, SendFlags::empty())?;
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+    use std::process::Stdio;
 
     #[tokio::test]
     async fn last_report_survives_a_dropped_wait() {
