@@ -158,6 +158,29 @@ async fn withdrawals_after_an_outage_do_not_flood_the_store() {
 }
 
 #[tokio::test]
+async fn old_holder_id_is_withdrawn_while_the_new_one_waits() {
+    // The first request may still be in flight. The backend gives the retry a new holder id.
+    let attempts = AtomicUsize::new(0);
+    let withdrawals = watch::Sender::new(0);
+    let mut withdrawn = withdrawals.subscribe();
+    let backend = Arc::new(Hooked::new(move |step, request| {
+        match step {
+            Step::Acquire if attempts.fetch_add(1, Ordering::SeqCst) == 0 => {
+                return Box::pin(async { Err(unavailable().with_effect(Effect::Unknown)) });
+            }
+            Step::Acquire => drop(request.restart_with_new_id()),
+            Step::Withdraw => withdrawals.send_modify(|count| *count += 1),
+            _ => {}
+        }
+        Box::pin(async { Ok(()) })
+    }));
+    let _holder = client(&backend.memory).lock("a").acquire().await.unwrap();
+    let _waiting = tokio::spawn(Locks::builder(backend).build().unwrap().lock("a").acquire());
+    let withdrawn = tokio::time::timeout(5 * SECOND, withdrawn.changed()).await;
+    withdrawn.expect("the client did not withdraw the old id").unwrap();
+}
+
+#[tokio::test]
 async fn withdrawing_an_expired_acquisition_leaves_the_next_one_alone() {
     const TTL: Duration = Duration::from_millis(100);
     // The first reply is lost. The second reply arrives after the lease has expired.

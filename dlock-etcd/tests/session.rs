@@ -44,6 +44,15 @@ async fn thousand_locks_are_kept_alive_by_one_message_per_interval() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn release_completes_even_if_it_is_not_polled() {
+    let server = EtcdServer::start();
+    let locks = client(&server).await;
+    let not_polled = locks.lock("k").acquire().await.unwrap().release();
+    locks.lock("k").wait_at_most(LIMIT).acquire().await.unwrap().release().await.unwrap();
+    not_polled.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn holder_notices_at_once_that_its_entry_was_deleted() {
     let server = EtcdServer::start();
     let locks = client(&server).await;

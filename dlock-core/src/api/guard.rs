@@ -2,7 +2,7 @@
 
 use crate::client::call::public_call;
 use crate::client::held_lease::Hold;
-use crate::{Error, FencingToken, HolderId, LockKey, LostCause, Mode, Moment, Release, Result};
+use crate::{Error, FencingToken, HolderId, Lifetime, LockKey, LostCause, Mode, Moment, Release, Result};
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ impl LockGuard {
     /// ```
     ///
     /// # Cancel safety
-    /// Cancel-safe: if the future is dropped, the release continues in the background.
+    /// Cancel-safe: if the future is dropped, the release continues in the background. If the future is neither polled nor dropped,
+    /// the lock may stay held until its TTL expires.
     ///
     /// # Errors
     /// - [`LeaseLost`](crate::ErrorKind::LeaseLost): the lock was lost before this call, so another client may have held it in
@@ -71,7 +72,10 @@ impl LockGuard {
             };
             released.map_err(|error| client.in_context(error, "release", lease.key()))
         };
-        ReleaseGuard(client.call(release).begin())
+        let call = client.call(release).begin();
+        // If the caller never polled the release, the session would keep the lease alive forever. Other leases just expire.
+        let is_in_session = client.capabilities.lifetime == Lifetime::Session;
+        ReleaseGuard(if goes_back && is_in_session { call.spawn() } else { call })
     }
 
     /// Returns `(lost, must_release)`. If the lock was already lost, `lost` is the cause. If `must_release` is `true`, the caller must

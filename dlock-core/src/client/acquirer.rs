@@ -90,8 +90,7 @@ impl Acquirer {
         let start = client.clock.now();
         let mut pauses = backoff();
         let may_be_queued = loop {
-            let answer = client.backend.acquire(request).await;
-            client.withdraw_old_ids(request);
+            let answer = client.acquire(request).await;
             let is_cancelled = request.cancel().is_fired();
             let error = match answer {
                 Ok(Attempt::Acquired(lease)) => return Some(lease),

@@ -28,6 +28,18 @@ impl<T: Send + 'static> Call<T> {
         self.token = Some(self.tracker.token());
         self
     }
+
+    /// Runs the call on the client's runtime. The returned call only waits for the result.
+    pub(crate) fn spawn(self) -> Self {
+        let client = self.client.clone();
+        let task = client.runtime.spawn(self);
+        client.call(async move {
+            task.await.unwrap_or_else(|error| match error.try_into_panic() {
+                Ok(panic) => std::panic::resume_unwind(panic),
+                Err(_) => Err(runtime_is_gone().with_effect(Effect::Unknown)),
+            })
+        })
+    }
 }
 
 impl<T: Send + 'static> Future for Call<T> {

@@ -41,17 +41,17 @@ impl<S: RecordStore> RenewalBatcher<S> {
     pub(super) async fn swap(&self, change: Change<S::Version>) -> Outcome<S::Version> {
         let answer_by = change.answer_by;
         let (reply, outcome) = oneshot::channel();
-        let is_first = {
+        let needs_sender = {
             let mut waiting = locked(&self.waiting);
-            if waiting.first().is_some_and(|(_, reply)| reply.is_closed()) {
-                // The first caller gave up without sending the batch, probably because its runtime shut down. Drop the queued
-                // renewals, so that their callers get an error and retry.
-                waiting.clear();
+            // If the first caller has given up, its runtime may have shut down, and the task that it started will never run.
+            let needs_sender = waiting.first().is_none_or(|(_, reply)| reply.is_closed());
+            if needs_sender {
+                waiting.retain(|(_, reply)| !reply.is_closed());
             }
             waiting.push((change, reply));
-            waiting.len() == 1
+            needs_sender
         };
-        if is_first {
+        if needs_sender {
             // A separate task sends the whole batch, because the caller's future may be dropped early.
             tokio::spawn(send_waiting(self.store.clone(), self.waiting.clone()));
         }
