@@ -190,6 +190,22 @@ async fn busy_client_lets_another_client_join_the_queue() {
 }
 
 #[tokio::test]
+async fn release_does_not_conflict_with_the_request_of_the_next_task() {
+    let (clock, memory) = start();
+    let store = RemoteStore::new(&memory, 5);
+    let client = store.client();
+    let first = tokio::spawn(client.lock("a").acquire());
+    pass(&clock, 20).await;
+    let guard = first.await.unwrap().unwrap();
+    let next = tokio::spawn(client.lock("a").acquire());
+    pass(&clock, 2).await;
+    tokio::spawn(guard.release());
+    pass(&clock, 50).await;
+    assert!(next.is_finished());
+    assert_eq!(store.conflicts.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
 async fn client_retries_quickly_for_a_while_if_the_lock_changes_hands() {
     let (clock, memory) = start();
     let store = RemoteStore { has_rival: true, ..RemoteStore::new(&memory, 1) };

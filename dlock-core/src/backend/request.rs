@@ -172,7 +172,7 @@ impl Request {
     /// needs one token per task.
     ///
     /// The tokens are consecutive numbers from [`Lease::token`](crate::Lease::token) to
-    /// [`Lease::last_token`](crate::Lease::last_token). A backend may grant fewer tokens than requested.
+    /// [`Lease::last_token`](crate::Lease::last_token). A backend may grant more or fewer tokens than requested.
     pub fn tokens(&self) -> u32 {
         self.tokens
     }

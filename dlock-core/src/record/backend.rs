@@ -8,7 +8,7 @@ use super::{AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, RecordStore,
 use crate::Subscription;
 use crate::{
     Attempt, Capabilities, Clock, Deadline, FencingToken, HolderId, HolderInfo, Lease, LockBackend, LockInfo, LockKey,
-    LocksBuilder, Moment, ReleaseState, Request, Result, WaiterInfo,
+    LocksBuilder, Mode, Moment, ReleaseState, Request, Result, WaiterInfo,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -16,6 +16,10 @@ use futures_util::StreamExt;
 use futures_util::future::join;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+
+/// The smallest number of fencing tokens for an exclusive request that has to wait. More tasks of the client may arrive during the
+/// wait. With only one token, these tasks would have to wait for all other clients a second time.
+const TOKENS_OF_A_WAITER: u32 = 64;
 
 /// A [`LockBackend`] for any [`RecordStore`], with exclusive locks, shared locks and permits. Clones share one cache of records.
 #[derive(Debug)]
@@ -55,7 +59,13 @@ impl<S: RecordStore> RecordBackend<S> {
         let acquire = |record: &mut super::Record, view: &ExpiryView| {
             // `Try` does not create a queue entry, but still refreshes an existing one.
             let is_full = kind == AcquireKind::Enqueue && record.queue.len() >= max_queue;
-            record.acquire(entry.clone(), if is_full { AcquireKind::Try } else { kind }, view)
+            let mut entry = entry.clone();
+            let must_wait = record.holders.iter().any(|holder| holder.entry.id != entry.id);
+            // A store on this machine hands a lock over so quickly that the extra tokens would run ahead of its clock (rule T2).
+            if must_wait && entry.mode == Mode::Exclusive && self.0.store.read_clock().is_none() {
+                entry.tokens = entry.tokens.max(TOKENS_OF_A_WAITER);
+            }
+            record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
         };
         let updated = self.0.update(request.key(), purpose, answer_by, acquire).await?;
         match updated.answer {
@@ -65,11 +75,12 @@ impl<S: RecordStore> RecordBackend<S> {
     }
 
     /// Creates a lease that expires `ttl` after `sent`. The client sent its last successful request at `sent`.
-    fn lease(&self, key: &LockKey, holder: &Holder, sent: Moment, ttl: Duration) -> Arc<dyn Lease> {
+    fn lease(&self, request: &Request, holder: &Holder, sent: Moment, ttl: Duration) -> Arc<dyn Lease> {
         Arc::new(RecordLease {
             updater: self.0.clone(),
-            key: key.clone(),
+            key: request.key().clone(),
             holder: holder.clone(),
+            is_for_several_tasks: request.tokens() > 1,
             deadline: Deadline::new(self.0.valid_until(holder, sent, ttl)),
             state: ReleaseState::default(),
         })
@@ -109,7 +120,7 @@ impl<S: RecordStore> RecordBackend<S> {
             if let Some(holder) = snapshot.record.holder(&id) {
                 // The lease expires when the queue entry would have expired (rule E6). If the lease is about to end, the waiter
                 // must extend it before using the lock.
-                let lease = self.lease(key, holder, refreshed, ttl);
+                let lease = self.lease(request, holder, refreshed, ttl);
                 break Some(lease).filter(|lease| lease.deadline().at().since(updater.clock.now()) > ttl / 3);
             }
         };
@@ -147,7 +158,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
         let Updated { answer, snapshot, view, sent } = self.request(request, AcquireKind::Try).await?;
         Ok(match answer {
             AcquireOutcome::Granted(holder) => {
-                Attempt::Acquired(self.lease(request.key(), &holder, sent, holder.entry.ttl()))
+                Attempt::Acquired(self.lease(request, &holder, sent, holder.entry.ttl()))
             }
             _ => Attempt::Held(lock_info(request.key(), &snapshot, &view)),
         })
@@ -162,7 +173,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
             let updated = self.request(request, kind).await?;
             kind = match &updated.answer {
                 AcquireOutcome::Granted(holder) => {
-                    let lease = self.lease(request.key(), holder, updated.sent, holder.entry.ttl());
+                    let lease = self.lease(request, holder, updated.sent, holder.entry.ttl());
                     return Ok(Attempt::Acquired(lease));
                 }
                 AcquireOutcome::NotFound => {

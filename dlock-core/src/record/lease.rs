@@ -14,6 +14,8 @@ pub(super) struct RecordLease<S: RecordStore> {
     pub(super) key: LockKey,
     /// The holder's entry in the record when the lock was granted.
     pub(super) holder: Holder,
+    /// Whether several tasks wanted the lock when the client requested the lease.
+    pub(super) is_for_several_tasks: bool,
     pub(super) deadline: Deadline,
     pub(super) state: ReleaseState,
 }
@@ -74,7 +76,7 @@ impl<S: RecordStore> Lease for RecordLease<S> {
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let updater = &self.updater;
         let id = &self.holder.entry.id;
-        let purpose = Purpose::Release { is_still_wanted: self.holder.entry.tokens > 1 };
+        let purpose = Purpose::Release { is_still_wanted: self.is_for_several_tasks };
         let remove = pin!(async {
             let update = updater.update(&self.key, purpose, answer_by, |record, view| record.remove(id, view));
             Ok(update.await?.answer)

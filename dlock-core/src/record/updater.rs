@@ -55,8 +55,7 @@ pub(super) enum Purpose {
     /// Renew a lease that has this TTL.
     Renew(Duration),
     Release {
-        /// Whether other tasks of this client probably want the lock. The client assumes so if the lease has more than one token,
-        /// because it reserves extra tokens for its waiting tasks.
+        /// Whether other tasks of this client probably want the lock.
         is_still_wanted: bool,
     },
     /// Remove a holder or a waiter.
@@ -99,7 +98,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         answer_by: Moment,
         mut transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
     ) -> Result<Updated<T, S::Version>> {
-        let _write = self.begin_write(key, purpose, answer_by).await;
+        let mut write = self.begin_write(key, purpose, answer_by).await;
         let begun = self.clock.now();
         let mut may_batch = matches!(purpose, Purpose::Renew(_));
         let mut throttled_pauses = backoff();
@@ -154,6 +153,7 @@ impl<S: RecordStore> RecordUpdater<S> {
                     if self.clock.now() + pause >= begun + answer_by.since(begun) * 3 / 4 {
                         return Err(error);
                     }
+                    drop(write.take());
                     self.clock.sleep(pause).await;
                     // Another client may have changed the record during a long pause, so read it again. A conflict is expensive if the
                     // store accepts only one write per second.
@@ -171,6 +171,8 @@ impl<S: RecordStore> RecordUpdater<S> {
                 let longest = MAX_PAUSE.max(now.since(sent) * SLOW_PAUSE);
                 // Leave time for several more attempts.
                 let pause = elapsed.min(longest).min(answer_by.since(now) / 4);
+                // This client's release must not wait for the end of the pause.
+                drop(write.take());
                 // The random factor prevents clients from retrying at the same time.
                 self.clock.sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
                 // Read the record again, because it has probably changed during the pause.
@@ -183,11 +185,10 @@ impl<S: RecordStore> RecordUpdater<S> {
     }
 
     /// Orders this client's acquire requests and releases for one lock, so that they don't conflict. The caller keeps the returned
-    /// value until its write has ended. The client's next acquire request waits for that write, but for at most [`MAX_PAUSE`].
+    /// value until its write has ended. The client's next request or release waits for that write, but for at most [`MAX_PAUSE`].
     async fn begin_write<'a>(&'a self, key: &'a LockKey, purpose: Purpose, answer_by: Moment) -> Option<Write<'a>> {
         match purpose {
             Purpose::Renew(_) | Purpose::Remove | Purpose::Withdraw => return None,
-            Purpose::Release { is_still_wanted: false } => return Some(self.order.begin(key)),
             // This client is about to request the lock again. Delay that request, so that other clients have time to join the queue.
             // Without the delay, their writes would always conflict.
             Purpose::Release { is_still_wanted: true } if !self.may_have_waiters(key) => {
@@ -196,7 +197,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             // Let the client's next request join the queue before the release. After the release, that request would have to compete
             // with the writes of the next holder.
             Purpose::Release { is_still_wanted: true } => yield_once().await,
-            Purpose::Acquire(_) => {}
+            Purpose::Release { is_still_wanted: false } | Purpose::Acquire(_) => {}
         }
         let write = self.order.begin(key);
         let now = self.clock.now();
