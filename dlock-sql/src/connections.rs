@@ -113,9 +113,15 @@ impl<DB: SqlDatabase> Connections<DB> {
 
     async fn send(self: &Arc<Self>, query: Query<DB>, answer_by: Moment) -> sqlx::Result<Reply> {
         let clock = Clock::system();
-        let borrow = async { Ok((self.permits.acquire().await, self.borrow().await?)) };
-        let borrowed = clock.timeout_at(answer_by, borrow).await;
-        let (_permit, mut borrowed) = borrowed.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
+        // Leave a quarter of the time for the statement itself. Otherwise, in a long backlog, each statement would start just before its
+        // time limit, time out, and close a healthy connection.
+        let start_by = answer_by - answer_by.since(clock.now()) / 4;
+        let Some(_permit) = clock.timeout_at(start_by, self.permits.acquire()).await else {
+            // Don't fail early, because the caller would use the remaining time for a retry.
+            clock.sleep_until(answer_by).await;
+            return Err(sqlx::Error::PoolTimedOut);
+        };
+        let mut borrowed = clock.timeout_at(answer_by, self.borrow()).await.ok_or(sqlx::Error::PoolTimedOut)??;
         let Some(reply) = clock.timeout_at(answer_by, DB::send(&mut borrowed.connection, query)).await else {
             // Close the connection instead of returning it. The pool would ping it without a time limit, so a dead connection would
             // occupy a slot in the pool forever.
