@@ -6,7 +6,7 @@ use dlock_consul::ConsulBackend;
 use dlock_core::{ErrorKind, Locks};
 use dlock_fixtures::ConsulServer;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Creates a client that already has a session, so that later calls don't need to open one.
 async fn client(url: &str) -> Locks {
@@ -35,6 +35,15 @@ async fn cluster_without_a_leader_is_unavailable_and_the_error_says_so() {
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
     // A Consul server waits seven seconds for a leader before it returns this error.
     let url = cluster[0].url() + "&op_timeout=15s";
-    let error = ConsulBackend::connect(&url.parse().unwrap()).await.unwrap_err();
-    assert!(error.is_retryable() && error.to_string().contains("no leader"), "{}", error.chain());
+    let end = Instant::now() + Duration::from_secs(60);
+    loop {
+        let error = ConsulBackend::connect(&url.parse().unwrap()).await.unwrap_err();
+        assert!(error.is_retryable(), "{}", error.chain());
+        if error.to_string().contains("no leader") {
+            break;
+        }
+        // Until the server notices that the leader is dead, it reports that it can't connect to the leader.
+        assert!(Instant::now() < end, "{}", error.chain());
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
 }

@@ -189,6 +189,7 @@ pub(super) async fn expect_late_request_is_refused(
         "withdraw" => retry("withdraw", async || client.withdraw(&request).await).await,
         _ => drop(direct.break_lock(request.key(), &request.holder()).await.expect("break_lock")),
     }
+    assert!(rule.is_triggered(), "the proxy held back no request, because no request contained the lock's key");
     let end = now() + delay;
     // End other leases of this lock in every possible way. The store must still remember that it has to refuse the delayed request.
     let other = || context.short_request(&part);

@@ -483,7 +483,7 @@ async fn waiter_is_woken_by_a_grant_at_any_time(context: CaseContext) {
         let is_woken = async {
             tokio::select! {
                 () = subscription.notified() => {}
-                _ = store.wait_for_change(&key, &id, Some(&since), 2 * LIMIT) => {}
+                woken = store.wait_for_change(&key, &id, Some(&since), 2 * LIMIT) => woken.expect("wait_for_change"),
             }
         };
         let mut is_woken = std::pin::pin!(is_woken);
@@ -506,8 +506,12 @@ async fn swap_to_an_idle_record_needs_the_current_version(context: CaseContext) 
     for expected in [Some(&old), None] {
         let mut change = row.next_change(expected);
         change.next.holders.clear();
-        let outcome = row.store.swap(&change).await.expect("swap");
-        let is_written = matches!(outcome, SwapOutcome::Written { .. });
+        let is_written = loop {
+            match row.store.swap(&change).await.expect("swap") {
+                SwapOutcome::Throttled(_) => sleep(NOTICED).await,
+                outcome => break matches!(outcome, SwapOutcome::Written { .. }),
+            }
+        };
         assert!(
             !is_written,
             "a swap that writes an idle record succeeded, although it expected version {expected:?} and the store had {:?}",

@@ -269,9 +269,8 @@ async fn session_ends_if_its_clean_up_keeps_failing(context: CaseContext) {
     let stays = acquire_now(&client, &request("stays")).await;
     let stuck = request("stuck");
     let lease = acquire_now(&client, &stuck).await;
-    for nth in 0..FAILURES {
-        proxy.on(Requests::with(stuck.key().as_str()), nth, Action::Refuse);
-    }
+    let refuse = |nth| proxy.on(Requests::with(stuck.key().as_str()), nth, Action::Refuse);
+    let refusals: Vec<_> = (0..FAILURES).map(refuse).collect();
     let _ = client.withdraw(&stuck).await;
     drop(lease);
     let is_free = async || {
@@ -280,4 +279,5 @@ async fn session_ends_if_its_clean_up_keeps_failing(context: CaseContext) {
     };
     let limit = 4 * stays.ttl() + context.expiry_limit(stays.ttl()) + SOON;
     eventually(limit, "the client ends a session whose unused entry it can't delete", is_free).await;
+    assert!(refusals[0].is_triggered(), "the proxy refused no request, because no request contained the lock's key");
 }
