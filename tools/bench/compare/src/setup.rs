@@ -43,7 +43,10 @@ impl Setup {
             "nats" => stores::nats::add_subjects(&mut setup)?,
             #[cfg(feature = "consul")]
             "consul" => stores::consul::add_subjects(&mut setup),
-            "local" | "kubernetes" => {}
+            #[cfg(feature = "kube")]
+            "kubernetes" => stores::kubernetes::add_subjects(&mut setup)?,
+            #[cfg(feature = "local")]
+            "local" => stores::local::add_subjects(&mut setup),
             "memory" => setup
                 .add_not_run("workloads with several processes", "the locks of this store only exist in one process"),
             _ => return Err(format!("unknown store {store:?}, or this program was built without its feature").into()),
@@ -59,7 +62,7 @@ impl Setup {
         self.url.split('?').next().unwrap_or_default()
     }
 
-    #[cfg(feature = "dynamo")]
+    #[cfg(any(feature = "dynamo", feature = "kube"))]
     pub(crate) fn parameter(&self, name: &str) -> Option<String> {
         let (_, query) = self.url.split_once('?')?;
         let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
@@ -82,8 +85,8 @@ impl Setup {
     }
 
     /// Adds two baselines for the comparison: one for uncontended locks, and one for contended locks. Use this function for
-    /// stores that can't wake a waiter.
-    #[cfg(any(feature = "sql", feature = "dynamo"))]
+    /// stores that have no faster way to hand over a lock than one release and one acquire request.
+    #[cfg(any(feature = "sql", feature = "dynamo", feature = "kube", feature = "local"))]
     pub(crate) fn add_pair_baselines<S: Subject + 'static>(
         &mut self,
         name: &str,

@@ -6,6 +6,10 @@ pub(crate) mod consul;
 pub(crate) mod dynamodb;
 #[cfg(feature = "etcd")]
 pub(crate) mod etcd;
+#[cfg(feature = "kube")]
+pub(crate) mod kubernetes;
+#[cfg(feature = "local")]
+pub(crate) mod local;
 #[cfg(feature = "sql")]
 pub(crate) mod mariadb;
 #[cfg(feature = "nats")]

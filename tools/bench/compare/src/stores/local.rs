@@ -1,0 +1,41 @@
+//! On one machine, the benchmark compares dlock with two raw SQLite statements.
+
+use crate::closures::subject;
+use crate::setup::Setup;
+use dlock_bench::{Result, Subject};
+use rusqlite::Connection;
+use std::sync::{Arc, Mutex};
+
+const SETUP: &str = "PRAGMA journal_mode = wal; PRAGMA synchronous = normal; \
+    CREATE TABLE IF NOT EXISTS locks (key TEXT PRIMARY KEY) WITHOUT ROWID";
+
+pub(crate) fn add_subjects(setup: &mut Setup) {
+    let path = format!("{}-raw", setup.plain_url().trim_start_matches("local:"));
+    let note = "blocks the calling thread; no fencing tokens, and a crashed holder keeps its lock";
+    setup.add_pair_baselines("raw insert + delete", note, || pairs(path.clone()));
+}
+
+fn pairs(path: String) -> impl Subject {
+    subject(move || {
+        let path = path.clone();
+        async move {
+            let connection = Connection::open(path)?;
+            connection.execute_batch(SETUP)?;
+            let connection = Arc::new(Mutex::new(connection));
+            Ok(move |key: String| {
+                let connection = connection.clone();
+                async move {
+                    execute(&connection, "INSERT INTO locks VALUES (?)", &key)?;
+                    // Let the other tasks run, because the statements never yield.
+                    tokio::task::coop::consume_budget().await;
+                    Ok(async move { execute(&connection, "DELETE FROM locks WHERE key = ?", &key) })
+                }
+            })
+        }
+    })
+}
+
+fn execute(connection: &Mutex<Connection>, statement: &str, key: &str) -> Result<()> {
+    connection.lock().expect("no task panicked").prepare_cached(statement)?.execute([key])?;
+    Ok(())
+}
