@@ -18,6 +18,8 @@ struct RemoteStore {
     inner: MemoryStore,
     /// How long each request and each reply takes.
     delay: Duration,
+    /// How much longer a write takes than a read.
+    write_time: Duration,
     reads: Arc<AtomicU32>,
     conflicts: Arc<AtomicU32>,
     /// Whether the record gets a new exclusive token just before each write, as if the lock had changed hands.
@@ -30,6 +32,7 @@ impl RemoteStore {
         Self {
             inner: memory.store().clone(),
             delay,
+            write_time: Duration::ZERO,
             reads: Arc::default(),
             conflicts: Arc::default(),
             has_rival: false,
@@ -71,7 +74,7 @@ impl RecordStore for RemoteStore {
     }
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
-        self.clock().sleep(self.delay).await;
+        self.clock().sleep(self.delay + self.write_time).await;
         if self.has_rival {
             let token = u64::from(self.conflicts.load(Ordering::SeqCst)) + 1;
             let record = Record { last_token: token, last_exclusive: token, ..Record::default() };
@@ -192,7 +195,7 @@ async fn busy_client_lets_another_client_join_the_queue() {
 #[tokio::test]
 async fn release_does_not_conflict_with_the_request_of_the_next_task() {
     let (clock, memory) = start();
-    let store = RemoteStore::new(&memory, 5);
+    let store = RemoteStore { write_time: Duration::from_millis(8), ..RemoteStore::new(&memory, 1) };
     let client = store.client();
     let first = tokio::spawn(client.lock("a").acquire());
     pass(&clock, 20).await;
