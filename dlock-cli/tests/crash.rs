@@ -150,7 +150,8 @@ fn command_ends_when_the_supervisor_is_killed_during_the_start() {
         let mut run = command.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
         let mut input = run.stdin.take().unwrap();
         assert_eq!(wait_for_exit(run, SOON).0, Some(70));
-        // Processes that other tests are starting may hold a copy of the pipe for a moment. The byte is not a complete line.
+        // Processes that other tests are starting may hold a copy of the pipe for a moment. Write no newline, so that a
+        // surviving script keeps waiting in `read`.
         dlock_fixtures::wait_until("no process reads the command's input", SOON, || input.write_all(b"x").is_err());
     }
     assert_eq!(store.journal(), "");

@@ -117,7 +117,7 @@ impl<DB: SqlDatabase> Connections<DB> {
         // time limit, time out, and close a healthy connection.
         let start_by = answer_by - answer_by.since(clock.now()) / 4;
         let Some(_permit) = clock.timeout_at(start_by, self.permits.acquire()).await else {
-            // Don't fail early, because the caller would use the remaining time for a retry.
+            // Wait until the time limit. Otherwise, the caller would retry with too little time left.
             clock.sleep_until(answer_by).await;
             return Err(sqlx::Error::PoolTimedOut);
         };

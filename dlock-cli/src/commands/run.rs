@@ -310,7 +310,7 @@ async fn run_command(
         tokio::select! {
             biased;
             event = command.next_event() => match event? {
-                Event::Started(group) => foreground = Foreground::give_to(group),
+                Event::Starting(group) => foreground = Foreground::give_to(group),
                 ended => {
                     drop(foreground);
                     return match (ended, lost_cause.or_else(|| guard.lost_cause())) {

@@ -67,7 +67,7 @@ impl Supervisor {
         }
         let launcher = Launcher::start(&args.command)?;
         // Report the process group before the command runs, so that `dlock` can kill the command if this process is killed.
-        Report::Started(launcher.group.as_raw_pid().unsigned_abs().into()).write(&mut reports).await;
+        Report::Starting(launcher.group.as_raw_pid().unsigned_abs().into()).write(&mut reports).await;
         launcher.run_command(&handoff)?;
         let mut supervisor = Self {
             clock,

@@ -4,7 +4,7 @@
 //! command, no matter when the supervisor is killed.
 
 use super::handoff::Handoff;
-use super::own_program;
+use super::hidden_subcommand;
 use crate::exit::{self, NOT_EXECUTABLE, NOT_FOUND, SOFTWARE};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use rustix::process::Pid;
@@ -35,7 +35,7 @@ impl Launcher {
     pub(super) fn start(command: &[OsString]) -> io::Result<Self> {
         let (socket, there) = UnixStream::pair()?;
         socket.set_nonblocking(true)?;
-        let process = own_program("__launcher", there)?.arg("--").args(command).spawn()?;
+        let process = hidden_subcommand("__launcher", there)?.arg("--").args(command).spawn()?;
         Ok(Self { group: Pid::from_child(&process), socket })
     }
 

@@ -19,7 +19,7 @@ pub(super) enum Instruction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     /// The command is about to start in the process group with this id.
-    Started(u64),
+    Starting(u64),
     /// The command ended with this status, and its process group is empty.
     Ended(u64),
     /// The command could not be executed, for example because it does not exist. `dlock` exits with this status.
@@ -50,7 +50,7 @@ impl Instruction {
 impl Report {
     pub(super) async fn write(self, to: &mut (impl AsyncWrite + Unpin)) {
         let bytes = match self {
-            Report::Started(group) => encode(b'P', group),
+            Report::Starting(group) => encode(b'P', group),
             Report::Ended(status) => encode(b'X', status),
             Report::NotExecuted(status) => encode(b'N', status),
             Report::Terminated => encode(b'T', 0),
@@ -62,7 +62,7 @@ impl Report {
     /// Returns `None` if the supervisor has exited.
     pub(super) async fn read(from: &mut (impl AsyncRead + Unpin)) -> Option<Self> {
         match read(from).await? {
-            (b'P', group) => Some(Report::Started(group)),
+            (b'P', group) => Some(Report::Starting(group)),
             (b'N', status) => Some(Report::NotExecuted(status)),
             (b'T', _) => Some(Report::Terminated),
             (_, status) => Some(Report::Ended(status)),
@@ -94,7 +94,7 @@ mod tests {
             here.write_all(&instruction.encode()).await.unwrap();
             assert_eq!(Instruction::read(&mut there).await, Some(instruction));
         }
-        for report in [Report::Started(42), Report::Ended(143), Report::NotExecuted(127), Report::Terminated] {
+        for report in [Report::Starting(42), Report::Ended(143), Report::NotExecuted(127), Report::Terminated] {
             report.write(&mut there).await;
             assert_eq!(Report::read(&mut here).await, Some(report));
         }

@@ -31,7 +31,7 @@ use std::process::Command;
 
 /// Prepares a command that runs a hidden subcommand of `dlock`, with `socket` as its standard input. The new process gets its own
 /// process group, so that it does not receive the signals that the terminal sends to `dlock`.
-fn own_program(subcommand: &str, socket: UnixStream) -> io::Result<Command> {
+fn hidden_subcommand(subcommand: &str, socket: UnixStream) -> io::Result<Command> {
     // This path refers to the running executable, even if an upgrade has replaced the file.
     let program = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
     let mut command = Command::new(program);

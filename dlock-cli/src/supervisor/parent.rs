@@ -2,7 +2,7 @@
 
 use super::handoff::Handoff;
 use super::message::{Instruction, Report};
-use super::{is_empty, own_program};
+use super::{hidden_subcommand, is_empty};
 use crate::exit::{Failure, SOFTWARE, print_message};
 use dlocks::Moment;
 use rustix::io::Errno;
@@ -34,7 +34,7 @@ pub(crate) struct SupervisedCommand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     /// The command is about to start in this process group.
-    Started(Pid),
+    Starting(Pid),
     /// The command ended with this exit status, and its process group is empty.
     Ended(u8),
     /// The command could not be executed. `dlock` exits with this status.
@@ -56,7 +56,7 @@ impl SupervisedCommand {
         let stdin = io::stdin().as_fd().try_clone_to_owned()?;
         Handoff { deadline, stdin, lock_keeper: lock_keeper.map(File::from) }.send(&here)?;
         here.set_nonblocking(true)?;
-        let supervisor = Command::from(own_program("__supervisor", there)?)
+        let supervisor = Command::from(hidden_subcommand("__supervisor", there)?)
             .arg(grace.as_millis().to_string())
             .arg("--")
             .args(command)
@@ -108,10 +108,10 @@ impl SupervisedCommand {
     pub(crate) async fn next_event(&mut self) -> io::Result<Event> {
         if self.last_report.is_none() {
             self.last_report = match Report::read(&mut self.reports).await {
-                Some(Report::Started(group)) => {
+                Some(Report::Starting(group)) => {
                     self.group = i32::try_from(group).ok().and_then(Pid::from_raw);
-                    let started = self.group.map(Event::Started);
-                    return started.ok_or_else(|| {
+                    let starting = self.group.map(Event::Starting);
+                    return starting.ok_or_else(|| {
                         io::Error::other("the supervisor process did not report the command's process group")
                     });
                 }
@@ -123,7 +123,7 @@ impl SupervisedCommand {
             Some(Report::Ended(status)) => Ok(Event::Ended(u8::try_from(status).unwrap_or(u8::MAX))),
             Some(Report::NotExecuted(status)) => Ok(Event::NotExecuted(u8::try_from(status).unwrap_or(u8::MAX))),
             Some(Report::Terminated) => Ok(Event::Terminated),
-            Some(Report::Started(_)) | None => {
+            Some(Report::Starting(_)) | None => {
                 let Some(group) = self.group else {
                     return Err(io::Error::other("the supervisor process ended before it started the command"));
                 };

@@ -66,13 +66,13 @@ pub(crate) fn acquire(lock: &Lock) -> Acquire {
     let max_hold = lock.max_hold;
     let wait_at_most = lock.wait_at_most;
     let queue = lock.queue_settings().map(|settings| lock.client.queue(settings));
-    let known = queue.as_ref().ok().cloned();
+    let queue_if_valid = queue.as_ref().ok().cloned();
     let future = async move {
         let queue = queue?;
         let acquired = wait(&queue, wait_at_most, max_hold).await;
         acquired.map_err(|error| queue.client.in_context(error, "acquire", &queue.settings.key))
     };
-    Acquire { future: Box::pin(future), client: lock.client.clone(), queue: known }
+    Acquire { future: Box::pin(future), client: lock.client.clone(), queue: queue_if_valid }
 }
 
 async fn wait(queue: &Arc<Queue>, wait_at_most: Option<Duration>, max_hold: Option<Duration>) -> Result<LockGuard> {

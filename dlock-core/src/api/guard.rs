@@ -73,7 +73,8 @@ impl LockGuard {
             released.map_err(|error| client.in_context(error, "release", lease.key()))
         };
         let call = client.call(release).begin();
-        // If the caller never polled the release, the session would keep the lease alive forever. Other leases just expire.
+        // A session keeps its leases alive, so the release must run even if the caller never polls it. Without a session, the lease
+        // expires.
         let is_in_session = client.capabilities.lifetime == Lifetime::Session;
         ReleaseGuard(if goes_back && is_in_session { call.spawn() } else { call })
     }

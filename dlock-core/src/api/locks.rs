@@ -295,8 +295,8 @@ impl LocksBuilder {
 
     /// Sets how long this client's tasks may pass a lock among themselves before other clients get a chance. The default is 10 ms.
     ///
-    /// With a longer window, this client's tasks get the lock sooner, but other clients wait longer. If `window` is zero, each task
-    /// acquires an exclusive lock from the store.
+    /// With a longer window, this client's tasks get the lock sooner, but other clients wait longer. If `window` is zero, tasks
+    /// don't pass exclusive locks to each other.
     pub fn local_window(mut self, window: Duration) -> Self {
         self.settings.local_window = window;
         self

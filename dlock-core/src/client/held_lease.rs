@@ -54,7 +54,7 @@ impl HeldLease {
         let in_doubt = request.is_in_doubt().then(|| Box::new(request.snapshot(request.holder())));
         let valid_for = (lease.deadline().at() - queue.settings.margin).since(now);
         let may_pass = request.mode() == Mode::Exclusive && in_doubt.is_none();
-        // Hand the lease to another task only during the first two thirds of the time that the lease has left now.
+        // Hand the lease to another task only during the first two thirds of its initial validity period.
         let window = if may_pass { queue.client.settings.local_window.min(valid_for / 3 * 2) } else { Duration::ZERO };
         let usage = Mutex::new(Usage { holds: Vec::new(), next_token: lease.token().0, is_over: false });
         Self { lease, queue, in_doubt, passes_until: now + window, usage }

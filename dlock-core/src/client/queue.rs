@@ -104,18 +104,18 @@ impl Queue {
         state.next_id += 1;
         state.waiters.push_back(Waiter { id, reply: sender, has_limit, gave_up: false });
         // If only one task is waiting, it runs the acquirer itself. Otherwise, the client's runtime runs the acquirer (rule T4).
-        let mut to_runtime = state.acquirer.take();
+        let mut for_background = state.acquirer.take();
         if !state.has_acquirer {
             state.has_acquirer = true;
             let acquirer = Some(self.client.call(Acquirer::new(self.clone()).run()).begin());
             // The acquirer delays its request while the current lease may still pass to this task. Let the acquirer wait in the
             // background.
             let pauses = state.passes_until(&self.client.clock).is_some();
-            (state.acquirer, to_runtime) = if pauses { (None, acquirer) } else { (acquirer, None) };
+            (state.acquirer, for_background) = if pauses { (None, acquirer) } else { (acquirer, None) };
         }
         let polls_acquirer = state.acquirer.is_some();
         drop(state);
-        drop(to_runtime);
+        move_to_background(for_background);
         Ok(Waiting { queue: self.clone(), id, reply, polls_acquirer })
     }
 
@@ -129,8 +129,8 @@ impl Queue {
         let mut state = locked(&self.state);
         if state.waiters.iter().any(|waiter| waiter.id != id) {
             drop(state);
-            // Another task arrived during the poll, so the acquirer must now run in the background (rule T4). Dropping the acquirer
-            // moves it to the background: see `Call`.
+            // Another task arrived during the poll, so the acquirer must now run in the background (rule T4).
+            move_to_background(Some(acquirer));
             return Poll::Ready(());
         }
         state.acquirer = Some(acquirer);
@@ -141,16 +141,16 @@ impl Queue {
 
     /// Moves the acquirer to the background, unless it already runs there.
     pub(super) fn detach_acquirer(&self) {
-        let to_runtime = locked(&self.state).acquirer.take();
-        drop(to_runtime);
+        let acquirer = locked(&self.state).acquirer.take();
+        move_to_background(acquirer);
     }
 
     pub(crate) fn close(&self) {
         let mut state = locked(&self.state);
         let waiters = state.take_waiters(|_| true);
-        let to_runtime = state.acquirer.take();
+        let acquirer = state.acquirer.take();
         cancel_if_unwanted(state);
-        drop(to_runtime);
+        move_to_background(acquirer);
         answer(waiters, &super::closed());
     }
 
@@ -304,6 +304,11 @@ impl State {
     }
 }
 
+/// Lets the client's runtime run the acquirer from now on. Dropping an unfinished [`Call`] has this effect.
+fn move_to_background(acquirer: Option<Call<()>>) {
+    drop(acquirer);
+}
+
 /// Cancels the current acquisition if it is no longer needed. Returns whether the acquisition was cancelled.
 pub(super) fn cancel_if_unwanted(state: MutexGuard<'_, State>) -> bool {
     let is_wanted = state.waiters.iter().any(|waiter| !waiter.gave_up && waiter.id < state.serves_below);
@@ -365,8 +370,9 @@ impl Drop for Waiting {
         let index = state.waiters.iter().position(|waiter| waiter.id == self.id);
         let waiter = index.and_then(|index| state.waiters.remove(index));
         // Let the client's runtime run the acquirer to completion, because it may still have to remove its queue entry.
-        let to_runtime = if self.polls_acquirer { state.acquirer.take() } else { None };
+        let acquirer = if self.polls_acquirer { state.acquirer.take() } else { None };
         cancel_if_unwanted(state);
-        drop((waiter, to_runtime));
+        drop(waiter);
+        move_to_background(acquirer);
     }
 }

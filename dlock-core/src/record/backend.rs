@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 /// The smallest number of fencing tokens for an exclusive request that has to wait. More tasks of the client may arrive during the
 /// wait. With only one token, these tasks would have to wait for all other clients a second time.
-const TOKENS_OF_A_WAITER: u32 = 64;
+const MIN_TOKENS_WHEN_QUEUED: u32 = 64;
 
 /// A [`LockBackend`] for any [`RecordStore`], with exclusive locks, shared locks and permits. Clones share one cache of records.
 #[derive(Debug)]
@@ -61,9 +61,10 @@ impl<S: RecordStore> RecordBackend<S> {
             let is_full = kind == AcquireKind::Enqueue && record.queue.len() >= max_queue;
             let mut entry = entry.clone();
             let must_wait = record.holders.iter().any(|holder| holder.entry.id != entry.id);
-            // A store on this machine hands a lock over so quickly that the extra tokens would run ahead of its clock (rule T2).
-            if must_wait && entry.mode == Mode::Exclusive && self.0.store.read_clock().is_none() {
-                entry.tokens = entry.tokens.max(TOKENS_OF_A_WAITER);
+            // Only remote stores get extra tokens. Other stores are so fast that the tokens would run ahead of the clock (rule T2).
+            let is_remote = || self.0.store.read_clock().is_none();
+            if must_wait && entry.mode == Mode::Exclusive && is_remote() {
+                entry.tokens = entry.tokens.max(MIN_TOKENS_WHEN_QUEUED);
             }
             record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
         };
@@ -182,7 +183,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                     continue;
                 }
                 AcquireOutcome::Queued => AcquireKind::Refresh,
-                // The queue is full, so try to join it after a pause.
+                // The queue is full, so try to join it after a pause. `request` has already turned `ModeConflict` into an error.
                 AcquireOutcome::Held | AcquireOutcome::ModeConflict(_) => AcquireKind::Enqueue,
             };
             request.report_queued(Some(lock_info(request.key(), &updated.snapshot, &updated.view)));

@@ -43,7 +43,7 @@ impl<S: RecordStore> RenewalBatcher<S> {
         let (reply, outcome) = oneshot::channel();
         let needs_sender = {
             let mut waiting = locked(&self.waiting);
-            // If the first caller has given up, its runtime may have shut down, and the task that it started will never run.
+            // If the first caller has given up, its runtime may have shut down before sending the batch. So start another sender.
             let needs_sender = waiting.first().is_none_or(|(_, reply)| reply.is_closed());
             if needs_sender {
                 waiting.retain(|(_, reply)| !reply.is_closed());
