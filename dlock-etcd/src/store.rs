@@ -17,7 +17,8 @@ use etcd_client::{
     PutOptions, ResponseHeader, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use futures_core::future::BoxFuture;
-use futures_util::future::join_all;
+use futures_util::FutureExt;
+use futures_util::future::{join_all, select};
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
@@ -333,8 +334,14 @@ impl SessionStore for EtcdStore {
         queue: &Queue,
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
-        let names = entries.iter().map(|entry| entry.name.clone()).collect();
-        let (began, changed) = self.watches.watch(names).await?;
+        let names: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
+        // A holder passes a queue that contains only the watched entry. Only a waiter needs to learn of a deletion within 100 ms.
+        let is_waiter = queue.entries.len() > entries.len();
+        let check = is_waiter.then(|| self.watches.check_once(&names).boxed());
+        let (began, mut changed) = self.watches.watch(names).await?;
+        if let Some(check) = check {
+            changed = select(changed, check).map(drop).boxed();
+        }
         // If an entry could have been deleted before the watch began, read the queue again.
         let latest = if began > queue.revision { Some(self.read(key).await?.queue) } else { None };
         Ok((changed, latest))

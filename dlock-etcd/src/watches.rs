@@ -4,7 +4,9 @@ use crate::connection::Connection;
 use crate::error::from_etcd;
 use crate::store::LONGEST;
 use dlock_core::{Clock, Error, ErrorKind, Result, locked};
-use etcd_client::{Error as EtcdError, ResponseHeader, WatchFilterType, WatchOptions, WatchResponse};
+use etcd_client::{
+    Compare, CompareOp, Error as EtcdError, ResponseHeader, Txn, WatchFilterType, WatchOptions, WatchResponse,
+};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use std::collections::HashMap;
@@ -39,6 +41,9 @@ struct Watch {
 /// The reconnect backoff is reset if a stream has stayed open for longer than this.
 const WORKING: Duration = Duration::from_secs(1);
 
+/// How long a waiter relies on a new watch before it checks the keys once: see [`Watches::check_once`].
+const CHECK_AFTER: Duration = Duration::from_millis(40);
+
 impl Watches {
     pub(crate) fn new(connection: Arc<Connection>, op_timeout: Duration) -> Self {
         let (commands, receiver) = mpsc::unbounded_channel();
@@ -61,6 +66,23 @@ impl Watches {
             let _ = has_changed.await;
         };
         Ok((revision, changed.boxed()))
+    }
+
+    /// Checks after [`CHECK_AFTER`] whether the keys still exist. The future resolves only if one of them is gone.
+    ///
+    /// If a write happens while an older etcd server sets up a watch, the server delays the watch's first events by up to 100 ms.
+    pub(crate) fn check_once(&self, keys: &[String]) -> impl Future<Output = ()> + use<> {
+        let connection = self.connection.clone();
+        let all_exist: Vec<_> = keys.iter().map(|key| Compare::version(key.as_str(), CompareOp::Greater, 0)).collect();
+        async move {
+            Clock::system().sleep(CHECK_AFTER).await;
+            let mut client = connection.client().kv_client();
+            // Ignore errors, because the watch still reports the deletion.
+            let is_gone = client.txn(Txn::new().when(all_exist)).await.is_ok_and(|response| !response.succeeded());
+            if !is_gone {
+                std::future::pending().await
+            }
+        }
     }
 }
 
