@@ -79,19 +79,21 @@ impl HttpClient {
     }
 
     /// Sends a request, and passes each line of the reply to `is_last` as soon as the line arrives. Returns when `is_last`
-    /// returns `true`, or when the reply ends. There is no time limit.
+    /// returns `true`, or when the reply ends. The reply must begin within `limit`, but may then take any time.
     ///
     /// # Cancel safety
     /// If the future is dropped, the server may still carry out the request.
     ///
     /// # Errors
-    /// [`Unavailable`](dlock_core::ErrorKind::Unavailable) if the connection breaks.
+    /// [`Unavailable`](dlock_core::ErrorKind::Unavailable) if the reply does not begin in time, or if the connection breaks.
     pub async fn read_lines(
         &self,
         request: Request<Bytes>,
+        limit: Duration,
         mut is_last: impl FnMut(&[u8]) -> bool + Send,
     ) -> Result<()> {
-        let mut body = self.open(request).await?.0.into_body();
+        let opened = self.clock.timeout_at(self.clock.now() + limit, self.open(request)).await;
+        let mut body = opened.ok_or_else(no_answer)??.0.into_body();
         let mut line = Vec::new();
         while let Some(frame) = body.frame().await {
             let data = frame.map_err(|error| from_http(error, true))?.into_data().unwrap_or_default();

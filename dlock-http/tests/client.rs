@@ -132,7 +132,7 @@ async fn lines_are_read_as_soon_as_they_arrive() {
         lines.push(String::from_utf8_lossy(line).into_owned());
         lines.len() == 3
     };
-    HttpClient::new(None).unwrap().read_lines(request, is_last).await.unwrap();
+    HttpClient::new(None).unwrap().read_lines(request, Duration::from_secs(20), is_last).await.unwrap();
     assert_eq!(lines, ["a\n", "b\n", "cd\n"]);
 }
 

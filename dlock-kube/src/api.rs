@@ -82,8 +82,9 @@ impl Api {
     }
 
     /// Waits for a version of the Lease `name` that is newer than `since` and matches the label `selector`. Returns `false` if the server
-    /// refuses the watch, or if the watch ends before such a change occurs.
-    pub(crate) async fn watch(&self, name: &str, selector: &str, since: &str) -> Result<bool> {
+    /// refuses the watch, or if the watch ends before such a change occurs. Fails if the server does not confirm the watch within
+    /// `op_timeout`.
+    pub(crate) async fn watch(&self, name: &str, selector: &str, since: &str, op_timeout: Duration) -> Result<bool> {
         let selector = utf8_percent_encode(selector, NON_ALPHANUMERIC);
         let query = format!("fieldSelector=metadata.name%3D{name}&labelSelector={selector}&resourceVersion={since}");
         let address = format!("{}?watch=true&{query}", self.leases());
@@ -97,7 +98,7 @@ impl Api {
             has_changed = event["type"].as_str().is_some_and(|kind| kind != "ERROR");
             true
         };
-        self.http.read_lines(request, is_last).await?;
+        self.http.read_lines(request, op_timeout, is_last).await?;
         Ok(has_changed)
     }
 
@@ -237,11 +238,11 @@ mod tests {
         };
         let Client { mut api, _server, .. } = client(plugin(&folder.path().join("log")), status);
         api.clock = Clock::manual();
-        api.watch("k", "", "").await.unwrap();
+        api.watch("k", "", "", Duration::from_secs(20)).await.unwrap();
         // The client replaces the token before it expires.
         api.clock.advance(Duration::from_secs(400));
         let pass_time = async { api.clock.advance(WATCH_TOKEN_TIMEOUT / 4) };
-        let (watched, ()) = futures_util::join!(api.watch("k", "", ""), pass_time);
+        let (watched, ()) = futures_util::join!(api.watch("k", "", "", Duration::from_secs(20)), pass_time);
         watched.unwrap();
         assert_eq!(has_first_token.try_iter().collect::<Vec<_>>(), [true, true]);
     }

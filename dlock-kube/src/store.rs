@@ -122,7 +122,7 @@ impl RecordStore for KubeStore {
         let StoreInner { api, settings } = &*self.0;
         let name = name_of(key);
         let selector = selector(waiter);
-        let watch = api.watch(&name, &selector, since.map_or("", Lease::revision));
+        let watch = api.watch(&name, &selector, since.map_or("", Lease::revision), settings.op_timeout);
         match api.clock.timeout_at(api.clock.now() + at_most, watch).await {
             None | Some(Ok(true)) => {}
             Some(_) => settings.polling.pause(&api.clock).await,
