@@ -53,7 +53,7 @@ impl Handoff {
         let (LENGTH, Some(stdin), lock_keeper) = (received.bytes, descriptors.next(), descriptors.next()) else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "only dlock starts this command; use `dlock run`"));
         };
-        // The next program must not inherit these file descriptors.
+        // Keep the launcher and the command from inheriting these file descriptors by accident.
         for descriptor in std::iter::once(&stdin).chain(&lock_keeper) {
             fcntl_setfd(descriptor, FdFlags::CLOEXEC)?;
         }

@@ -85,7 +85,7 @@ impl Setup {
     }
 
     /// Adds two baselines for the comparison: one for uncontended locks, and one for contended locks. Use this function for
-    /// stores that have no faster way to hand over a lock than one release and one acquire request.
+    /// stores in which the fastest hand-over is a release followed by an acquire request.
     #[cfg(any(feature = "sql", feature = "dynamo", feature = "kube", feature = "local"))]
     pub(crate) fn add_pair_baselines<S: Subject + 'static>(
         &mut self,

@@ -1,4 +1,4 @@
-//! On Kubernetes, the benchmark compares dlock with two raw writes of a Lease.
+//! On Kubernetes, the benchmark compares dlock with a minimal lock that writes a Lease once to acquire and once to release.
 
 use crate::closures::subject;
 use crate::setup::Setup;

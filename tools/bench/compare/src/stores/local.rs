@@ -1,4 +1,4 @@
-//! On one machine, the benchmark compares dlock with two raw SQLite statements.
+//! On one machine, the benchmark compares dlock with a minimal lock that inserts and deletes a row in SQLite.
 
 use crate::closures::subject;
 use crate::setup::Setup;
