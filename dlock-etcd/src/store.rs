@@ -335,12 +335,12 @@ impl SessionStore for EtcdStore {
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
         let names: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
-        // A holder passes a queue that contains only the watched entry. Only a waiter needs to learn of a deletion within 100 ms.
+        // Only a waiter needs to learn of a deletion within 100 ms. Its queue also contains its own entry, which it does not watch.
         let is_waiter = queue.entries.len() > entries.len();
-        let check = is_waiter.then(|| self.watches.check_once(&names).boxed());
+        let poll = is_waiter.then(|| self.watches.poll_early(&names, Clock::system()).boxed());
         let (began, mut changed) = self.watches.watch(names).await?;
-        if let Some(check) = check {
-            changed = select(changed, check).map(drop).boxed();
+        if let Some(poll) = poll {
+            changed = select(changed, poll).map(drop).boxed();
         }
         // If an entry could have been deleted before the watch began, read the queue again.
         let latest = if began > queue.revision { Some(self.read(key).await?.queue) } else { None };

@@ -41,8 +41,8 @@ struct Watch {
 /// The reconnect backoff is reset if a stream has stayed open for longer than this.
 const WORKING: Duration = Duration::from_secs(1);
 
-/// How long a waiter relies on a new watch before it checks the keys once: see [`Watches::check_once`].
-const CHECK_AFTER: Duration = Duration::from_millis(40);
+/// When [`Watches::poll_early`] checks the keys, in milliseconds after the watch was requested. Shorter waits need no extra request.
+const EARLY_POLLS: [u64; 3] = [40, 60, 80];
 
 impl Watches {
     pub(crate) fn new(connection: Arc<Connection>, op_timeout: Duration) -> Self {
@@ -68,20 +68,23 @@ impl Watches {
         Ok((revision, changed.boxed()))
     }
 
-    /// Checks after [`CHECK_AFTER`] whether the keys still exist. The future resolves only if one of them is gone.
+    /// Checks a few times during the next 100 ms whether the keys still exist. The future resolves only if one of them is gone.
     ///
     /// If a write happens while an older etcd server sets up a watch, the server delays the watch's first events by up to 100 ms.
-    pub(crate) fn check_once(&self, keys: &[String]) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn poll_early(&self, keys: &[String], clock: Clock) -> impl Future<Output = ()> + use<> {
         let connection = self.connection.clone();
         let all_exist: Vec<_> = keys.iter().map(|key| Compare::version(key.as_str(), CompareOp::Greater, 0)).collect();
+        let start = clock.now();
         async move {
-            Clock::system().sleep(CHECK_AFTER).await;
-            let mut client = connection.client().kv_client();
-            // Ignore errors, because the watch still reports the deletion.
-            let is_gone = client.txn(Txn::new().when(all_exist)).await.is_ok_and(|response| !response.succeeded());
-            if !is_gone {
-                std::future::pending().await
+            for millis in EARLY_POLLS {
+                clock.sleep_until(start + Duration::from_millis(millis)).await;
+                let reply = connection.client().kv_client().txn(Txn::new().when(all_exist.clone())).await;
+                // Ignore errors, because the watch still reports the deletion.
+                if reply.is_ok_and(|reply| !reply.succeeded()) {
+                    return;
+                }
             }
+            std::future::pending().await
         }
     }
 }
@@ -216,5 +219,22 @@ mod tests {
         }
         let watched = tokio::time::timeout(Duration::from_secs(10), watches.watch(vec!["k".to_owned()])).await;
         assert!(watched.expect("the watch fails with the first stream").is_err());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn deletion_after_the_first_poll_is_noticed() {
+        let server = dlock_fixtures::EtcdServer::start();
+        let endpoint = format!("http://127.0.0.1:{}", server.port());
+        let limit = Duration::from_secs(10);
+        let watches =
+            Watches::new(Connection::open(vec![endpoint], ConnectOptions::new(), limit).await.unwrap(), limit);
+        server.ctl(&["put", "k", "v"]);
+        let clock = Clock::manual();
+        let mut gone = watches.poll_early(&["k".to_owned()], clock.clone()).boxed();
+        clock.advance(Duration::from_millis(EARLY_POLLS[0]));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut gone).await.is_err(), "the key still exists");
+        server.ctl(&["del", "k"]);
+        clock.advance(Duration::from_millis(20));
+        tokio::time::timeout(limit, gone).await.expect("the next poll notices the deletion");
     }
 }

@@ -515,6 +515,8 @@ async fn cost_of_a_hand_over(context: &CaseContext, key: &str, waiters: usize) -
         crowd.add(&two, &context.request(key), number);
     }
     context.queued(&one, key, waiters).await;
+    // Don't count the requests that a new waiter sends, for example to set up its watch.
+    sleep(NOTICED).await;
     let before = context.harness.requests().await.expect("the harness counts requests");
     release(&lease).await;
     crowd.served().await;

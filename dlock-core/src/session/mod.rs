@@ -110,8 +110,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     ///
     /// - If one of the entries is already gone, return the current queue or a future that resolves immediately.
     /// - The watch must not miss a deletion that happens while it is being set up.
-    /// - For a held lock, `queue.revision` is the revision that created the entry. The store may have discarded its history since
-    ///   then. The watch must work anyway.
+    /// - For a held lock, `queue` contains only the watched entry, and `queue.revision` is the revision that created it. The store may
+    ///   have discarded its history since then. The watch must work anyway.
     /// - The future must also resolve if the watch loses its connection.
     async fn watch(
         &self,
