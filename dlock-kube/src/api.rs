@@ -83,8 +83,8 @@ impl Api {
 
     /// Waits for a version of the Lease `name` that is newer than `since` and matches the label `selector`. Returns `false` if the server
     /// refuses the watch, or if the watch ends before such a change occurs. Fails if the server does not confirm the watch within
-    /// `op_timeout`.
-    pub(crate) async fn watch(&self, name: &str, selector: &str, since: &str, op_timeout: Duration) -> Result<bool> {
+    /// `limit`.
+    pub(crate) async fn watch(&self, name: &str, selector: &str, since: &str, limit: Duration) -> Result<bool> {
         let selector = utf8_percent_encode(selector, NON_ALPHANUMERIC);
         let query = format!("fieldSelector=metadata.name%3D{name}&labelSelector={selector}&resourceVersion={since}");
         let address = format!("{}?watch=true&{query}", self.leases());
@@ -98,7 +98,7 @@ impl Api {
             has_changed = event["type"].as_str().is_some_and(|kind| kind != "ERROR");
             true
         };
-        self.http.read_lines(request, op_timeout, is_last).await?;
+        self.http.read_lines(request, limit, is_last).await?;
         Ok(has_changed)
     }
 

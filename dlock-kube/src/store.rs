@@ -36,6 +36,9 @@ struct LeaseList {
 
 /// How far a `Date` header may be off, in addition to being rounded to whole seconds.
 const DATE_DIFFERENCE: Duration = Duration::from_millis(250);
+/// How long the server may take to confirm a watch. After that, the waiter polls once and starts a new watch. The limit must be well below
+/// five seconds, because a waiter reads the Lease that often anyway.
+const CONFIRM_WATCH: Duration = Duration::from_secs(1);
 
 fn read_clock(reply: &Reply) -> Option<ClockReading> {
     reply.read_clock(DATE_DIFFERENCE)
@@ -122,7 +125,8 @@ impl RecordStore for KubeStore {
         let StoreInner { api, settings } = &*self.0;
         let name = name_of(key);
         let selector = selector(waiter);
-        let watch = api.watch(&name, &selector, since.map_or("", Lease::revision), settings.op_timeout);
+        let limit = CONFIRM_WATCH.min(settings.op_timeout);
+        let watch = api.watch(&name, &selector, since.map_or("", Lease::revision), limit);
         match api.clock.timeout_at(api.clock.now() + at_most, watch).await {
             None | Some(Ok(true)) => {}
             Some(_) => settings.polling.pause(&api.clock).await,
@@ -150,5 +154,24 @@ impl RecordStore for KubeStore {
             Ok::<_, Error>(stream::iter(locks))
         };
         stream::once(leases).try_flatten().boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::credentials::Credentials;
+
+    #[tokio::test]
+    async fn waiter_does_not_rely_on_a_watch_that_is_not_confirmed() {
+        // This server accepts connections, but never replies.
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = format!("http://{}", server.local_addr().unwrap());
+        let cluster = Cluster { address, tls: None, credentials: Credentials::NoToken, namespace: "jobs".to_owned() };
+        let settings = Settings::read(&"kube:?op_timeout=1m".parse().unwrap()).unwrap();
+        let store = KubeStore(Arc::new(StoreInner { api: Api::new(cluster, None).unwrap(), settings }));
+        let (key, waiter) = (LockKey::new("k").unwrap(), HolderId::random());
+        let wait = store.wait_for_change(&key, &waiter, None, Duration::from_secs(60));
+        tokio::time::timeout(Duration::from_secs(20), wait).await.expect("the wait ends early").unwrap();
     }
 }
