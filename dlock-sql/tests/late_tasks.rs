@@ -14,9 +14,12 @@ async fn task_that_arrives_during_the_wait_gets_the_same_lease() {
     let locks = connect(&url).await.unwrap();
     let guard = other.lock("a").acquire().await.unwrap();
     let first = tokio::spawn(locks.lock("a").acquire());
-    while other.inspect("a").await.unwrap().waiters.unwrap().is_empty() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let queued = async {
+        while other.inspect("a").await.unwrap().waiters.unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), queued).await.expect("the first task joins the queue");
     let mut second = locks.lock("a").acquire();
     assert!(futures_util::poll!(&mut second).is_pending());
     guard.release().await.unwrap();

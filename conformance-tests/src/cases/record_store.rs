@@ -58,13 +58,16 @@ async fn swap(store: &AnyRecordStore, key: &LockKey, old: Option<&AnyVersion>, n
     let expected = old.cloned();
     let next = next.clone();
     let change = Change { key, expected, next, granted: Vec::new(), answer_by: now() + LIMIT };
+    let SwapOutcome::Written { version, .. } = send(store, &change).await else { return None };
+    Some(version.expect("a record that is in use was removed by a swap"))
+}
+
+/// Sends a change, and repeats it while the store throttles it.
+async fn send(store: &AnyRecordStore, change: &Change<AnyVersion>) -> SwapOutcome<AnyVersion> {
     loop {
-        match store.swap(&change).await.unwrap_or_else(|error| panic!("swap failed: {}", error.chain())) {
-            SwapOutcome::Written { version, reading: _ } => {
-                return Some(version.expect("a record that is in use was removed by a swap"));
-            }
-            SwapOutcome::Conflict(_) => return None,
+        match store.swap(change).await.unwrap_or_else(|error| panic!("swap failed: {}", error.chain())) {
             SwapOutcome::Throttled(_) => sleep(NOTICED).await,
+            outcome => return outcome,
         }
     }
 }
@@ -506,14 +509,8 @@ async fn swap_to_an_idle_record_needs_the_current_version(context: CaseContext) 
     for expected in [Some(&old), None] {
         let mut change = row.next_change(expected);
         change.next.holders.clear();
-        let is_written = loop {
-            match row.store.swap(&change).await.expect("swap") {
-                SwapOutcome::Throttled(_) => sleep(NOTICED).await,
-                outcome => break matches!(outcome, SwapOutcome::Written { .. }),
-            }
-        };
         assert!(
-            !is_written,
+            !matches!(send(&row.store, &change).await, SwapOutcome::Written { .. }),
             "a swap that writes an idle record succeeded, although it expected version {expected:?} and the store had {:?}",
             row.version
         );
