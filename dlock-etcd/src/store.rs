@@ -335,7 +335,7 @@ impl SessionStore for EtcdStore {
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
         let names: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
-        // Only a waiter needs to learn of a deletion within 100 ms. Its queue also contains its own entry, which it does not watch.
+        // A holder's `queue` contains only the watched entry. A holder does not poll, because it can wait 100 ms for the notification.
         let is_waiter = queue.entries.len() > entries.len();
         let poll = is_waiter.then(|| self.watches.poll_early(&names, Clock::system()).boxed());
         let (began, mut changed) = self.watches.watch(names).await?;

@@ -41,7 +41,7 @@ struct Watch {
 /// The reconnect backoff is reset if a stream has stayed open for longer than this.
 const WORKING: Duration = Duration::from_secs(1);
 
-/// When [`Watches::poll_early`] checks the keys, in milliseconds after the watch was requested. Shorter waits need no extra request.
+/// The poll times of [`Watches::poll_early`], in milliseconds after the watch was requested. Shorter waits need no extra request.
 const EARLY_POLLS: [u64; 3] = [40, 60, 80];
 
 impl Watches {

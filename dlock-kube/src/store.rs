@@ -36,8 +36,8 @@ struct LeaseList {
 
 /// How far a `Date` header may be off, in addition to being rounded to whole seconds.
 const DATE_DIFFERENCE: Duration = Duration::from_millis(250);
-/// How long the server may take to confirm a watch. After that, the waiter polls once and starts a new watch. The limit must be well below
-/// five seconds, because a waiter reads the Lease that often anyway.
+/// How long the server may take to confirm a watch. After that, the waiter polls once and starts a new watch. Without this limit, the waiter
+/// would notice its grant only when it refreshes its queue entry, up to five seconds later.
 const CONFIRM_WATCH: Duration = Duration::from_secs(1);
 
 fn read_clock(reply: &Reply) -> Option<ClockReading> {
@@ -134,7 +134,7 @@ impl RecordStore for KubeStore {
         Ok(())
     }
 
-    /// Returns `None`, because a watch usually notifies the waiters. They poll only if the server refuses the watch.
+    /// Returns `None`, because a watch usually notifies the waiters. They poll only if the watch fails.
     fn poll_interval(&self) -> Option<Duration> {
         None
     }

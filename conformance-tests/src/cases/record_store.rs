@@ -58,12 +58,11 @@ async fn swap(store: &AnyRecordStore, key: &LockKey, old: Option<&AnyVersion>, n
     let expected = old.cloned();
     let next = next.clone();
     let change = Change { key, expected, next, granted: Vec::new(), answer_by: now() + LIMIT };
-    let SwapOutcome::Written { version, .. } = send(store, &change).await else { return None };
+    let SwapOutcome::Written { version, .. } = swap_until_not_throttled(store, &change).await else { return None };
     Some(version.expect("a record that is in use was removed by a swap"))
 }
 
-/// Sends a change, and repeats it while the store throttles it.
-async fn send(store: &AnyRecordStore, change: &Change<AnyVersion>) -> SwapOutcome<AnyVersion> {
+async fn swap_until_not_throttled(store: &AnyRecordStore, change: &Change<AnyVersion>) -> SwapOutcome<AnyVersion> {
     loop {
         match store.swap(change).await.unwrap_or_else(|error| panic!("swap failed: {}", error.chain())) {
             SwapOutcome::Throttled(_) => sleep(NOTICED).await,
@@ -510,7 +509,7 @@ async fn swap_to_an_idle_record_needs_the_current_version(context: CaseContext) 
         let mut change = row.next_change(expected);
         change.next.holders.clear();
         assert!(
-            !matches!(send(&row.store, &change).await, SwapOutcome::Written { .. }),
+            !matches!(swap_until_not_throttled(&row.store, &change).await, SwapOutcome::Written { .. }),
             "a swap that writes an idle record succeeded, although it expected version {expected:?} and the store had {:?}",
             row.version
         );

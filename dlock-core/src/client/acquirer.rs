@@ -5,6 +5,7 @@ use crate::client::runtime_is_gone;
 use crate::time::backoff::backoff;
 use crate::time::clock::locked;
 use crate::{Attempt, Error, ErrorKind, Lease, Mode, Request, Result};
+use std::future::poll_fn;
 use std::sync::Arc;
 
 /// Runs as long as a task is waiting in the [`Queue`].
@@ -90,7 +91,7 @@ impl Acquirer {
         let start = client.clock.now();
         let mut pauses = backoff();
         let may_be_queued = loop {
-            let answer = client.acquire(request).await;
+            let answer = self.ask_backend(request).await;
             let is_cancelled = request.cancel().is_fired();
             let error = match answer {
                 Ok(Attempt::Acquired(lease)) => return Some(lease),
@@ -138,6 +139,19 @@ impl Acquirer {
             answer(gave_up, &error);
         }
         None
+    }
+
+    /// Calls the backend's `acquire` once. If the backend gives the request a new holder id, cancels the old id at once. A delayed
+    /// request with the old id may be in front of the new one, and would block it.
+    async fn ask_backend(&self, request: &Request) -> Result<Attempt> {
+        let client = &self.queue.client;
+        let mut answer = client.backend.acquire(request);
+        poll_fn(|context| {
+            let polled = answer.as_mut().poll(context);
+            client.withdraw_old_ids(request);
+            polled
+        })
+        .await
     }
 
     /// Reports a store failure to the waiting tasks. During an outage, tasks with a time limit keep waiting until they time out. The

@@ -4,7 +4,6 @@ use crate::client::Client;
 use crate::client::held_lease::HeldLease;
 use crate::time::backoff::backoff;
 use crate::{Attempt, Effect, Error, ErrorKind, HolderId, LockKey, LostCause, Moment, Release, Request, Result};
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,18 +53,6 @@ impl Client {
             }
             self.clock.sleep_until(next_try).await;
         }
-    }
-
-    /// Waits in the store's queue. If the backend gives the request a new holder id, cancels the old id at once. A delayed request
-    /// with the old id may be in front of the new one, and would block it.
-    pub(super) async fn acquire(self: &Arc<Self>, request: &Request) -> Result<Attempt> {
-        let mut answer = self.backend.acquire(request);
-        poll_fn(|context| {
-            let polled = answer.as_mut().poll(context);
-            self.withdraw_old_ids(request);
-            polled
-        })
-        .await
     }
 
     /// Repeats the request with the same holder id until the store replies.
@@ -125,7 +112,7 @@ impl Client {
 
     /// Cancels the earlier attempts of a request. Each attempt had its own holder id, and may have left an entry in the store's
     /// queue.
-    fn withdraw_old_ids(self: &Arc<Self>, request: &Request) {
+    pub(super) fn withdraw_old_ids(self: &Arc<Self>, request: &Request) {
         request.take_old_ids().into_iter().for_each(|holder| self.withdraw_id(request, holder));
     }
 
