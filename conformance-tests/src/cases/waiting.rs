@@ -515,8 +515,8 @@ async fn cost_of_a_hand_over(context: &CaseContext, key: &str, waiters: usize) -
         crowd.add(&two, &context.request(key), number);
     }
     context.queued(&one, key, waiters).await;
-    // Don't count the requests that a new waiter sends, for example to set up its watch.
-    sleep(NOTICED).await;
+    // Don't count the requests that a new holder or waiter sends with a delay, for example to fetch the labels of the holders.
+    sleep(Duration::from_secs(1)).await;
     let before = context.harness.requests().await.expect("the harness counts requests");
     release(&lease).await;
     crowd.served().await;
@@ -535,9 +535,7 @@ async fn cost_of_a_hand_over_does_not_grow_with_the_queue(context: CaseContext) 
 async fn cost_of_a_hand_over_does_not_grow_with_other_queues(context: CaseContext) {
     let alone = cost_of_a_hand_over(&context, "alone", 8).await;
     let (held, waiting) = wait_for_many(&context, &context.locks().await, 64).await;
-    // A new holder or waiter may send a few requests with a delay, for example to fetch the labels of the holders.
-    sleep(Duration::from_secs(1)).await;
-    // On a busy machine, some of those requests are late. Use the lower of two results.
+    // On a busy machine, the first requests of these waiters may be late enough to be counted. Use the lower of two results.
     let first = cost_of_a_hand_over(&context, "among-others", 8).await;
     let among_others = first.min(cost_of_a_hand_over(&context, "among-others-again", 8).await);
     assert!(
