@@ -335,7 +335,8 @@ impl SessionStore for EtcdStore {
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
         let names: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
-        // A holder's `queue` contains only the watched entry. A holder does not poll, because it can wait 100 ms for the notification.
+        // The server may report a deletion 100 ms late. That delay would slow down a hand-over, so waiters also poll.
+        // If the caller holds the lock, `queue` contains only the watched entry.
         let is_waiter = queue.entries.len() > entries.len();
         let poll = is_waiter.then(|| self.watches.poll_early(&names, Clock::system()).boxed());
         let (began, mut changed) = self.watches.watch(names).await?;

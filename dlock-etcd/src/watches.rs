@@ -41,7 +41,8 @@ struct Watch {
 /// The reconnect backoff is reset if a stream has stayed open for longer than this.
 const WORKING: Duration = Duration::from_secs(1);
 
-/// The poll times of [`Watches::poll_early`], in milliseconds after the watch was requested. Shorter waits need no extra request.
+/// [`Watches::poll_early`] polls this many milliseconds after the client requests a watch. A waiter that gets the lock before the first
+/// poll sends no extra request.
 const EARLY_POLLS: [u64; 3] = [40, 60, 80];
 
 impl Watches {

@@ -515,7 +515,8 @@ async fn cost_of_a_hand_over(context: &CaseContext, key: &str, waiters: usize) -
         crowd.add(&two, &context.request(key), number);
     }
     context.queued(&one, key, waiters).await;
-    // Don't count the requests that a new holder or waiter sends with a delay, for example to fetch the labels of the holders.
+    // New holders and waiters send a few more requests during their first second, for example to fetch labels. Wait until they are done,
+    // so that only the hand-overs are counted.
     sleep(Duration::from_secs(1)).await;
     let before = context.harness.requests().await.expect("the harness counts requests");
     release(&lease).await;

@@ -183,7 +183,8 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                     continue;
                 }
                 AcquireOutcome::Queued => AcquireKind::Refresh,
-                // The queue is full, so try to join it after a pause. `ModeConflict` can't occur here: `Self::request` returns an error.
+                // `Held` means that the queue is full, so try again after a pause. `ModeConflict` never reaches this point, because
+                // `Self::request` turns it into an error.
                 AcquireOutcome::Held | AcquireOutcome::ModeConflict(_) => AcquireKind::Enqueue,
             };
             request.report_queued(Some(lock_info(request.key(), &updated.snapshot, &updated.view)));
