@@ -4,6 +4,8 @@ use crate::options::invalid;
 use crate::target::{Variables, in_home, is_postgres};
 use dlock_core::input::TlsOptions;
 use dlock_core::{Result, StoreUrl};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
 use std::path::PathBuf;
 
 /// From the weakest to the strongest.
@@ -49,17 +51,28 @@ impl Tls {
                 "encryption with GSSAPI is not supported; remove gssencmode, and write sslmode=verify-full",
             ));
         }
-        let asked = asked_mode(url, variables)?;
+        let mut asked = asked_mode(url, variables)?;
         let setting = |name, variable| url.param(name).map(str::to_owned).or_else(|| variables(variable));
-        let mut ca = setting("ca", "PGSSLROOTCERT");
+        // MySQL's shells write a file's name in parentheses.
+        let file = |name| {
+            let given = url.param(name)?;
+            Some(given.strip_prefix('(').and_then(|inner| inner.strip_suffix(')')).unwrap_or(given).to_owned())
+        };
+        let mut ca = file("ca").or_else(|| variables("PGSSLROOTCERT"));
         // libpq skips a client certificate whose file is missing.
         let existing = |variable| variables(variable).filter(|file| std::path::Path::new(file).exists());
-        let mut cert = url.param("cert").map(str::to_owned).or_else(|| existing("PGSSLCERT"));
+        let mut cert = file("cert").or_else(|| existing("PGSSLCERT"));
         let usual_key = || existing("PGSSLKEY").or_else(|| in_home(variables, ".postgresql/postgresql.key"));
-        let key = url.param("key").map(str::to_owned).or_else(|| usual_key().filter(|_| cert.is_some()));
-        // For Prisma, `sslcert` is the authority's certificate.
-        if key.is_none() && ca.is_none() && url.param("sslaccept").is_some() {
+        let key = file("key").or_else(|| usual_key().filter(|_| cert.is_some()));
+        // For Prisma, `sslcert` is the authority's certificate. A client's certificate would come with a key.
+        let is_prisma = || url.param("sslaccept").is_some() || url.param("cert").is_some_and(is_authority);
+        if key.is_none() && ca.is_none() && is_prisma() {
             ca = cert.take();
+            asked = asked.or(Some(Mode::Require));
+        }
+        // libpq also finds an authority in the home folder. dlock's own `tls=require` never checks the server with that file.
+        if asked == Some(Mode::Require) && url.param("tls").is_none() {
+            ca = ca.or_else(|| in_home(variables, ".postgresql/root.crt"));
         }
         let mut mode = match (asked, ca.as_deref()) {
             (None | Some(Mode::Require | Mode::VerifyCa), Some("system")) => Mode::VerifyFull,
@@ -95,6 +108,16 @@ impl Tls {
     }
 }
 
+/// Whether a file has a certificate that may sign others.
+fn is_authority(file: &str) -> bool {
+    // The extension `basicConstraints`, and `CA:TRUE` shortly after its name.
+    const NAME: &[u8] = &[0x06, 0x03, 0x55, 0x1d, 0x13];
+    let is_true = |value: &[u8]| value.windows(5).any(|part| matches!(part, [0x30, 0x03 | 0x06, 0x01, 0x01, 0xff]));
+    let may_sign = |der: &[u8]| der.windows(NAME.len() + 10).any(|part| part.strip_prefix(NAME).is_some_and(is_true));
+    let pem = TlsOptions::from_files(Some(file), None, None).ok().and_then(|options| options.ca_pem()).unwrap_or_default();
+    CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().any(|der| may_sign(&der))
+}
+
 /// Channel binding keeps a man in the middle out. So does a check of the server's certificate. Returns whether that check must be added.
 fn needs_channel_binding(setting: Option<String>, mode: Mode) -> Result<bool> {
     match (setting.as_deref(), mode) {
@@ -110,7 +133,7 @@ fn needs_channel_binding(setting: Option<String>, mode: Mode) -> Result<bool> {
 /// The strongest mode that the URL asks for, or else the mode in the environment.
 fn asked_mode(url: &StoreUrl, variables: Variables<'_>) -> Result<Option<Mode>> {
     let mut asked = Vec::new();
-    for name in ["tls", "ssl", "sslaccept"] {
+    for name in ["tls", "sslmode", "ssl", "sslaccept"] {
         let Some(value) = url.param(name) else { continue };
         asked.push(parse_mode(name, value).ok_or_else(|| wrong_mode(&format!("the parameter {name}")))?);
     }

@@ -21,8 +21,10 @@ pub(super) fn is_name(text: &str) -> bool {
 }
 
 fn is_scheme(text: &str) -> bool {
-    text.starts_with(|c: char| c.is_ascii_alphabetic())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+    // SQLAlchemy's names of drivers may contain underscores, as in `postgresql+psycopg_async`.
+    let (base, variant) = text.split_once('+').unwrap_or((text, ""));
+    let has_only = |part: &str, others: &str| part.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c));
+    text.starts_with(|c: char| c.is_ascii_alphabetic()) && has_only(base, "-.") && has_only(variant, "+-._")
 }
 
 /// Removes blanks, quotes, `export NAME=` and `jdbc:`.
@@ -37,7 +39,7 @@ pub(super) fn unwrap(text: &str) -> &str {
     if let Some(inner) = QUOTES.iter().find_map(|(open, close)| text.strip_prefix(*open)?.strip_suffix(*close)) {
         text = inner.trim_matches(is_blank);
     }
-    let wrapped = ["jdbc:", "r2dbc:"].iter().find_map(|prefix| text.strip_prefix(prefix));
+    let wrapped = ["jdbc:aws-wrapper:", "jdbc:", "r2dbc:"].iter().find_map(|prefix| text.strip_prefix(prefix));
     wrapped.filter(|inner| inner.split_once("://").is_some_and(|(scheme, _)| is_scheme(scheme))).unwrap_or(text)
 }
 

@@ -19,7 +19,12 @@ impl FromStr for StoreUrl {
             ));
         }
         let text = clean::unwrap(given);
-        let url = parse(text)?;
+        let mut url = parse(text)?;
+        // PostgreSQL's JDBC driver checks the server if the URL has only `ssl=true`. For libpq, the same words mean `require`.
+        let is_jdbc = url.scheme == "postgresql" && given.split(text).next().is_some_and(|front| front.contains("jdbc:"));
+        if is_jdbc && matches!(url.param("ssl"), Some("true" | "")) && url.param("sslmode").is_none() {
+            url.params.push(("sslmode".to_owned(), "verify-full".to_owned()));
+        }
         // Released clients refuse a URL with anything in front or with a line end, but they keep other blanks at its end.
         let has_only_blanks_added = given.starts_with(text) && !given.contains(char::is_control);
         if has_only_blanks_added && given.len() > text.len() && ends_with_name_of_locks(&url, text) {
@@ -87,16 +92,17 @@ fn parse(text: &str) -> Result<StoreUrl> {
     Ok(url)
 }
 
-/// Reads the login and the hosts, and returns the path. The scheme and the login may be repeated, as in `nats://a,nats://b`.
+/// Reads the login and the hosts, and returns the path. The scheme and the login may be repeated, as in `nats://a,nats://b`
+/// and Celery's `sentinel://a;sentinel://b`.
 fn read_servers<'a>(url: &mut StoreUrl, mut rest: &'a str) -> Result<&'a str> {
-    let repeated = format!(",{}:", url.scheme);
+    let repeated = format!("{}:", url.scheme);
     loop {
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let Some(next) = path.strip_prefix("//").filter(|_| authority.ends_with(':')) else {
             read_authority(url, authority)?;
             return Ok(path);
         };
-        let Some(authority) = authority.strip_suffix(&repeated) else {
+        let Some(authority) = authority.strip_suffix(&repeated).and_then(|rest| rest.strip_suffix([',', ';'])) else {
             let problem = match authority.rsplit('@').next() {
                 Some("http:") => "the store URL has two schemes; remove http://",
                 Some("https:") => {
