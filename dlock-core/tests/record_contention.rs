@@ -276,3 +276,23 @@ async fn lease_ends_in_time_however_old_the_time_of_a_read_is() {
     }
     assert!(lease.deadline().at() <= clock.now(), "two holders for {:?}", lease.deadline().at().since(clock.now()));
 }
+
+#[tokio::test]
+async fn many_readers_of_one_client_keep_their_leases() {
+    let clock = Clock::manual();
+    let store = RemoteStore::new(&Memory::with_clock(clock.clone()), 5);
+    let lock = store.client().lock("a").shared().ttl(Duration::from_secs(1));
+    let readers = tokio::spawn(async move {
+        let mut guards = Vec::new();
+        for _ in 0..150 {
+            guards.push(lock.acquire().await.unwrap());
+        }
+        guards
+    });
+    while !readers.is_finished() {
+        pass(&clock, 100).await;
+    }
+    let guards = readers.await.unwrap();
+    pass(&clock, 3_000).await;
+    assert_eq!(guards.iter().filter(|guard| !guard.is_valid()).count(), 0);
+}

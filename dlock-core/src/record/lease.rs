@@ -56,12 +56,10 @@ impl<S: RecordStore> Lease for RecordLease<S> {
 
     async fn renew(&self, answer_by: Moment) -> Result<()> {
         let updater = &self.updater;
-        let id = &self.holder.entry.id;
-        let purpose = Purpose::Renew(self.ttl());
-        let renewed = updater.update(&self.key, purpose, answer_by, |record, view| record.renew(id, view)).await?;
+        let renewed = updater.renew(&self.key, &self.holder, answer_by).await?;
         let now = updater.clock.now();
-        let is_extended = match &renewed.answer {
-            Some(holder) => self.deadline.extend(now, updater.valid_until(holder, renewed.sent, self.ttl())),
+        let is_extended = match renewed {
+            Some((holder, sent)) => self.deadline.extend(now, updater.valid_until(&holder, sent, self.ttl())),
             None => {
                 // Once the holder has started releasing the lock, a missing entry does not count as a lost lock (rule R4).
                 if self.state.is_held() {

@@ -50,7 +50,7 @@
 // - planner.rs: when a client writes, and when it reads
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
-// - updater.rs, write_order.rs, renewal_batcher.rs: read and write records, and retry after conflicts
+// - updater.rs, write_order.rs, joint_renewals.rs, renewal_batcher.rs, bulk.rs: read and write records, and retry after conflicts
 // - backend.rs, lease.rs: the `LockBackend` and its leases
 //
 // The files of the first four lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
@@ -61,6 +61,7 @@ mod connect;
 mod deprecated;
 mod document;
 mod expiry;
+mod joint_renewals;
 mod lease;
 mod planner;
 mod polling;

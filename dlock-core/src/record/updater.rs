@@ -1,5 +1,6 @@
 //! [`RecordUpdater`]: changes records by compare-and-swap.
 
+use super::joint_renewals::JointRenewals;
 use super::renewal_batcher::RenewalBatcher;
 use super::write_order::{Write, WriteOrder};
 use super::{
@@ -7,7 +8,7 @@ use super::{
     plan_update,
 };
 use crate::types::mutex::locked;
-use crate::{Clock, Effect, Error, ErrorKind, FencingToken, LockKey, Moment, Result, backoff};
+use crate::{Clock, Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Moment, Result, backoff};
 use lru::LruCache;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +23,8 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) clock: Clock,
     pub(super) notifier: WaiterNotifier,
     renewals: RenewalBatcher<S>,
+    /// The result of a renewal is the record afterwards, and [`Updated::sent`].
+    joint: JointRenewals<(Arc<Record>, Moment)>,
     expiry: Mutex<ExpiryTracker>,
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
     cache: Mutex<LruCache<LockKey, Snapshot<S::Version>>>,
@@ -88,6 +91,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         Self {
             notifier: store.notifier(),
             renewals: RenewalBatcher::new(store.clone(), clock.clone()),
+            joint: JointRenewals::new(),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
             order: WriteOrder::new(clock.clone()),
@@ -106,6 +110,27 @@ impl<S: RecordStore> RecordUpdater<S> {
         transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
     ) -> Result<Updated<T, S::Version>> {
         self.try_update(key, purpose, answer_by, answer_by, transition).await?.ok_or_else(crowded)
+    }
+
+    /// Renews a lease. Returns its entry and the time from which it counts, or `None` if the record has no such holder.
+    pub(super) async fn renew(
+        self: &Arc<Self>,
+        key: &LockKey,
+        lease: &Holder,
+        answer_by: Moment,
+    ) -> Result<Option<(Holder, Moment)>> {
+        let id = &lease.entry.id;
+        let purpose = Purpose::Renew(lease.entry.ttl());
+        if lease.entry.mode == crate::Mode::Exclusive {
+            let renewed = self.update(key, purpose, answer_by, |record, view| record.renew(id, view)).await?;
+            return Ok(renewed.answer.map(|holder| (holder, renewed.sent)));
+        }
+        let write = |ids: Vec<HolderId>| async move {
+            let renewed = self.update(key, purpose, answer_by, |record, view| record.renew_all(&ids, view)).await?;
+            Ok((Arc::new(renewed.snapshot.record), renewed.sent))
+        };
+        let (record, sent) = Box::pin(self.joint.renew(key, id, &self.clock, answer_by, write)).await?;
+        Ok(record.holder(id).map(|holder| (holder.clone(), sent)))
     }
 
     /// Like [`update`](Self::update), but returns `None` if the writes of other clients have won every conflict until `last_try`.

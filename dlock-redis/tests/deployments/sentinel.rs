@@ -16,6 +16,7 @@ async fn the_spellings_of_other_clients_lead_to_the_primary() {
     let hosts = format!(":{PASSWORD}@127.0.0.1:{},127.0.0.1:{}", free_port(), deployment.sentinels[0].port());
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "watch\n").unwrap();
+    let celery = format!(";sentinel://:{PASSWORD}@");
     for url in [
         format!("redis+sentinel://{hosts}/locks/2?sentinel_password=watch"),
         format!("redis+sentinel://{hosts}/locks?db=2&sentinel_password_file={}", file.path().display()),
@@ -23,6 +24,7 @@ async fn the_spellings_of_other_clients_lead_to_the_primary() {
         format!("redis-sentinel://{hosts}/2?sentinelMasterId=locks&sentinel_password=watch"),
         format!("redis-sentinel://{hosts}/2?sentinelServiceName=locks&sentinelPassword=watch"),
         format!("sentinel://{hosts}/2?master_name=locks&sentinel_password=watch"),
+        format!("sentinel://{}/2?master_name=locks&sentinel_password=watch", hosts.replace(',', &celery)),
         format!("redis://{hosts}/2?master_name=locks&sentinel_password=watch"),
     ] {
         check_same_locks(&locks, &url).await;
