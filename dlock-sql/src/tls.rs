@@ -114,7 +114,8 @@ fn is_authority(file: &str) -> bool {
     const NAME: &[u8] = &[0x06, 0x03, 0x55, 0x1d, 0x13];
     let is_true = |value: &[u8]| value.windows(5).any(|part| matches!(part, [0x30, 0x03 | 0x06, 0x01, 0x01, 0xff]));
     let may_sign = |der: &[u8]| der.windows(NAME.len() + 10).any(|part| part.strip_prefix(NAME).is_some_and(is_true));
-    let pem = TlsOptions::from_files(Some(file), None, None).ok().and_then(|options| options.ca_pem()).unwrap_or_default();
+    let pem =
+        TlsOptions::from_files(Some(file), None, None).ok().and_then(|options| options.ca_pem()).unwrap_or_default();
     CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().any(|der| may_sign(&der))
 }
 
@@ -175,6 +176,7 @@ fn parse_mode(name: &str, value: &str) -> Option<Mode> {
 #[cfg(test)]
 mod tests {
     use super::Mode::{Disable, Prefer, Require, VerifyCa, VerifyFull};
+    use super::Tls;
     use crate::target::tests::read;
 
     #[test]
@@ -211,5 +213,22 @@ mod tests {
             assert_eq!(read(url, &variables).unwrap().tls.mode, mode, "{url}");
         }
         assert!(read("postgres://h/d", &[("PGSSLMODE", "verify-ful")]).is_err());
+    }
+
+    #[test]
+    fn authority_is_found_where_prisma_and_libpq_look_for_it() {
+        let home = tempfile::tempdir().unwrap();
+        let file = home.path().join(".postgresql/root.crt");
+        std::fs::create_dir(file.parent().unwrap()).unwrap();
+        let mut openssl = std::process::Command::new("openssl");
+        openssl.args("req -x509 -newkey ed25519 -nodes -keyout /dev/null -subj /CN=authority -out".split(' '));
+        assert!(openssl.arg(&file).output().unwrap().status.success());
+        let mode = |query: &str| {
+            let url = crate::driver().translate(&format!("postgres://host/db?{query}").parse().unwrap()).unwrap();
+            let variables = |name: &str| (name == "HOME").then(|| home.path().display().to_string());
+            Tls::of(&url, &variables, false, &mut Vec::new()).unwrap().mode
+        };
+        assert_eq!(mode(&format!("sslcert={}", file.display())), VerifyCa);
+        assert_eq!([mode("sslmode=require"), mode("tls=require"), mode("")], [VerifyCa, Require, Prefer]);
     }
 }
