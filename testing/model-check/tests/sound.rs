@@ -91,6 +91,7 @@ fn clock_that_jumps_back() {
 }
 
 #[test]
+#[ignore = "full: takes more than ten seconds"]
 fn clock_that_jumps_while_replies_have_no_time() {
     let setup = Setup {
         jumps: vec![4_500],
@@ -107,6 +108,7 @@ fn clock_that_jumps_while_replies_have_no_time() {
 }
 
 #[test]
+#[ignore = "full: takes more than ten seconds"]
 fn clock_that_is_only_known_roughly() {
     let setup = Setup { clock_uncertainty: Duration::from_millis(700), pending: 1, lost: 1, ..two_clients() };
     check_sound("clock that is only known roughly", setup, &[STOPPED]);
