@@ -10,7 +10,9 @@
 //! ```
 
 use crate::{Config, Result};
-pub use dlock_core::blocking::{Lock, LockGuard, Locks};
+pub use dlock_core::blocking::{
+    AllGuard, AllLocks, Changes, Election, Leadership, Lock, LockGuard, Locks, Scope, ScopedGuard,
+};
 
 /// Connects to the store that a URL names.
 ///

@@ -19,6 +19,14 @@
 //! Start at [`Locks`] and [`Lock`]. The manual is the folder `docs` of the repository, and begins with `GETTING-STARTED.md`. Programs
 //! without an async runtime use [`blocking`]. To add a store, see [`backend`].
 //!
+//! | to … | use |
+//! |---|---|
+//! | run a job once, although several machines start it | [`Lock::at_least`] |
+//! | elect a leader, or find it | [`Locks::election`] |
+//! | hold several locks at once | [`Locks::all`] |
+//! | take a lock twice, or detect deadlocks | [`Locks::scope`] |
+//! | hand a held lock to another process | [`LockGuard::into_ticket`] |
+//!
 //! # Stores
 //!
 //! Each store except `memory:` needs a cargo feature. See a store's module for its documentation.
@@ -80,9 +88,10 @@ pub mod blocking;
 pub use dlock_core::*;
 #[doc(inline)]
 pub use dlock_core::{
-    Acquire, BreakLock, Clock, Close, Config, Diagnosis, Effect, Error, ErrorKind, FencingToken, Finding, Held,
-    HolderId, HolderInfo, Lock, LockGuard, LockInfo, LockKey, Locks, LocksBuilder, LostCause, Mode, Moment, Registry,
-    ReleaseLock, Result, Severity, StoreUrl, TryAcquire, Ttl, WaiterInfo, backend, fence, memory,
+    Acquire, AllGuard, AllHeld, AllLocks, BreakLock, Clock, Close, Config, Deadlock, Diagnosis, Effect, Election,
+    Error, ErrorKind, FencingToken, Finding, Held, HolderId, HolderInfo, IntoLock, Leader, Leadership, Lock, LockGuard,
+    LockInfo, LockKey, Locks, LocksBuilder, LostCause, Mode, Moment, Registry, ReleaseLock, Result, Scope, ScopeWait,
+    ScopedGuard, Severity, StoreUrl, Ticket, TryAcquire, Ttl, WaiterInfo, backend, fence, memory,
 };
 
 #[cfg(feature = "consul")]

@@ -151,6 +151,8 @@ pub fn cases() -> Vec<Case> {
         crate::cases::inspect::CASES,
         crate::cases::extremes::CASES,
         crate::cases::sequences::CASES,
+        crate::cases::parking::CASES,
+        crate::cases::pieces::CASES,
         crate::cases::races::CASES,
         crate::cases::lost_replies::CASES,
         crate::cases::late_requests::CASES,

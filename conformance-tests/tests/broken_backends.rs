@@ -250,6 +250,13 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("recovery::each_call_keeps_its_own_time_limit", &[Flaw::RenewalIgnoresItsLimit, Flaw::WaitsForever]),
     ("recovery::every_change_survives_a_restart", &[Flaw::RestartUndoesRenewals]),
     ("recovery::old_leases_are_lost_after_a_loss_of_data", &[Flaw::VersionsStartOver]),
+    ("parking::finished_job_keeps_the_lock_without_its_client", &[Flaw::ParkReleases]),
+    ("parking::finished_job_keeps_the_lock_for_its_time", &[Flaw::ParkKeepsTheTtl]),
+    ("parking::ticket_is_adopted_once_and_waiters_stay_behind", &[Flaw::AdoptsAnyHolder]),
+    ("parking::renewed_ticket_outlives_its_first_time", &[Flaw::ProlongNotStored]),
+    ("parking::late_calls_of_a_parked_lease_change_nothing", &[Flaw::ReleaseOfAnother]),
+    ("parking::unanswered_calls_can_be_repeated", &[Flaw::RepeatedAdoptionFails]),
+    ("parking::dropped_calls_leave_nothing", &[Flaw::ReleaseForgotten]),
     ("processes::one_process_holds_the_lock_at_a_time", &[Flaw::EachProcessForItself]),
     ("processes::paused_holder_notices_the_loss_of_its_lock", &[Flaw::LostByReplyOnly]),
     ("processes::wall_clock_of_a_client_does_not_matter", &[Flaw::ClientWallClock]),
@@ -271,6 +278,11 @@ const ANSWERED_BY_CORE: [&str; 7] = [
     "settings::silent_store_is_not_reported_as_contention",
     "settings::contention_is_not_reported_as_an_outage",
 ];
+
+/// The group `pieces` combines calls whose flaws the other groups find.
+fn is_answered_by_core(case: &str) -> bool {
+    ANSWERED_BY_CORE.contains(&case) || case.starts_with("pieces::")
+}
 
 /// Runs a case once on a correct backend, and then once for each bug in `flaws`. Returns the bugs that the case
 /// did not detect.
@@ -375,7 +387,7 @@ fn main() -> ExitCode {
         wrong.retain(|missed| !missed.starts_with(&format!("{name}: ")));
         wrong.extend(missed(&cases[name], &repeated, TempDir::new().unwrap().path()));
     }
-    let is_tested = |name: &str| CAUGHT.iter().any(|(tested, _)| *tested == name) || ANSWERED_BY_CORE.contains(&name);
+    let is_tested = |name: &str| CAUGHT.iter().any(|(tested, _)| *tested == name) || is_answered_by_core(name);
     wrong.extend(cases.keys().filter(|name| !is_tested(name)).map(|name| format!("{name}: no flaw for this case")));
     let is_used = |flaw: &Flaw| *flaw == Flaw::TryHangs || CAUGHT.iter().any(|(_, flaws)| flaws.contains(flaw));
     wrong.extend(Flaw::ALL.iter().filter(|flaw| !is_used(flaw)).map(|flaw| format!("{flaw:?}: no case for this flaw")));

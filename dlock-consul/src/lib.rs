@@ -4,6 +4,7 @@ mod client;
 mod config;
 mod consul_lock;
 mod error;
+mod moving;
 mod queues;
 mod session;
 mod store;

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 pub(crate) struct Queues {
     pub(crate) client: Arc<ConsulClient>,
     pub(crate) names: EntryNames,
-    uses_consul_lock: bool,
+    pub(crate) uses_consul_lock: bool,
 }
 
 /// A queue and the session id of each entry, in queue order.
@@ -123,8 +123,7 @@ impl Queues {
             let Some(refusal) = refusals.iter().find(|refusal| refusal.op_index > 0) else {
                 // The mark has changed because the client has cancelled another acquisition. This acquisition was not cancelled,
                 // because this call is still running. So read the mark's new index, and try again.
-                let (_, present) = self.client.read_all(&mark_name).await?;
-                session.mark_index.store(present.first().map_or(0, |mark| mark.modify_index), Ordering::Release);
+                self.read_mark(session).await?;
                 continue;
             };
             if !refusal.what.contains("already held") {
@@ -136,6 +135,13 @@ impl Queues {
                 self.break_entry(&old, index).await?;
             }
         }
+    }
+
+    /// Learns the present index of the session's mark.
+    pub(crate) async fn read_mark(&self, session: &ConsulSession) -> Result<()> {
+        let (_, present) = self.client.read_all(&self.names.mark(&session.id)).await?;
+        session.mark_index.store(present.first().map_or(0, |mark| mark.modify_index), Ordering::Release);
+        Ok(())
     }
 
     /// Deletes an entry if it is still blocked by other entries. Returns `false` if the entry remains in the queue.
@@ -207,7 +213,9 @@ impl Queues {
         // Consul changes the mark's index only if its value changes, so write a random value.
         let value = HolderId::random();
         let operations = [Operation::delete(name), Operation::lock(&mark_name, &session.id, value.as_str().as_bytes())];
-        match self.client.txn(&operations).await? {
+        // A moved entry may belong to somebody else, so its deletion needs a condition, and a transaction of its own (rule P2).
+        let may_be_moved = session.may_be_moved(name);
+        match self.client.txn(&operations[usize::from(may_be_moved)..]).await? {
             Ok(keys) => {
                 session.mark_index.fetch_max(keys.first().map_or(0, |mark| mark.modify_index), Ordering::AcqRel)
             }
@@ -218,6 +226,9 @@ impl Queues {
                     .map_or_else(|| hidden_entry(scope), |refusal| refused(session, refusal, scope)));
             }
         };
+        if may_be_moved {
+            self.delete_key(name, &session.id).await?;
+        }
         self.clean_up(session, name).await
     }
 
@@ -318,7 +329,7 @@ fn read_entry(folder: &str, key: &KeyValue) -> Option<QueueEntry> {
 }
 
 /// Creates the error for a refused operation. If the session has ended, also triggers its `gone` signal.
-fn refused(session: &ConsulSession, refusal: &Refusal, scope: &Scope) -> Error {
+pub(crate) fn refused(session: &ConsulSession, refusal: &Refusal, scope: &Scope) -> Error {
     if is_session_gone(&refusal.what) {
         session.gone.fire();
     }

@@ -29,6 +29,8 @@ struct OwnEntry {
     unanswered: u32,
     /// Whether the server has confirmed the entry.
     is_confirmed: bool,
+    /// Whether the entry may have come from another session, or gone to one.
+    may_be_moved: bool,
     /// Whether the session also holds this lock's `.lock` key, which `consul lock` uses.
     consul_lock: ConsulLockState,
     /// Fires when the entry is gone. `None` if the entry is not watched.
@@ -63,6 +65,7 @@ impl ConsulSession {
             entry: entry.clone(),
             unanswered: 0,
             is_confirmed: false,
+            may_be_moved: false,
             consul_lock: ConsulLockState::Free,
             gone: None,
         };
@@ -79,6 +82,16 @@ impl ConsulSession {
         if own.unanswered == 0 && !own.is_confirmed {
             entries.remove(name);
         }
+    }
+
+    /// Records that a request in flight moves this entry to or from the session.
+    pub(crate) fn on_move(&self, name: &str) {
+        self.change(name, |own| own.may_be_moved = true);
+    }
+
+    /// Whether another session may hold the entry.
+    pub(crate) fn may_be_moved(&self, name: &str) -> bool {
+        self.change(name, |own| own.may_be_moved).unwrap_or_default()
     }
 
     /// Records the index at which the server created an entry.

@@ -7,7 +7,7 @@ use crate::queues::Queues;
 use crate::session::ConsulSession;
 use crate::txn::Operation;
 use async_trait::async_trait;
-use dlock_core::session::{Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
+use dlock_core::session::{EntryMove, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
 use dlock_core::{
     Capabilities, Clock, Config, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey,
     Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
@@ -313,6 +313,15 @@ impl SessionStore for ConsulStore {
             Some(index) => self.queues.break_entry(&found, index).await,
             None => Ok(false),
         }
+    }
+
+    fn can_move_entries(&self) -> bool {
+        // The key of `consul lock` would stay with the first session.
+        !self.queues.uses_consul_lock
+    }
+
+    async fn move_entry(&self, step: &EntryMove<'_, Arc<ConsulSession>>) -> Result<bool> {
+        crate::moving::move_entry(&self.queues, step).await
     }
 }
 

@@ -38,6 +38,13 @@ impl<'a> Operation<'a> {
         this
     }
 
+    /// Takes a key away from the session that holds it. Fails if that session does not hold it.
+    pub(crate) fn unlock(key: &'a str, session: &'a str) -> Self {
+        let mut this = Self::new("unlock", key);
+        this.kv.session = Some(session);
+        this
+    }
+
     /// Sets the key's flags value, which identifies the program that uses the key.
     pub(crate) fn with_flags(mut self, flags: u64) -> Self {
         self.kv.flags = Some(flags);

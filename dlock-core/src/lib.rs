@@ -7,6 +7,7 @@ mod client;
 mod connect;
 pub mod fence;
 pub mod memory;
+mod pieces;
 // `backend` documents these two modules. They are hidden only from this crate's rustdoc, because the docs of `dlocks` could not
 // show them otherwise.
 #[cfg_attr(doc, doc(hidden))]
@@ -29,6 +30,12 @@ pub use connect::input;
 pub use connect::registry::Registry;
 pub use connect::url::StoreUrl;
 pub use fence::FencingToken;
+pub use pieces::all::{AllGuard, AllHeld, AllLocks};
+pub use pieces::deadlock::{Deadlock, ScopeWait};
+pub use pieces::election::{Election, Leader, Leadership};
+pub use pieces::into_lock::IntoLock;
+pub use pieces::scope::{Scope, ScopedGuard};
+pub use pieces::ticket::Ticket;
 pub use time::clock::Clock;
 pub use time::moment::Moment;
 pub use types::error::{Effect, Error, ErrorKind, Result};

@@ -7,7 +7,9 @@ use crate::names::not_shared;
 use crate::session::EtcdSession;
 use crate::watches::Watches;
 use async_trait::async_trait;
-use dlock_core::session::{EntryMetadata, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
+use dlock_core::session::{
+    EntryMetadata, EntryMove, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue,
+};
 use dlock_core::{
     Cancel, Capabilities, Clock, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Moment, Request, Result,
     Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
@@ -199,16 +201,24 @@ impl EtcdStore {
         Ok(None)
     }
 
-    async fn delete_entry(&self, entry: &QueueEntry) -> Result<bool> {
-        self.delete_and(entry, None).await.map_err(from_etcd)
+    /// Rewrites the marker key of a session, so that the server refuses the session's requests in flight (rule R3).
+    fn put_mark(&self, lease: i64) -> TxnOp {
+        TxnOp::put(self.names.mark(&format!("{lease:x}")), "", Some(PutOptions::new().with_lease(lease)))
     }
 
-    /// Deletes an entry, and carries out `also` in the same transaction. Returns whether the entry existed.
-    async fn delete_and(&self, entry: &QueueEntry, also: Option<TxnOp>) -> Result<bool, EtcdError> {
+    async fn delete_entry(&self, entry: &QueueEntry) -> Result<bool> {
+        self.delete_and(entry, None, None).await.map_err(from_etcd)
+    }
+
+    /// Deletes an entry, and carries out `also` in the same transaction. Returns whether the entry existed, and belonged to `lease`
+    /// if that is given.
+    async fn delete_and(&self, entry: &QueueEntry, lease: Option<i64>, also: Option<TxnOp>) -> Result<bool, EtcdError> {
         let name = entry.name.as_str();
         let is_same = entry.revision.map(|revision| Compare::create_revision(name, CompareOp::Equal, revision));
         let operations: Vec<_> = also.into_iter().chain([TxnOp::delete(name, None)]).collect();
-        let responses = self.txn(Txn::new().when(Vec::from_iter(is_same)).and_then(operations)).await?.op_responses();
+        let is_own = lease.map(|lease| Compare::lease(name, CompareOp::Equal, lease));
+        let conditions: Vec<_> = is_same.into_iter().chain(is_own).collect();
+        let responses = self.txn(Txn::new().when(conditions).and_then(operations)).await?.op_responses();
         Ok(responses.iter().any(|response| matches!(response, TxnOpResponse::Delete(delete) if delete.deleted() > 0)))
     }
 }
@@ -366,15 +376,17 @@ impl SessionStore for EtcdStore {
         Ok((changed, latest))
     }
 
-    async fn delete(&self, _: &EtcdSession, entry: &QueueEntry) -> Result<bool> {
-        self.delete_entry(entry).await
+    async fn delete(&self, session: &EtcdSession, entry: &QueueEntry) -> Result<bool> {
+        self.delete_and(entry, Some(session.lease), None).await.map_err(from_etcd)
     }
 
     async fn withdraw(&self, session: &EtcdSession, request: &Request) -> Result<()> {
         let entry = self.names.entry(request.key(), &request.holder(), request.mode());
-        let options = PutOptions::new().with_lease(session.lease);
-        let mark = TxnOp::put(self.names.mark(&session.name()), "", Some(options));
-        let response = session.check(self.txn(Txn::new().and_then([TxnOp::delete(entry, None), mark])).await)?;
+        let mark = self.put_mark(session.lease);
+        // Only a move writes an entry twice, and a moved entry belongs to somebody else (rule P2).
+        let is_unmoved = Compare::version(entry.as_str(), CompareOp::Less, 2);
+        let txn = Txn::new().when([is_unmoved]).and_then([TxnOp::delete(entry, None), mark.clone()]).or_else([mark]);
+        let response = session.check(self.txn(txn).await)?;
         session.mark.store(revision(response.header()), Ordering::Release);
         Ok(())
     }
@@ -398,9 +410,7 @@ impl SessionStore for EtcdStore {
         if entry.metadata.is_some() && lease != 0 {
             // Rewrite the marker key of the entry's session, so that a late request can't add the entry again (rule R3). With
             // two transactions, a request could read the new mark in between.
-            let options = PutOptions::new().with_lease(lease);
-            let mark = TxnOp::put(self.names.mark(&format!("{lease:x}")), "", Some(options));
-            match self.delete_and(entry, Some(mark)).await {
+            match self.delete_and(entry, None, Some(self.put_mark(lease))).await {
                 Ok(existed) => return Ok(existed),
                 // If the session has ended or the database is full, the server also refuses the late request.
                 Err(error) if !is_lease_gone(&error) && !is_full(&error) => {
@@ -414,6 +424,30 @@ impl SessionStore for EtcdStore {
             }
         }
         self.delete_entry(entry).await
+    }
+
+    fn can_move_entries(&self) -> bool {
+        true
+    }
+
+    async fn move_entry(&self, step: &EntryMove<'_, EtcdSession>) -> Result<bool> {
+        let name = step.entry.name.as_str();
+        let (_, found) = self.get(name.to_owned(), GetOptions::new()).await?;
+        let Some(old) = found.first().filter(|kv| step.applies_to(kv.create_revision(), kv.value())) else {
+            return Ok(false);
+        };
+        let put = TxnOp::put(name, step.value.clone(), Some(PutOptions::new().with_lease(step.to.lease)));
+        let mark = step.from.map(|_| self.put_mark(old.lease()));
+        let is_unchanged = Compare::mod_revision(name, CompareOp::Equal, old.mod_revision());
+        let txn = Txn::new().when([is_unchanged]).and_then([put].into_iter().chain(mark).collect::<Vec<_>>());
+        let is_moved = step.to.check(self.txn(txn).await)?.succeeded();
+        if is_moved && step.from.is_none() {
+            // If this fails, the empty session stays until its TTL has expired.
+            let _ = self
+                .answer_within(self.op_timeout / 4, self.connection.client().lease_client().revoke(old.lease()))
+                .await;
+        }
+        Ok(is_moved)
     }
 }
 
@@ -433,112 +467,4 @@ fn seconds(number: i64) -> Option<Duration> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use dlock_fixtures::EtcdServer;
-    use std::num::NonZeroU32;
-
-    async fn store(server: &EtcdServer) -> EtcdStore {
-        EtcdStore::connect(&server.url().parse().unwrap()).await.unwrap()
-    }
-
-    fn requests() -> [Request; 3] {
-        let permit = Mode::Permit { limit: NonZeroU32::new(2).unwrap() };
-        let modes = [("x", Mode::Exclusive), ("s", Mode::Shared), ("p", permit)];
-        modes.map(|(key, mode)| Request::new(LockKey::new(key).unwrap()).with_mode(mode))
-    }
-
-    #[tokio::test]
-    async fn request_that_arrives_after_its_withdrawal_adds_nothing() {
-        let server = EtcdServer::start();
-        let store = store(&server).await;
-        let (session, _) = store.open(Duration::from_secs(30)).await.unwrap();
-        for request in requests() {
-            for created_before in [None, Some(1), Some(i64::MAX)] {
-                // The request is sent before the acquisition is cancelled, but arrives later.
-                let mark = session.mark.load(Ordering::Acquire);
-                store.withdraw(&session, &request).await.unwrap();
-                assert!(store.put(&session, &request, mark, created_before).await.unwrap().is_none());
-                assert_eq!(server.keys("dlock/").len(), 1, "only the session's mark is there");
-                // Other acquisitions in the same session still succeed.
-                let other = Request::new(request.key().clone()).with_mode(request.mode());
-                let (own, _) = store.enqueue(&session, &other, false).await.unwrap();
-                assert!(store.put(&session, &request, mark, created_before).await.unwrap().is_none());
-                assert!(store.delete(&session, &own).await.unwrap());
-            }
-        }
-        store.end(&session).await.unwrap();
-        assert!(server.keys("").is_empty());
-    }
-
-    #[tokio::test]
-    async fn break_writes_the_mark_and_deletes_the_entry_in_one_revision() {
-        let server = EtcdServer::start();
-        let store = store(&server).await;
-        let (session, _) = store.open(Duration::from_secs(30)).await.unwrap();
-        let [request, ..] = requests();
-        let (_, before) = store.enqueue(&session, &request, false).await.unwrap();
-        assert!(store.break_lock(None, request.key(), &request.holder()).await.unwrap());
-        assert_eq!(store.queue(&session, request.key()).await.unwrap().revision, before.revision + 1);
-        assert!(
-            store.put(&session, &request, 0, None).await.unwrap().is_none(),
-            "a late request added the entry again"
-        );
-    }
-
-    #[tokio::test]
-    async fn shared_entry_is_added_at_once_unless_an_entry_of_another_mode_exists() {
-        let server = EtcdServer::start();
-        let store = store(&server).await;
-        let (session, _) = store.open(Duration::from_secs(30)).await.unwrap();
-        let key = LockKey::new("k").unwrap();
-        let put = async |mode| {
-            let request = Request::new(key.clone()).with_mode(mode);
-            store.put(&session, &request, 0, Some(1)).await.unwrap().unwrap().0
-        };
-        for readers in 0..3 {
-            assert!(put(Mode::Shared).await.is_some(), "with {readers} other readers");
-        }
-        assert!(put(Mode::Exclusive).await.is_none());
-        for other in ["dlock/k/694d81417acd4754", "dlock/k/s-", "dlock/k/x-1"] {
-            server.ctl(&["put", other, ""]);
-            assert!(put(Mode::Shared).await.is_none(), "{other}");
-            server.ctl(&["del", other]);
-        }
-        assert!(put(Mode::Shared).await.is_some());
-    }
-
-    #[tokio::test]
-    async fn holders_are_reported_without_their_remaining_time_if_the_server_is_slow() {
-        let server = EtcdServer::start();
-        let store = store(&server).await;
-        let (session, _) = store.open(Duration::from_secs(30)).await.unwrap();
-        let request = Request::new(LockKey::new("k").unwrap());
-        store.enqueue(&session, &request, false).await.unwrap();
-        let found = store.read(request.key()).await.unwrap();
-        for (answer_by, has_remaining) in [(Moment::MIN, false), (Moment::MAX, true)] {
-            let info = store.describe(request.key(), &found, answer_by).await;
-            assert_eq!(info.holders[0].id, request.holder());
-            assert_eq!(info.holders[0].remaining.is_some(), has_remaining);
-        }
-    }
-
-    #[tokio::test]
-    async fn repeated_request_keeps_its_entry_and_replaces_the_entry_of_an_ended_session() {
-        let server = EtcdServer::start();
-        let store = store(&server).await;
-        let (old, _) = store.open(Duration::from_secs(30)).await.unwrap();
-        let (session, _) = store.open(Duration::from_secs(30)).await.unwrap();
-        for request in requests() {
-            let (first, _) = store.enqueue(&old, &request, false).await.unwrap();
-            let (again, queue) = store.enqueue(&old, &request, true).await.unwrap();
-            assert_eq!((&again, queue.entries.len()), (&first, 1));
-            let (next, queue) = store.enqueue(&session, &request, false).await.unwrap();
-            assert_eq!((next.name == first.name, queue.entries.len()), (true, 1));
-            assert!(next.revision > first.revision);
-            assert!(!store.delete(&old, &first).await.unwrap(), "the new entry was taken for the old one");
-            let tried = store.try_enqueue(&session, &request, true).await.unwrap();
-            assert!(matches!(tried, TryEnqueue::Holds(own) if own == next));
-        }
-    }
-}
+mod tests;

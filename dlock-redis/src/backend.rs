@@ -6,6 +6,7 @@ use crate::connection::Connection;
 use crate::lease::RedisLease;
 use crate::reply::Answer;
 use async_trait::async_trait;
+use dlock_core::backend::{Lease, Parked};
 use dlock_core::{
     Attempt, Capabilities, Clock, Diagnosis, HolderId, InspectFields, LockBackend, LockInfo, LockKey, LocksBuilder,
     Moment, Request, Result, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
@@ -195,6 +196,21 @@ impl LockBackend for RedisBackend {
         let answer_by = self.clock().now() + LocksBuilder::OP_TIMEOUT;
         // The holder's TTL is unknown here, so use the default TTL. The server rejects late `acquire` requests for that long.
         self.remove(key, holder.clone(), Ttl::DEFAULT.get(), answer_by).await
+    }
+
+    fn can_park(&self) -> bool {
+        true
+    }
+
+    async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        let lease = RedisLease::transfer(&self.connection, &parked.holder, Duration::ZERO, request).await?;
+        Ok(lease.map(|lease| lease as _))
+    }
+
+    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        let operation = Operation::Renew { ttl: request.ttl().get() };
+        let call = Call { key: request.key().clone(), id: parked.holder.clone(), operation };
+        Ok(self.connection.call(call, self.clock().now() + request.op_timeout()).await? != Value::Nil)
     }
 
     async fn close(&self) -> Result<()> {

@@ -29,6 +29,13 @@ pub(crate) enum Operation {
     Remove {
         ignore_for: Duration,
     },
+    /// Gives an exclusive lock from one holder to the call's id. Until `ignore_for` has passed, the server refuses late acquire requests
+    /// of that holder.
+    Transfer {
+        request: Request,
+        from: HolderId,
+        ignore_for: Duration,
+    },
     Inspect,
 }
 
@@ -64,7 +71,7 @@ impl Form {
 impl Call {
     /// Whether a successful reply moves a lease's deadline.
     pub(crate) fn may_extend_a_lease(&self) -> bool {
-        matches!(self.operation, Operation::Acquire { .. } | Operation::Renew { .. })
+        matches!(self.operation, Operation::Acquire { .. } | Operation::Renew { .. } | Operation::Transfer { .. })
     }
 
     /// If `false`, the call needs a request of its own, which declares only the lock's own key. A cluster refuses to declare keys of
@@ -118,6 +125,11 @@ pub(crate) fn command<'a>(link: &Link, form: Form, calls: impl ExactSizeIterator
                 command.write_arg_fmt(format_args!("{name}|{}", millis(*ttl)));
             }
             Operation::Remove { ignore_for } => command.write_arg_fmt(format_args!("remove|{}", millis(*ignore_for))),
+            Operation::Transfer { request, from, ignore_for } => {
+                let ttl = request.ttl().as_millis();
+                let label = request.label();
+                command.write_arg_fmt(format_args!("transfer|{ttl}|{}|{from}|{label}", millis(*ignore_for)));
+            }
             Operation::Inspect => command.write_arg(b"inspect|0"),
         }
     }

@@ -1,6 +1,7 @@
 //! The names of a lock's keys, and their slots in a cluster.
 
 use redis::{Cmd, RedisWrite};
+use std::io::Write;
 use std::sync::LazyLock;
 
 /// The keys that a lock has next to its own key, in the order in which `lock.lua` expects them.
@@ -19,11 +20,10 @@ pub(crate) fn write_helpers(command: &mut Cmd, lock: &str, helpers: &[&str], is_
     let tag = if is_sharded && !has_one_slot(lock) { invent_tag(lock) } else { String::new() };
     let has_brace = lock.contains('}');
     for helper in helpers {
-        if has_brace {
-            command.write_arg_fmt(format_args!("{tag}{lock}\t\t{helper}"));
-        } else {
-            command.write_arg_fmt(format_args!("{{{lock}}}\t{helper}"));
-        }
+        // Each call has four such names, so they avoid the cost of formatting.
+        let parts = if has_brace { [&tag, lock, "\t\t", helper] } else { ["{", lock, "}\t", helper] };
+        let mut name = command.writer_for_next_arg();
+        parts.iter().for_each(|part| drop(name.write_all(part.as_bytes())));
     }
 }
 

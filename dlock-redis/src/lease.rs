@@ -3,7 +3,9 @@
 use crate::call::{Call, Operation};
 use crate::connection::Connection;
 use crate::error::{from_redis, no_answer};
+use crate::reply::Answer;
 use async_trait::async_trait;
+use dlock_core::backend::Parked;
 use dlock_core::{
     Deadline, FencingToken, HolderId, Lease, LockKey, Mode, Moment, Release, ReleaseState, Request, Result, valid_until,
 };
@@ -46,6 +48,21 @@ impl RedisLease {
             deadline: Deadline::new(valid_until(sent, ttl)),
             release: ReleaseState::default(),
         })
+    }
+
+    /// Gives the exclusive lock of `from` to `request`. `None` if neither holds it.
+    pub(crate) async fn transfer(
+        connection: &Arc<Connection>,
+        from: &HolderId,
+        ignore_for: Duration,
+        request: &Request,
+    ) -> Result<Option<Arc<Self>>> {
+        let sent = connection.clock().now();
+        let operation = Operation::Transfer { request: request.clone(), from: from.clone(), ignore_for };
+        let call = Call { key: request.key().clone(), id: request.holder(), operation };
+        let answer = Answer::read(request.key(), &connection.call(call, sent + request.op_timeout()).await?)?;
+        let Answer::Granted { token, last_token } = answer else { return Ok(None) };
+        Ok(Some(Self::new(connection.clone(), request, sent, token, last_token)))
     }
 
     fn call(&self, operation: Operation) -> Call {
@@ -112,5 +129,10 @@ impl Lease for RedisLease {
         let call = self.call(Operation::Remove { ignore_for: Duration::ZERO });
         let remove = pin!(async { Ok(self.connection.call(call, answer_by).await? != Value::Nil) });
         self.release.release(&self.deadline, self.connection.clock(), remove).await
+    }
+
+    async fn park(&self, request: &Request) -> Result<Option<Parked>> {
+        let parked = Self::transfer(&self.connection, &self.id, self.ttl, request).await?;
+        Ok(parked.map(|parked| Parked::new(parked.holder(), parked.token)))
     }
 }

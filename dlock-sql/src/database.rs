@@ -66,7 +66,12 @@ pub struct Statements {
     pub update_and_notify: Option<String>,
     /// Updates many locks, but skips rows that other transactions have locked. Argument: a JSON array with one object per lock.
     pub update_many: String,
-    /// Returns the versions written by `update_many`. Takes the same argument as `update_many`.
+    /// Inserts many rows. If a key already has a row, the statement skips that key or inserts nothing. Takes the same argument as
+    /// `update_many`.
+    pub insert_many: String,
+    /// Returns one row for each key in the argument, which is the same as that of `update_many`.
+    pub read_many: String,
+    /// Returns the versions written by `update_many` or `insert_many`. Takes the same argument as `update_many`.
     pub updated: String,
     /// Returns the locks whose keys begin with the argument. If no lock matches, returns one row in which the lock's columns are
     /// NULL.

@@ -10,6 +10,7 @@ mod error;
 pub mod fence;
 mod listen;
 mod login;
+mod many;
 mod mysql;
 mod options;
 mod parameters;

@@ -145,6 +145,15 @@ impl SqlDatabase for MySql {
                  l.expires = TIMESTAMPADD(MICROSECOND, c.expires, '1970-01-01'), l.changed = UTC_TIMESTAMP(6) \
                  WHERE NOT {READ_ONLY}"
             ),
+            insert_many: format!(
+                "INSERT INTO {table} (`key`, version, record, holders, expires, last_token, changed) \
+                 SELECT CAST(c.name AS BINARY), IF({returns_time} AND NOT {READ_ONLY}, c.next, NULL), c.record, c.holders, \
+                 TIMESTAMPADD(MICROSECOND, c.expires, '1970-01-01'), c.last_token, UTC_TIMESTAMP(6) FROM {CHANGES} ORDER BY 1"
+            ),
+            read_many: format!(
+                "SELECT {MICROS} AS number, CAST(c.name AS BINARY) AS `key`, l.version, l.record, {READ_ONLY} AS read_only \
+                 FROM {CHANGES} LEFT JOIN {table} l ON l.`key` = CAST(c.name AS BINARY)"
+            ),
             updated: format!(
                 "SELECT l.version FROM {CHANGES} STRAIGHT_JOIN {table} l \
                  ON l.`key` = CAST(c.name AS BINARY) AND l.version = c.next"

@@ -159,6 +159,16 @@ impl SqlDatabase for Postgres {
                  ON l.key = c.name COLLATE \"C\" AND l.version = c.expected FOR UPDATE OF l SKIP LOCKED) c \
                  WHERE l.key = c.name COLLATE \"C\" RETURNING {MICROS}, {COMMIT}"
             ),
+            // With the same order of keys, two such statements can't wait for each other.
+            insert_many: format!(
+                "INSERT INTO {table} (key, version, record, holders, expires, last_token, changed) \
+                 SELECT c.name, c.next, c.record, c.holders, timestamptz 'epoch' + c.expires * interval '1 microsecond', c.last_token, \
+                 clock_timestamp() FROM {CHANGES} ORDER BY c.name COLLATE \"C\" ON CONFLICT (key) DO NOTHING RETURNING {MICROS}, {COMMIT}"
+            ),
+            read_many: format!(
+                "SELECT {MICROS}, convert_to(c.name, 'UTF8') AS key, l.version, l.record, {READ_ONLY} \
+                 FROM {CHANGES} LEFT JOIN {table} l ON l.key = c.name COLLATE \"C\""
+            ),
             updated: format!(
                 "SELECT l.version FROM {CHANGES} JOIN {table} l ON l.key = c.name COLLATE \"C\" AND l.version = c.next"
             ),

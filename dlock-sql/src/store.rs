@@ -15,11 +15,10 @@ use async_trait::async_trait;
 use dlock_core::record::{
     Change, ClockReading, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
-use dlock_core::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Moment, Result, StoreUrl, Wake};
+use dlock_core::{Capabilities, Clock, Error, HolderId, LockKey, Moment, Result, StoreUrl, Wake};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sqlx::{MySql, Pool, Postgres};
-use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -251,7 +250,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     }
 
     /// After a conflict with another transaction, the reply reports zero updated rows.
-    async fn write(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> Result<Reply> {
+    pub(crate) async fn write(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> Result<Reply> {
         let error = match self.0.connections.run(sql, args, answer_by).await {
             Ok(reply) => return Ok(reply),
             Err(error) => error,
@@ -270,14 +269,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
 impl<DB: SqlDatabase> dlock_core::record::HasNew for SqlStore<DB> {}
 
-fn reading(micros: Option<i64>, sent: Moment) -> Option<ClockReading> {
+pub(crate) fn reading(micros: Option<i64>, sent: Moment) -> Option<ClockReading> {
     let micros = micros.and_then(|micros| u64::try_from(micros).ok()).filter(|micros| *micros > 0)?;
     let at = StoreTime(micros);
     let granularity = Duration::from_micros(1);
     Some(ClockReading { at, granularity, unix_micros: micros, sent, received: Clock::system().now() })
 }
 
-fn snapshot(row: &Row, sent: Moment) -> Result<Snapshot<i64>> {
+pub(crate) fn snapshot(row: &Row, sent: Moment) -> Result<Snapshot<i64>> {
     Snapshot::decode(row.version.zip(row.record.as_ref()), reading(row.number, sent))
 }
 
@@ -351,35 +350,15 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn swap_many(&self, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
-        let sent = Clock::system().now();
-        let versions: Vec<i64> = changes.iter().map(|_| dlock_core::backend::random_id().cast_signed()).collect();
-        let rows = changes.iter().zip(&versions).map(|(change, next)| {
-            let columns = Columns::of(&change.next);
-            serde_json::json!({
-                "name": change.key.as_str(),
-                "expected": change.expected,
-                "next": next,
-                "record": change.next.encode(),
-                "holders": columns.holders,
-                "expires": columns.expires,
-                "last_token": columns.last_token,
-            })
-        });
-        let rows = serde_json::Value::from_iter(rows).to_string();
-        let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap_or(sent);
-        let reply = self.write(&self.0.sql.update_many, &[Arg::Text(&rows)], answer_by).await?;
-        let reading = reading(reply.number, sent);
-        let mut updated: HashSet<i64> = versions.iter().copied().collect();
-        if reply.affected < changes.len() as u64 {
-            let found = self.run(&self.0.sql.updated, &[Arg::Text(&rows)], answer_by).await;
-            let found = found.map_err(|error| error.with_effect(Effect::Unknown))?;
-            updated = found.rows.iter().filter_map(|row| row.version).collect();
-        }
-        let swap = |version| match updated.contains(&version) {
-            true => SwapOutcome::Written { version: Some(version), reading },
-            false => SwapOutcome::Conflict(None),
-        };
-        Ok(versions.into_iter().map(swap).collect())
+        crate::many::swap(self, changes).await
+    }
+
+    fn max_bulk_size(&self) -> usize {
+        if self.0.updates_many.load(Ordering::Relaxed) { 512 } else { 1 }
+    }
+
+    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<i64>>>> {
+        crate::many::read(self, keys, answer_by).await
     }
 
     fn notifier(&self) -> WaiterNotifier {

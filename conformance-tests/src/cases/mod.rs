@@ -16,6 +16,8 @@ pub(crate) mod local_queue;
 pub(crate) mod lost_replies;
 pub(crate) mod modes;
 pub(crate) mod outages;
+pub(crate) mod parking;
+pub(crate) mod pieces;
 pub(crate) mod processes;
 pub(crate) mod races;
 pub(crate) mod ranges;

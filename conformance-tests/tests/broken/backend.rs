@@ -4,6 +4,7 @@ use super::lease::{self, Broken};
 use super::{Flaw, Store};
 use async_trait::async_trait;
 use dlock_conformance::Proxy;
+use dlock_core::backend::Parked;
 use dlock_core::memory::Memory;
 use dlock_core::record::RecordBackend;
 use dlock_core::{
@@ -733,6 +734,27 @@ impl LockBackend for Backend {
                 self.inner.break_lock(&key, holder).await
             }
         }
+    }
+
+    fn can_park(&self) -> bool {
+        true
+    }
+
+    async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        let mut parked = parked.clone();
+        if self.has(Flaw::AdoptsAnyHolder) {
+            parked.holder =
+                self.inner.inspect(request.key()).await?.holders.pop().map_or(parked.holder, |holder| holder.id);
+        }
+        if self.has(Flaw::RepeatedAdoptionFails) {
+            request.restart_with_new_id();
+        }
+        let adopted = self.inner.adopt(request, &parked).await?;
+        Ok(adopted.map(|inner| self.lease(inner, request, request.ttl().get())))
+    }
+
+    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        Ok(self.has(Flaw::ProlongNotStored) || self.inner.prolong(request, parked).await?)
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {

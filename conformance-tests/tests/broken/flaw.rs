@@ -37,6 +37,8 @@ flaws! {
     // Releases.
     ReleaseForgotten, ReleaseOfAnother, BrokenLockIsReleased, SecondReleaseOfAnother, ReleaseChecksThenDeletes,
     RenewalEndsAReleasedLease, ReleaseWaitsForRenewals, CloseFailsTwice, ExpiredLeaseNotReleased,
+    // Parked locks.
+    ParkReleases, ParkKeepsTheTtl, AdoptsAnyHolder, ProlongNotStored, RepeatedAdoptionFails,
     // Fencing tokens.
     TokenConstant, TokenResetByExpiry, TokenResetByBreak, TokensOnlyCount, TokensInMilliseconds, TokenOfEachClient,
     TokenOfEachMode, TokenOfEachCall, TokenShared, TokenRenewed, TokenInSecondTrip, RangeNotReserved, RangeOfAnySize, FloorIsOwnToken,

@@ -2,6 +2,7 @@
 
 use super::{Flaw, Store};
 use async_trait::async_trait;
+use dlock_core::backend::Parked;
 use dlock_core::{
     Attempt, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend, LostCause, Moment, Release,
     Request, Result, valid_until,
@@ -170,6 +171,15 @@ impl Lease for Broken {
             return Ok(Release::Released);
         }
         Ok(released)
+    }
+
+    async fn park(&self, request: &Request) -> Result<Option<Parked>> {
+        if self.has(Flaw::ParkReleases) {
+            self.inner.release(self.backend.clock().now() + request.op_timeout()).await?;
+            return Ok(Some(Parked::new(request.holder(), self.token())));
+        }
+        let ttl = if self.has(Flaw::ParkKeepsTheTtl) { self.request.ttl() } else { request.ttl() };
+        self.inner.park(&request.clone().with_ttl(ttl)).await
     }
 }
 

@@ -296,7 +296,6 @@ async fn watch(records: Arc<dyn LockBackend>, key: LockKey, holder: HolderId, de
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl LockBackend for SessionBackend {
     fn name(&self) -> &'static str {
         "sessions"
@@ -396,7 +395,6 @@ impl Drop for SessionLease {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl Lease for SessionLease {
     fn holder(&self) -> HolderId {
         self.inner.holder()

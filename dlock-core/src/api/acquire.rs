@@ -2,7 +2,7 @@
 
 use super::guard::LockGuard;
 use super::options::{CheckedLock, LockOptions};
-use crate::client::call::public_call;
+use crate::client::call::Call;
 use crate::client::machine::{FIRST_ANSWER, timed_out};
 use crate::client::queue::Queue;
 use crate::{BoxFuture, Error, ErrorKind, LockInfo, LostCause, Moment, Result};
@@ -16,13 +16,47 @@ use std::time::Duration;
 #[must_use = "await it for its result"]
 pub struct Acquire {
     future: BoxFuture<Result<LockGuard>>,
-    /// Empty if a setting is invalid, and until a lazy client has connected.
-    queue: Arc<OnceLock<Arc<Queue>>>,
+    queue: QueueOfCall,
+    at_least: Option<Duration>,
 }
 
-public_call! {
-    /// The future of [`Lock::try_acquire`](crate::Lock::try_acquire).
-    TryAcquire -> Option<LockGuard>
+enum QueueOfCall {
+    /// `None` if a setting is invalid.
+    Known(Option<Arc<Queue>>),
+    /// Empty until the lazy client has connected.
+    Later(Arc<OnceLock<Arc<Queue>>>),
+}
+
+impl QueueOfCall {
+    fn get(&self) -> Option<&Arc<Queue>> {
+        match self {
+            Self::Known(queue) => queue.as_ref(),
+            Self::Later(queue) => queue.get(),
+        }
+    }
+}
+
+/// The future of [`Lock::try_acquire`](crate::Lock::try_acquire).
+#[must_use = "await it for its result"]
+pub struct TryAcquire {
+    call: Call<Option<LockGuard>>,
+    /// It starts only when the caller gets the guard, because a dropped call must leave nothing behind.
+    at_least: Option<Duration>,
+}
+
+impl Future for TryAcquire {
+    type Output = Result<Option<LockGuard>>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let at_least = self.at_least;
+        Pin::new(&mut self.call).poll(context).map_ok(|guard| guard.inspect(|guard| guard.start_at_least(at_least)))
+    }
+}
+
+impl fmt::Debug for TryAcquire {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TryAcquire").finish_non_exhaustive()
+    }
 }
 
 impl Acquire {
@@ -41,7 +75,8 @@ impl Future for Acquire {
         {
             runtime.check()?;
         }
-        self.future.as_mut().poll(context)
+        let at_least = self.at_least;
+        self.future.as_mut().poll(context).map(|guard| guard.inspect(|guard| guard.start_at_least(at_least)))
     }
 }
 
@@ -53,24 +88,30 @@ impl fmt::Debug for Acquire {
     }
 }
 
-const MAX_EXPIRED: usize = 3;
+pub(crate) const MAX_EXPIRED: usize = 3;
 
-fn expired_too_often() -> Error {
+pub(crate) fn expired_too_often() -> Error {
     let message =
         format!("the lease expired {MAX_EXPIRED} times before the caller received the lock; use a longer TTL");
     Error::new(ErrorKind::Unavailable, message)
 }
 
 pub(super) fn acquire(options: &LockOptions) -> Acquire {
-    let queue = Arc::new(OnceLock::new());
-    let limit = options.wait_at_most;
-    let future: BoxFuture<_> = if options.client.is_connected() {
-        let lock = options.check().inspect(|lock| drop(queue.set(lock.queue.clone())));
-        Box::pin(async move { wait(lock?, limit).await })
-    } else {
-        Box::pin(connect_and_wait(options.clone(), queue.clone()))
-    };
-    Acquire { future, queue }
+    let at_least = options.at_least;
+    if !options.client.is_connected() {
+        let queue = Arc::new(OnceLock::new());
+        let future = Box::pin(connect_and_wait(options.clone(), queue.clone()));
+        return Acquire { future, queue: QueueOfCall::Later(queue), at_least };
+    }
+    match options.check() {
+        Ok(lock) => {
+            let queue = QueueOfCall::Known(Some(lock.queue.clone()));
+            Acquire { future: Box::pin(wait(lock, options.wait_at_most)), queue, at_least }
+        }
+        Err(error) => {
+            Acquire { future: Box::pin(std::future::ready(Err(error))), queue: QueueOfCall::Known(None), at_least }
+        }
+    }
 }
 
 async fn connect_and_wait(options: LockOptions, queue: Arc<OnceLock<Arc<Queue>>>) -> Result<LockGuard> {
@@ -86,10 +127,10 @@ async fn connect_and_wait(options: LockOptions, queue: Arc<OnceLock<Arc<Queue>>>
 }
 
 async fn wait(lock: CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
-    let queue = lock.queue.clone();
+    let queue = &lock.queue;
     let _waiting = queue.store.metrics.waiting();
     let acquired = if limit.is_some_and(|limit| limit.is_zero()) {
-        let attempt = queue.store.calls.call(try_once(lock)).await;
+        let attempt = queue.store.calls.call(try_once(lock.clone())).await;
         attempt.and_then(|attempt| attempt.map_err(|info| timed_out(Some(info))))
     } else {
         wait_in_queue(&lock, limit).await
@@ -98,21 +139,21 @@ async fn wait(lock: CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
 }
 
 async fn wait_in_queue(lock: &CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
-    let CheckedLock { queue, label, max_hold } = lock;
+    let CheckedLock { queue, terms } = lock;
     let clock = &queue.store.clock;
     let asked = clock.now();
     let mut expired_leases = 0;
     loop {
-        let mut waiting = queue.enter(label.clone(), limit.is_some())?;
+        let mut waiting = queue.enter(terms.label.clone(), limit.is_some())?;
         let mut time_up = limit.map_or(Moment::MAX, |limit| asked + limit);
-        let claim = loop {
+        let mut claim = loop {
             match clock.timeout_at(time_up, &mut waiting).await {
                 Some(claim) => break claim?,
                 None => time_up = waiting.time_up(),
             }
         };
         // If the lock was lost before the task received its guard, the task waits again.
-        match claim.start(asked, *max_hold) {
+        match claim.start(asked, terms) {
             Ok(()) => return Ok(LockGuard::new(claim)),
             Err(LostCause::Released) if queue.store.check_open().is_ok() => {
                 tracing::warn!(key = %queue.settings.key, "the lock was released, because its acquire future was not polled for a second");
@@ -127,8 +168,9 @@ async fn wait_in_queue(lock: &CheckedLock, limit: Option<Duration>) -> Result<Lo
 
 pub(super) fn try_acquire(options: &LockOptions) -> TryAcquire {
     let store = &options.client.store;
+    let at_least = options.at_least;
     let options = options.clone();
-    TryAcquire(store.calls.call(async move {
+    let call = store.calls.call(async move {
         if !options.client.is_connected() {
             options.client.connect().await?;
         }
@@ -136,24 +178,25 @@ pub(super) fn try_acquire(options: &LockOptions) -> TryAcquire {
         let key = lock.queue.settings.key.clone();
         let attempt = try_once(lock).await.map_err(|error| options.client.store.in_context(error, "acquire", &key))?;
         Ok(attempt.ok())
-    }))
+    });
+    TryAcquire { call, at_least }
 }
 
 /// If others hold the lock, returns what the store knows of them.
 async fn try_once(lock: CheckedLock) -> Result<Result<LockGuard, LockInfo>> {
-    let CheckedLock { queue, label, max_hold } = lock;
+    let CheckedLock { queue, terms } = lock;
     let store = &queue.store;
     let asked = store.clock.now();
     for _ in 0..MAX_EXPIRED {
         store.check_open()?;
-        let claim = match queue.try_acquire(label.clone()).await? {
+        let mut claim = match queue.try_acquire(&terms).await? {
             Ok(claim) => claim,
             Err(info) => {
                 store.metrics.contended();
                 return Ok(Err(info));
             }
         };
-        if claim.start(asked, max_hold).is_ok() {
+        if claim.start(asked, &terms).is_ok() {
             // If the client was closed in the meantime, dropping the claim releases the lock.
             return store.check_open().map(|()| Ok(LockGuard::new(claim)));
         }

@@ -1,12 +1,15 @@
 //! [`LockGuard`] holds a lock, and [`Held`] shows whether it is still held.
 
-use crate::client::call::public_call;
+use crate::client::call::Call;
 use crate::client::queue::{Claim, HoldRef};
 use crate::client::runtime::ClientRuntime;
+use crate::types::mutex::locked;
 use crate::{Clock, Error, FencingToken, HolderId, Lease, Lifetime, LockKey, LostCause, Mode, Moment, Release, Result};
 use std::fmt;
 use std::ops::Deref;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// Holds a lock: the client renews the lock until this guard is released or dropped.
@@ -14,20 +17,37 @@ use std::time::Duration;
 /// Dropping the guard releases the lock in the background. If the process exits too early, the lock stays held until its TTL
 /// expires. Await [`LockGuard::release`] to be sure that the lock is free.
 ///
-/// The lock is not reentrant: a task deadlocks if it waits for an exclusive lock that it already holds.
+/// The lock is not reentrant: a task deadlocks if it waits for an exclusive lock that it already holds. A [`Scope`](crate::Scope) makes
+/// locks reentrant.
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     held: Held,
-    claim: Claim,
+    pub(crate) claim: Claim,
 }
 
-public_call! {
-    /// The future of [`LockGuard::release`].
-    ReleaseLock -> ()
+/// The future of [`LockGuard::release`].
+#[must_use = "await it for its result"]
+pub struct ReleaseLock(
+    /// `None` if another task of the client uses the lease, so that there is nothing to do.
+    Option<Call<()>>,
+);
+
+impl Future for ReleaseLock {
+    type Output = Result<()>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<()>> {
+        self.0.as_mut().map_or(Poll::Ready(Ok(())), |call| Pin::new(call).poll(context))
+    }
+}
+
+impl fmt::Debug for ReleaseLock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReleaseLock").finish_non_exhaustive()
+    }
 }
 
 impl LockGuard {
-    pub(super) fn new(claim: Claim) -> Self {
+    pub(crate) fn new(claim: Claim) -> Self {
         Self { held: Held(claim.shared.clone()), claim }
     }
 
@@ -36,7 +56,19 @@ impl LockGuard {
         self.held.clone()
     }
 
-    /// Releases the lock.
+    pub(crate) fn start_at_least(&self, at_least: Option<Duration>) {
+        if let Some(least) = at_least {
+            *locked(&self.held.0.keep_until) = self.clock().now() + least;
+        }
+    }
+
+    /// Limits a guard that has no `max_hold` yet.
+    pub(crate) fn start_max_hold(&self, max_hold: Option<Duration>) {
+        // If the lock is already lost, it stays lost.
+        let _ = max_hold.map(|limit| self.held.0.limit(|_, now| now + limit));
+    }
+
+    /// Releases the lock. Before the end of [`at_least`](crate::Lock::at_least), the store keeps the lock until that time.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -60,13 +92,16 @@ impl LockGuard {
     ///   release in the background.
     pub fn release(mut self) -> ReleaseLock {
         let (lost, unused) = self.claim.release();
+        if lost.is_none() && unused.is_none() {
+            return ReleaseLock(None);
+        }
         let queue = self.held.0.queue.clone();
         let goes_back = unused.is_some();
         let release = async move {
             let released = match &unused {
-                Some(granted) => queue.store.release(granted).await.and_then(|release| match release {
+                Some(ending) => queue.store.end(ending).await.and_then(|release| match release {
                     Release::Released => Ok(()),
-                    Release::AlreadyLost => Err(granted.lease.deadline().error()),
+                    Release::AlreadyLost => Err(ending.granted.lease.deadline().error()),
                 }),
                 None => Ok(()),
             };
@@ -77,7 +112,7 @@ impl LockGuard {
         let call = queue.store.calls.call(release).begin();
         // A session keeps its leases alive, so the release must run even if the caller never polls it. Without a session, the lease
         // expires.
-        ReleaseLock(if goes_back && queue.lifetime == Lifetime::Session { call.spawn() } else { call })
+        ReleaseLock(Some(if goes_back && queue.lifetime == Lifetime::Session { call.spawn() } else { call }))
     }
 }
 
@@ -209,6 +244,39 @@ impl Held {
         self.lost_cause().map_or(Ok(()), |cause| Err(Error::lost(cause).during("keep", Some(self.key()))))
     }
 
+    /// Moves the end of [`max_hold`](crate::Lock::max_hold) to `limit` from now, but never to an earlier time. Call it whenever the
+    /// work makes progress, and the lock is lost only if the work gets stuck.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let five_minutes = std::time::Duration::from_secs(300);
+    /// let guard = locks.lock("import").max_hold(five_minutes).acquire().await?;
+    /// for file in ["a.csv", "b.csv"] {
+    ///     println!("importing {file}");
+    ///     guard.extend_max_hold(five_minutes)?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost. A lost lock stays lost.
+    pub fn extend_max_hold(&self, limit: Duration) -> Result<()> {
+        self.check()?;
+        let extended = self.0.limit(|until, now| until.max(now + limit));
+        extended.map_err(|cause| Error::lost(cause).during("keep", Some(self.key())))
+    }
+
+    /// Lets the release free the lock at once, despite [`at_least`](crate::Lock::at_least). Call it if the job has failed, so that
+    /// another machine tries.
+    pub fn cancel_at_least(&self) {
+        if self.runtime().is_in_this_process() {
+            *locked(&self.0.keep_until) = Moment::MIN;
+        }
+    }
+
     /// How much longer the lock stays held if no further renewal succeeds. Zero once the lock is lost.
     pub fn remaining(&self) -> Duration {
         match self.lost_cause() {
@@ -292,7 +360,7 @@ impl Held {
         self.0.queue.store.runtime()
     }
 
-    fn clock(&self) -> &Clock {
+    pub(crate) fn clock(&self) -> &Clock {
         &self.0.queue.store.clock
     }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// acquire the lock.
 #[derive(Clone, Debug)]
 #[must_use = "a `Lock` does nothing until you acquire it"]
-pub struct Lock(pub(super) LockOptions);
+pub struct Lock(pub(crate) LockOptions);
 
 impl Lock {
     /// Makes this a shared lock. Many callers can hold a shared lock at once, but never together with an exclusive holder.
@@ -37,7 +37,8 @@ impl Lock {
         self
     }
 
-    /// Makes this a permit lock, which at most `limit` callers can hold at the same time. All callers must use the same limit.
+    /// Makes this a permit lock, which at most `limit` callers can hold at the same time. All callers must use the same limit;
+    /// [`Locks::all`](crate::Locks::all) shows how to change it.
     /// The store's limit for [`shared`](Lock::shared) holders also applies to permits.
     ///
     /// ```
@@ -118,7 +119,7 @@ impl Lock {
 
     /// Limits how long the lock is held. After that time, the lock is lost with the cause [`MaxHold`](crate::LostCause::MaxHold),
     /// and the client no longer renews it. Other clients can get the lock when the guard is dropped, or after one TTL at the
-    /// latest.
+    /// latest. The holder can [extend](Held::extend_max_hold) the limit.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -132,6 +133,32 @@ impl Lock {
     /// ```
     pub fn max_hold(mut self, limit: Duration) -> Self {
         self.0.max_hold = Some(limit);
+        self
+    }
+
+    /// Keeps the lock for at least this long after it was acquired, even if it is released earlier. Machines whose timers differ by less
+    /// than that then run a short job only once.
+    ///
+    /// The store keeps the lock, so the process may exit after the release. If the process dies before, the lock ends after its TTL. A
+    /// job that has failed can call [`Held::cancel_at_least`].
+    ///
+    /// The lock must be exclusive, and the time at most a day. The store rounds the remaining time up as it does a TTL, and frees the
+    /// lock as late as that of a crashed holder. ZooKeeper answers [`Unsupported`](ErrorKind::Unsupported).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let nightly = locks.lock("nightly").at_least(std::time::Duration::from_secs(300));
+    /// let job = async |held: dlock_core::Held| send_report().await.inspect_err(|_| held.cancel_at_least());
+    /// assert!(nightly.try_run(job).await?.is_some());
+    /// assert!(nightly.try_run(job).await?.is_none()); // a machine whose timer is late
+    /// # Ok(())
+    /// # }
+    /// # async fn send_report() -> std::io::Result<()> { Ok(()) }
+    /// ```
+    pub fn at_least(mut self, time: Duration) -> Self {
+        self.0.at_least = Some(time);
         self
     }
 
@@ -270,7 +297,7 @@ impl Lock {
     }
 }
 
-async fn run_guarded<F, Fut, T>(guard: LockGuard, body: F) -> Result<T>
+pub(crate) async fn run_guarded<F, Fut, T>(guard: LockGuard, body: F) -> Result<T>
 where
     F: FnOnce(Held) -> Fut,
     Fut: Future<Output = T>,
@@ -282,9 +309,13 @@ where
         cause = lost => return Err(Error::lost(cause).during("keep", Some(guard.key()))),
         output = body => output,
     };
-    match guard.release().await {
+    after_release(output, guard.release().await)
+}
+
+/// Returns the output of a body even if the release failed, because the lock was held until the body finished.
+pub(crate) fn after_release<T>(output: T, released: Result<()>) -> Result<T> {
+    match released {
         Err(error) if error.kind() == ErrorKind::LeaseLost => Err(error),
-        // Return the output even if the release failed, because the lock was held until `body` finished.
         _ => Ok(output),
     }
 }

@@ -33,7 +33,7 @@ use std::time::Duration;
 /// # }
 /// ```
 #[derive(Clone, Debug)]
-pub struct Locks(Arc<Client>);
+pub struct Locks(pub(crate) Arc<Client>);
 
 impl Locks {
     /// Creates a client with the default settings.

@@ -4,4 +4,4 @@ pub(crate) mod acquire;
 pub(crate) mod guard;
 pub(crate) mod lock;
 pub(crate) mod locks;
-mod options;
+pub(crate) mod options;

@@ -1,52 +1,73 @@
 //! [`LockOptions`]: the key and the settings of a lock, and their checks.
 
+use crate::backend::parked::cannot_park;
 use crate::client::Client;
-use crate::client::queue::{Queue, QueueSettings};
-use crate::{Capabilities, Error, ErrorKind, Mode, Result, Ttl};
+use crate::client::queue::{Queue, QueueSettings, Terms};
+use crate::{Capabilities, Error, ErrorKind, LockBackend, Mode, Result, Ttl};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// `Lock` documents each setting.
 #[derive(Clone, Debug)]
-pub(super) struct LockOptions {
-    pub(super) client: Arc<Client>,
-    pub(super) key: String,
+pub(crate) struct LockOptions {
+    pub(crate) client: Arc<Client>,
+    pub(crate) key: String,
     /// `None` for a permit lock with a limit of zero, which is not valid.
-    pub(super) mode: Option<Mode>,
-    pub(super) ttl: Option<Duration>,
-    pub(super) label: Option<Arc<str>>,
-    pub(super) margin: Duration,
-    pub(super) max_hold: Option<Duration>,
-    pub(super) wait_at_most: Option<Duration>,
+    pub(crate) mode: Option<Mode>,
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) label: Option<Arc<str>>,
+    pub(crate) margin: Duration,
+    pub(crate) max_hold: Option<Duration>,
+    pub(crate) wait_at_most: Option<Duration>,
+    pub(crate) at_least: Option<Duration>,
+    /// See [`QueueSettings::owner`].
+    pub(crate) owner: u64,
+    /// See [`Terms::is_bulk`].
+    pub(crate) is_bulk: bool,
 }
 
 /// A lock whose settings have been checked.
-pub(super) struct CheckedLock {
-    pub(super) queue: Arc<Queue>,
-    pub(super) label: Arc<str>,
-    pub(super) max_hold: Option<Duration>,
+#[derive(Clone)]
+pub(crate) struct CheckedLock {
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) terms: Terms,
 }
 
 impl LockOptions {
-    pub(super) fn new(client: Arc<Client>, key: String) -> Self {
-        let mode = Some(Mode::Exclusive);
-        Self { client, key, mode, ttl: None, label: None, margin: Duration::ZERO, max_hold: None, wait_at_most: None }
+    pub(crate) fn new(client: Arc<Client>, key: String) -> Self {
+        Self {
+            client,
+            key,
+            mode: Some(Mode::Exclusive),
+            ttl: None,
+            label: None,
+            margin: Duration::ZERO,
+            max_hold: None,
+            wait_at_most: None,
+            at_least: None,
+            owner: 0,
+            is_bulk: false,
+        }
+    }
+
+    pub(crate) fn label(&self) -> Arc<str> {
+        self.label.clone().unwrap_or_else(|| self.client.store.settings.label.clone())
     }
 
     /// The client must be connected.
-    pub(super) fn check(&self) -> Result<CheckedLock> {
+    pub(crate) fn check(&self) -> Result<CheckedLock> {
         let queue = self.client.queue(self.queue_settings()?)?;
-        let label = self.label.clone().unwrap_or_else(|| queue.store.settings.label.clone());
-        Ok(CheckedLock { queue, label, max_hold: self.max_hold })
+        let terms = Terms { label: self.label(), max_hold: self.max_hold, is_bulk: self.is_bulk };
+        Ok(CheckedLock { queue, terms })
     }
 
     /// Returns the key and the settings to send to the store.
-    pub(super) fn queue_settings(&self) -> Result<QueueSettings> {
+    pub(crate) fn queue_settings(&self) -> Result<QueueSettings> {
         let client = &self.client;
         let key = client.key(&self.key).map_err(|error| error.during("acquire", None))?;
         let checked = self.mode_and_ttl(client.capabilities());
         let (mode, ttl) = checked.map_err(|error| client.store.in_context(error, "acquire", &key))?;
-        Ok(QueueSettings { key, mode, ttl, margin: self.margin })
+        Ok(QueueSettings { key, mode, ttl, margin: self.margin, owner: self.owner })
     }
 
     /// Returns the mode, and the TTL rounded up to a value that the store supports.
@@ -75,10 +96,31 @@ impl LockOptions {
                 "a max_hold of 0s would end the lock immediately; use a longer max_hold, or leave it out".to_owned(),
             );
         }
+        // A lazy client knows its store only after it has connected.
+        if let Some(least) = self.at_least.filter(|least| !least.is_zero() && self.client.is_connected()) {
+            check_parking(&*self.client.store.backend, mode, least)?;
+        }
         if self.margin > ttl.get() / 3 {
             let margin = humantime::format_duration(self.margin);
             return invalid(format!("a margin of {margin} is more than a third of the TTL of {ttl}; use a longer TTL"));
         }
         Ok((mode, ttl))
+    }
+}
+
+/// Fails unless the store can keep a lock of this mode for this time without a process.
+pub(crate) fn check_parking(backend: &dyn LockBackend, mode: Mode, time: Duration) -> Result<()> {
+    let longest = backend.capabilities().ttl.max;
+    if mode != Mode::Exclusive {
+        Err(Error::invalid_config(format!("at_least and tickets need an exclusive lock, not the mode \"{mode}\"")))
+    } else if !backend.can_park() {
+        Err(cannot_park())
+    } else if time.is_zero() || time > longest {
+        let [time, longest] = [time, longest].map(humantime::format_duration);
+        Err(Error::invalid_config(format!(
+            "the store can't keep a lock for {time} without its holder; use more than 0s, and at most {longest}"
+        )))
+    } else {
+        Ok(())
     }
 }

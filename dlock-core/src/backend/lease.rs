@@ -1,6 +1,7 @@
 //! A [`Lease`] is the store's grant of a lock. Its [`Deadline`] says how long the holder may treat it as valid.
 
-use crate::{Error, FencingToken, HolderId, Moment, Result};
+use super::parked::{Parked, cannot_park};
+use crate::{Error, FencingToken, HolderId, Moment, Request, Result};
 use async_trait::async_trait;
 use serde::Serialize;
 use std::fmt;
@@ -88,6 +89,23 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails if the store could not be reached. Retry the release, or let the lease expire.
     async fn release(&self, answer_by: Moment) -> Result<Release>;
+
+    /// Ends an exclusive lease, but leaves the lock in the store for at least the TTL of `request`, with the label of `request`. The
+    /// lock stays even if this process exits. Returns `None` if the lease had already ended.
+    ///
+    /// - The lock is never free in between, and waiters keep their places.
+    /// - A repeated call with the same request returns the same result.
+    /// - A late renewal or release of this lease does not affect the parked lock. A late request to acquire this lease has no effect,
+    ///   as after [`withdraw`](crate::LockBackend::withdraw) (rule P1).
+    ///
+    /// # Cancel safety
+    /// Not cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the store could not be reached, or if [`can_park`](crate::LockBackend::can_park) is `false`.
+    async fn park(&self, _request: &Request) -> Result<Option<Parked>> {
+        Err(cannot_park())
+    }
 }
 
 /// The result of a release.

@@ -14,6 +14,7 @@ pub(crate) mod capabilities;
 pub(crate) mod fork;
 pub(crate) mod lease;
 pub(crate) mod notifier;
+pub(crate) mod parked;
 pub(crate) mod release_state;
 pub(crate) mod request;
 pub(crate) mod standing;
@@ -29,6 +30,7 @@ pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, Ttl
 pub use fork::{Process, random_id};
 pub use lease::{Deadline, Lease, Release, drift, valid_until};
 pub use notifier::{Subscription, WaiterNotifier};
+pub use parked::Parked;
 pub use release_state::ReleaseState;
 pub use request::Request;
 pub use standing::Standing;
@@ -46,8 +48,8 @@ use std::sync::Arc;
 ///
 /// The conformance suite tests every requirement of this trait. `docs/RULES.md` explains the numbered rules, such as rule E6.
 ///
-/// **These rules apply to calls that may change the store** (`try_acquire`, `acquire`, `withdraw`, `break_lock`, and a lease's
-/// `renew` and `release`):
+/// **These rules apply to calls that may change the store** (`try_acquire`, `acquire`, `withdraw`, `break_lock`, `adopt`, `prolong`,
+/// and a lease's `renew`, `release` and `park`):
 ///
 /// - `dlock-core` never drops the futures of these calls before they complete.
 /// - Each call has a time limit, even if the connection hangs. For `renew` and `release`, the limit is `answer_by`. For `break_lock`,
@@ -151,6 +153,40 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails if the store could not be reached.
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool>;
+
+    /// Whether the backend implements [`Lease::park`], [`adopt`](LockBackend::adopt) and [`prolong`](LockBackend::prolong).
+    fn can_park(&self) -> bool {
+        false
+    }
+
+    /// Takes over a parked lock, with the TTL and the label of `request`. Returns `None` if the lock has ended or was adopted.
+    ///
+    /// - The lock is never free in between, and waiters keep their places.
+    /// - The lease's token is larger than `parked.token`.
+    /// - Of all requests, at most one succeeds. If that request is repeated, it returns the same lease.
+    /// - After an error with [`Effect::Unknown`](crate::Effect::Unknown), `dlock-core` repeats the call or calls
+    ///   [`withdraw`](LockBackend::withdraw). The lock then stays parked, or becomes free.
+    ///
+    /// # Cancel safety
+    /// Not cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the store could not be reached.
+    async fn adopt(&self, _request: &Request, _parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        Err(parked::cannot_park())
+    }
+
+    /// Keeps a parked lock for the TTL of `request` from now, under the same [`Parked`]. Returns `false` if the lock has ended or was
+    /// adopted.
+    ///
+    /// # Cancel safety
+    /// Not cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the store could not be reached.
+    async fn prolong(&self, _request: &Request, _parked: &Parked) -> Result<bool> {
+        Err(parked::cannot_park())
+    }
 
     /// Reads the store's version, and the settings that can weaken locks, for `dlock doctor`. The call changes nothing. If the user
     /// may not read a setting, report it with [`Diagnosis::unknown`] instead of failing.

@@ -16,6 +16,8 @@ pub struct Request {
     ttl: Ttl,
     op_timeout: Duration,
     tokens: u32,
+    /// Whether the caller requests many locks at the same time, so that a backend may wait a moment to combine the requests.
+    pub(crate) is_bulk: bool,
     cancel: Cancel,
     progress: Arc<Mutex<Progress>>,
 }
@@ -55,6 +57,7 @@ impl Request {
             ttl: Ttl::DEFAULT,
             op_timeout: Duration::from_secs(5),
             tokens: 1,
+            is_bulk: false,
             cancel: Cancel::new(),
             progress: Arc::new(Mutex::new(progress)),
         }
@@ -246,7 +249,7 @@ impl Request {
     /// [`Mode::agrees_with`]. The request fails instead of waiting, because the clients' settings contradict each other.
     pub fn mode_conflict(&self, in_use: Mode) -> Error {
         let message = format!(
-            "other clients use this lock as {in_use}, not as {}; use the same mode and limit in all clients",
+            "other clients use this lock as {in_use}, not as {}; use the same mode and limit in all clients, or a new key for a new limit",
             self.mode
         );
         Error::new(ErrorKind::InvalidConfig, message)

@@ -83,6 +83,13 @@ impl Hold {
         )
     }
 
+    /// Moves the end of `max_hold`, unless the hold is over. Returns the state before.
+    pub(super) fn limit(&self, end: impl FnOnce(Moment) -> Moment, now: Moment) -> HoldState {
+        self.change(now, |state| {
+            if let HoldState::Held { until } = state { HoldState::Held { until: end(until) } } else { state }
+        })
+    }
+
     /// The task gives the lock back. Returns the state before. A lost lock keeps its cause.
     pub(super) fn release(&self, now: Moment) -> HoldState {
         self.change(now, |state| if matches!(state, HoldState::Lost { .. }) { state } else { HoldState::Released })

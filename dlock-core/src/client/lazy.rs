@@ -1,9 +1,10 @@
 //! [`LazyBackend`]: connects to its store when it is first used.
 
+use crate::backend::Parked;
 use crate::types::mutex::locked;
 use crate::{
-    Attempt, BoxFuture, Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, LockBackend, LockInfo, LockKey,
-    Request, Result,
+    Attempt, BoxFuture, Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo,
+    LockKey, Request, Result,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -100,6 +101,18 @@ impl LockBackend for LazyBackend {
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         self.connected().await?.break_lock(key, holder).await
+    }
+
+    fn can_park(&self) -> bool {
+        self.0.backend.get().is_some_and(|backend| backend.can_park())
+    }
+
+    async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        self.connected().await?.adopt(request, parked).await
+    }
+
+    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        self.connected().await?.prolong(request, parked).await
     }
 
     async fn diagnose(&self) -> Result<Diagnosis> {

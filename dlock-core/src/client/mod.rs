@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `queue` | runs the machine of one lock, and gives tasks their holds |
 //! | `acquisition` | waits in the store's queue for one lease |
+//! | `parking` | leaves locks in the store without a holder, and takes them over |
 //! | `store`, `admission`, `lazy` | requests to the backend |
 //! | `machine`, `hold` | the rules, without I/O |
 //! | `call`, `runtime` | where requests run |
@@ -17,6 +18,7 @@ pub(crate) mod hold;
 pub(crate) mod lazy;
 pub(crate) mod machine;
 pub(crate) mod metrics;
+pub(crate) mod parking;
 pub(crate) mod queue;
 pub(crate) mod runtime;
 pub(crate) mod settings;

@@ -3,13 +3,16 @@
 use super::acquisition::Acquisition;
 use super::hold::{Hold, LeaseId};
 use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, TaskId, Wanted};
+use super::parking::Ending;
 use super::runtime::{runtime_is_gone, runtime_is_stalled};
 use super::store::{Granted, Store, closed};
+use crate::backend::Parked;
 use crate::time::timers::Timer;
 use crate::types::FastMap;
 use crate::types::mutex::locked;
 use crate::{
-    Attempt, Clock, Error, ErrorKind, Lifetime, LockInfo, LockKey, LostCause, Mode, Moment, Request, Result, Ttl,
+    Attempt, Clock, Error, ErrorKind, HolderInfo, Lifetime, LockInfo, LockKey, LostCause, Mode, Moment, Request,
+    Result, Ttl,
 };
 use futures_util::FutureExt;
 use std::panic::AssertUnwindSafe;
@@ -26,6 +29,17 @@ pub(crate) struct QueueSettings {
     pub(crate) mode: Mode,
     pub(crate) ttl: Ttl,
     pub(crate) margin: Duration,
+    /// Tasks whose label must be the one in the store have a number of their own. All others have zero.
+    pub(crate) owner: u64,
+}
+
+/// The settings in which the tasks of one queue may differ.
+#[derive(Clone, Debug)]
+pub(crate) struct Terms {
+    pub(crate) label: Arc<str>,
+    pub(crate) max_hold: Option<Duration>,
+    /// See [`Request::is_bulk`].
+    pub(crate) is_bulk: bool,
 }
 
 /// The queues of a client. A queue exists as long as a task or a request needs it.
@@ -129,10 +143,11 @@ impl Queue {
         // Waiting for the mutex can take time, so read the clock afterwards.
         let now = self.store.clock.now();
         let result = event(&mut state.machine, now);
-        if state.machine.next_tick(now) <= now {
+        let mut next_tick = state.machine.next_tick(now);
+        if next_tick <= now {
             state.machine.tick(now);
+            next_tick = state.machine.next_tick(now);
         }
-        let next_tick = state.machine.next_tick(now);
         state.timer.take_if(|timer| timer.at() <= now);
         // An early tick does no harm, so the timer is only ever moved forward.
         if next_tick < state.timer.as_ref().map_or(Moment::MAX, Timer::at) {
@@ -152,7 +167,7 @@ impl Queue {
             Action::Renew { id, lease, answer_by } => {
                 drop(store.runtime().spawn(self.clone().renew(id, lease, answer_by)))
             }
-            Action::Release(granted) => self.release_in_background(granted),
+            Action::Release(granted) => self.end_in_background(Ending { granted, parking: None }),
             Action::Ended { hold, cause, since } => {
                 let _ = hold.ended.set(());
                 let Some(since) = since else { return };
@@ -173,7 +188,7 @@ impl Queue {
     }
 
     fn new_request(&self, label: Arc<str>) -> Request {
-        let QueueSettings { key, mode, ttl, margin: _ } = &self.settings;
+        let QueueSettings { key, mode, ttl, .. } = &self.settings;
         let request = Request::new(key.clone()).with_mode(*mode).with_ttl(*ttl).with_label(label);
         request.with_op_timeout(self.store.settings.op_timeout)
     }
@@ -260,16 +275,29 @@ impl Queue {
     }
 
     /// Asks the store once, without waiting in a queue. If others hold the lock, returns what the store knows of them.
-    pub(crate) async fn try_acquire(self: &Arc<Self>, label: Arc<str>) -> Result<Result<Claim, LockInfo>> {
-        let request = self.new_request(label.clone());
+    pub(crate) async fn try_acquire(self: &Arc<Self>, terms: &Terms) -> Result<Result<Claim, LockInfo>> {
+        let mut request = self.new_request(terms.label.clone());
+        request.is_bulk = terms.is_bulk;
         let lease = match self.store.try_acquire(&request).await? {
             Attempt::Acquired(lease) => lease,
             Attempt::Held(info) => return Ok(Err(self.store.without_prefix(info))),
         };
-        let offer = self.handle(|machine, now| machine.taken(grant(Granted::new(lease, &request), label), now));
+        self.claim(Granted::new(lease, &request), terms).map(Ok)
+    }
+
+    /// Takes over a parked lock. `None` if it has ended or was adopted.
+    pub(crate) async fn adopt(self: &Arc<Self>, parked: &Parked, terms: &Terms) -> Result<Option<Claim>> {
+        let request = self.new_request(terms.label.clone());
+        let lease = self.store.adopt(&request, parked).await?;
+        lease.map(|lease| self.claim(Granted::new(lease, &request), terms)).transpose()
+    }
+
+    /// Gives a lease to the task that has requested it without waiting in this queue.
+    fn claim(self: &Arc<Self>, granted: Granted, terms: &Terms) -> Result<Claim> {
+        let offer = self.handle(|machine, now| machine.taken(grant(granted, terms.label.clone()), now));
         let (hold, granted) =
             offer.ok_or_else(|| Error::new(ErrorKind::Unexpected, "the lease has no fencing token"))?;
-        Ok(Ok(Claim::new(self, hold, granted)))
+        Ok(Claim::new(self, hold, granted))
     }
 
     async fn renew(self: Arc<Self>, id: LeaseId, granted: Granted, answer_by: Moment) {
@@ -286,9 +314,9 @@ impl Queue {
         self.handle(|machine, now| machine.renewed(id, outcome, now));
     }
 
-    fn release_in_background(&self, granted: Granted) {
+    fn end_in_background(&self, ending: Ending) {
         let store = self.store.clone();
-        self.store.calls.in_background(async move { store.release(&granted).await });
+        self.store.calls.in_background(async move { store.end(&ending).await });
     }
 
     /// The lock's state as last reported by the store.
@@ -379,45 +407,76 @@ pub(crate) struct HoldRef {
     pub(crate) queue: Arc<Queue>,
     pub(crate) hold: Arc<Hold>,
     pub(crate) granted: Granted,
+    /// The end of `at_least`.
+    pub(crate) keep_until: Mutex<Moment>,
+}
+
+impl HoldRef {
+    /// Moves the end of `max_hold`. `end` gets the present end and the present time.
+    pub(crate) fn limit(&self, end: impl FnOnce(Moment, Moment) -> Moment) -> Result<(), LostCause> {
+        self.queue.handle(|machine, now| machine.limit(&self.hold, |until| end(until, now), now))
+    }
 }
 
 /// Owns a hold. Dropping the claim gives the hold back.
 pub(crate) struct Claim {
     pub(crate) shared: Arc<HoldRef>,
+    /// The label of the task. `None` stands for the client's label.
+    label: Option<Arc<str>>,
     is_released: bool,
 }
 
 impl Claim {
     fn new(queue: &Arc<Queue>, hold: Arc<Hold>, granted: Granted) -> Self {
-        Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted }), is_released: false }
+        let shared = Arc::new(HoldRef { queue: queue.clone(), hold, granted, keep_until: Mutex::new(Moment::MIN) });
+        Self { shared, label: None, is_released: false }
     }
 
     /// Call this when the task receives its guard. Fails if the lock was lost in the meantime.
-    pub(crate) fn start(&self, asked: Moment, max_hold: Option<Duration>) -> Result<(), LostCause> {
+    pub(crate) fn start(&mut self, asked: Moment, terms: &Terms) -> Result<(), LostCause> {
         let HoldRef { queue, hold, .. } = &*self.shared;
-        let now = queue.handle(|machine, now| machine.start(hold, max_hold, now).map(|()| now))?;
+        let now = queue.handle(|machine, now| machine.start(hold, terms.max_hold, now).map(|()| now))?;
+        self.label = Some(&terms.label).filter(|label| !Arc::ptr_eq(label, &queue.store.settings.label)).cloned();
         queue.store.metrics.acquired(now.since(asked));
         Ok(())
     }
 
-    /// Gives the hold back. Returns the cause if it was already over, and the lease if the caller must release it in the store.
-    pub(crate) fn release(&mut self) -> (Option<LostCause>, Option<Granted>) {
+    /// Gives the hold back. Returns the cause if it was already over, and the lease if the caller must end it in the store.
+    pub(crate) fn release(&mut self) -> (Option<LostCause>, Option<Ending>) {
+        let HoldRef { queue, keep_until, .. } = &*self.shared;
+        let is_here = queue.store.runtime().is_in_this_process();
+        let until =
+            Some(keep_until).filter(|_| is_here).map(|until| *locked(until)).filter(|until| *until > Moment::MIN);
+        let left = until.map(|until| until.since(queue.store.clock.now())).filter(|left| !left.is_zero());
+        self.end(left.map(|left| (left, HolderInfo::FINISHED)))
+    }
+
+    /// Like [`release`](Self::release). With `parking`, a valid lease will be parked for that time, with that mark before its label.
+    pub(crate) fn end(&mut self, parking: Option<(Duration, &str)>) -> (Option<LostCause>, Option<Ending>) {
         let HoldRef { queue, hold, .. } = &*self.shared;
         self.is_released = true;
         if !queue.store.runtime().is_in_this_process() {
             // The lock belongs to the parent of this forked process.
             return (Some(LostCause::Forked), None);
         }
-        queue.handle(|machine, now| machine.release(hold, now))
+        let (lost, granted) = queue.handle(|machine, now| match parking {
+            Some(_) => machine.take_out(hold, now),
+            None => machine.release(hold, now),
+        });
+        let parking = parking.filter(|_| lost.is_none()).map(|(time, mark)| {
+            let label = format!("{mark}{}", self.label.as_ref().unwrap_or(&queue.store.settings.label));
+            Box::new(queue.new_request(label.into()).with_ttl(queue.store.parking_time(time)))
+        });
+        (lost, granted.map(|granted| Ending { granted, parking }))
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
         if !self.is_released
-            && let (_, Some(granted)) = self.release()
+            && let (_, Some(ending)) = self.release()
         {
-            self.shared.queue.release_in_background(granted);
+            self.shared.queue.end_in_background(ending);
         }
     }
 }

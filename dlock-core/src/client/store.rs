@@ -109,7 +109,7 @@ impl Store {
     }
 
     /// Repeats a request until the store replies or `until` has passed.
-    async fn retry_until<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn retry_until<T, F: Future<Output = Result<T>>>(
         &self,
         until: Moment,
         mut request: impl FnMut() -> F,

@@ -21,7 +21,8 @@ impl FromStr for StoreUrl {
         let text = clean::unwrap(given);
         let mut url = parse(text)?;
         // PostgreSQL's JDBC driver checks the server if the URL has only `ssl=true`. For libpq, the same words mean `require`.
-        let is_jdbc = url.scheme == "postgresql" && given.split(text).next().is_some_and(|front| front.contains("jdbc:"));
+        let is_jdbc =
+            url.scheme == "postgresql" && given.split(text).next().is_some_and(|front| front.contains("jdbc:"));
         if is_jdbc && matches!(url.param("ssl"), Some("true" | "")) && url.param("sslmode").is_none() {
             url.params.push(("sslmode".to_owned(), "verify-full".to_owned()));
         }

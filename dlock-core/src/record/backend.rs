@@ -8,6 +8,7 @@ use super::{
     AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, MAX_ENTRIES, RecordStore, Snapshot, time_to_next_read,
 };
 use crate::Subscription;
+use crate::backend::Parked;
 use crate::{
     Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, HolderInfo, Lease, LockBackend,
     LockInfo, LockKey, LocksBuilder, Mode, Moment, ReleaseState, Request, Result, WaiterInfo,
@@ -51,16 +52,8 @@ impl<S: RecordStore> RecordBackend<S> {
         request: &Request,
         kind: AcquireKind,
     ) -> Result<Option<Updated<AcquireOutcome, S::Version>>> {
-        let entry = Entry {
-            id: request.holder(),
-            mode: request.mode(),
-            ttl_ms: request.ttl().as_millis(),
-            label: request.label().to_owned(),
-            since: 0,
-            tokens: request.tokens(),
-            origin: self.0.store.origin(),
-        };
-        let purpose = Purpose::Acquire(entry.ttl());
+        let entry = Entry::of(request, self.0.store.origin());
+        let purpose = if request.is_bulk { Purpose::BulkAcquire(entry.ttl()) } else { Purpose::Acquire(entry.ttl()) };
         let answer_by = self.0.clock.now() + request.op_timeout();
         // A write that starts later would probably time out, and the store would seem to be down.
         let last_try = answer_by - request.op_timeout() / 4;
@@ -99,6 +92,7 @@ impl<S: RecordStore> RecordBackend<S> {
             key: request.key().clone(),
             holder: holder.clone(),
             is_for_several_tasks: request.tokens() > 1,
+            is_bulk: request.is_bulk,
             deadline: Deadline::new(self.0.valid_until(holder, sent, ttl)),
             state: ReleaseState::default(),
         })
@@ -261,6 +255,23 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         self.remove(key, holder, LocksBuilder::OP_TIMEOUT, Purpose::Remove).await
+    }
+
+    fn can_park(&self) -> bool {
+        true
+    }
+
+    async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        let adopted = self.0.transfer(&parked.holder, request, self.0.store.origin()).await?;
+        Ok(adopted.map(|(holder, sent)| self.lease(request, &holder, sent, holder.entry.ttl())))
+    }
+
+    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        let answer_by = self.0.clock.now() + request.op_timeout();
+        let ttl = request.ttl();
+        let prolong =
+            |record: &mut super::Record, view: &ExpiryView| record.prolong(&parked.holder, ttl.as_millis(), view);
+        Ok(self.0.update(request.key(), Purpose::Renew(ttl.get()), answer_by, prolong).await?.answer)
     }
 
     async fn diagnose(&self) -> Result<crate::Diagnosis> {

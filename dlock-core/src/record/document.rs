@@ -1,7 +1,7 @@
 //! [`Record`]: the JSON document that a store keeps for one lock.
 
 use super::StoreTime;
-use crate::{Error, ErrorKind, HolderId, Mode};
+use crate::{Error, ErrorKind, HolderId, Mode, Request};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -51,6 +51,18 @@ fn is_one(tokens: &u32) -> bool {
 }
 
 impl Entry {
+    pub(super) fn of(request: &Request, origin: Option<String>) -> Self {
+        Self {
+            id: request.holder(),
+            mode: request.mode(),
+            ttl_ms: request.ttl().as_millis(),
+            label: request.label().to_owned(),
+            since: 0,
+            tokens: request.tokens(),
+            origin,
+        }
+    }
+
     /// The TTL of the lease.
     pub fn ttl(&self) -> Duration {
         Duration::from_millis(self.ttl_ms)

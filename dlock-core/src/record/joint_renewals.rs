@@ -19,19 +19,19 @@ struct OfRecord<T> {
 
 type Outcome<T> = Arc<OnceLock<Result<T>>>;
 
-impl<T: Clone> JointRenewals<T> {
+impl<T: Clone + Send + Sync> JointRenewals<T> {
     pub(super) fn new() -> Self {
         Self(Mutex::default())
     }
 
     /// Returns the result of the write that has renewed `id`. This call runs `write` with all due ids, unless another call does.
-    pub(super) async fn renew<F: Future<Output = Result<T>>>(
+    pub(super) async fn renew<F: Future<Output = Result<T>> + Send>(
         &self,
         key: &LockKey,
         id: &HolderId,
         clock: &Clock,
         answer_by: Moment,
-        write: impl FnOnce(Vec<HolderId>) -> F,
+        write: impl FnOnce(Vec<HolderId>) -> F + Send,
     ) -> Result<T> {
         let own = Outcome::default();
         let turn = {

@@ -2,7 +2,8 @@
 
 use super::updater::{Purpose, RecordUpdater};
 use super::{Holder, RecordStore};
-use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Result};
+use crate::backend::Parked;
+use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result};
 use async_trait::async_trait;
 use std::fmt;
 use std::pin::pin;
@@ -16,6 +17,8 @@ pub(super) struct RecordLease<S: RecordStore> {
     pub(super) holder: Holder,
     /// Whether several tasks wanted the lock when the client requested the lease.
     pub(super) is_for_several_tasks: bool,
+    /// Whether the lease was requested together with many others, and so will probably be released with them.
+    pub(super) is_bulk: bool,
     pub(super) deadline: Deadline,
     pub(super) state: ReleaseState,
 }
@@ -74,11 +77,18 @@ impl<S: RecordStore> Lease for RecordLease<S> {
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let updater = &self.updater;
         let id = &self.holder.entry.id;
-        let purpose = Purpose::Release { is_still_wanted: self.is_for_several_tasks };
+        let alone = Purpose::Release { is_still_wanted: self.is_for_several_tasks };
+        let purpose = if self.is_bulk { Purpose::BulkRelease } else { alone };
         let remove = pin!(async {
             let update = updater.update(&self.key, purpose, answer_by, |record, view| record.remove(id, view));
             Ok(update.await?.answer)
         });
         self.state.release(&self.deadline, &updater.clock, remove).await
+    }
+
+    async fn park(&self, request: &Request) -> Result<Option<Parked>> {
+        // Without an origin, the entry outlives this process.
+        let parked = self.updater.transfer(&self.holder.entry.id, request, None).await?;
+        Ok(parked.map(|(holder, _)| Parked::new(holder.entry.id, FencingToken(holder.token))))
     }
 }

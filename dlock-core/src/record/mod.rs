@@ -57,6 +57,7 @@
 // checker in testing/model-check can run them with every possible order of events. What only it needs is hidden from the docs.
 
 mod backend;
+mod bulk;
 mod connect;
 mod deprecated;
 mod document;

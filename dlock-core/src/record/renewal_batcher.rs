@@ -2,7 +2,7 @@
 
 use super::{Change, RecordStore, SwapOutcome};
 use crate::types::mutex::locked;
-use crate::{Clock, Effect, Error, ErrorKind, Result};
+use crate::{Clock, Effect, Error, ErrorKind, Moment, Result};
 use futures_util::future::join_all;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 const MAX_ENTRIES: usize = 16;
 
 /// How long a renewal waits for other renewals to join the batch.
-const GATHER: Duration = Duration::from_millis(1);
+pub(super) const GATHER: Duration = Duration::from_millis(1);
 
 type Outcome<V> = Result<SwapOutcome<V>>;
-type Reply<V> = oneshot::Sender<Outcome<V>>;
+pub(super) type Reply<V> = oneshot::Sender<Outcome<V>>;
 type Waiting<V> = Arc<Mutex<Vec<(Change<V>, Reply<V>)>>>;
 
 #[derive(Debug)]
@@ -55,11 +55,15 @@ impl<S: RecordStore> RenewalBatcher<S> {
             // A separate task sends the whole batch, because the caller's future may be dropped early.
             tokio::spawn(send_waiting(self.store.clone(), self.waiting.clone()));
         }
-        let outcome = self.clock.timeout_at(answer_by, outcome).await.and_then(Result::ok);
-        outcome.unwrap_or_else(|| {
-            Err(Error::new(ErrorKind::Unavailable, "the store did not answer in time").with_effect(Effect::Unknown))
-        })
+        reply_by(&self.clock, answer_by, outcome).await
     }
+}
+
+/// Waits for the reply that another task forwards.
+pub(super) async fn reply_by<T>(clock: &Clock, answer_by: Moment, reply: oneshot::Receiver<Result<T>>) -> Result<T> {
+    clock.timeout_at(answer_by, reply).await.and_then(Result::ok).unwrap_or_else(|| {
+        Err(Error::new(ErrorKind::Unavailable, "the store did not answer in time").with_effect(Effect::Unknown))
+    })
 }
 
 async fn send_waiting<S: RecordStore>(store: Arc<S>, waiting: Waiting<S::Version>) {
@@ -74,7 +78,7 @@ async fn send_waiting<S: RecordStore>(store: Arc<S>, waiting: Waiting<S::Version
     join_all(batches).await;
 }
 
-async fn send<S: RecordStore>(store: &S, changes: Vec<Change<S::Version>>, replies: Vec<Reply<S::Version>>) {
+pub(super) async fn send<S: RecordStore>(store: &S, changes: Vec<Change<S::Version>>, replies: Vec<Reply<S::Version>>) {
     let outcomes = match &*changes {
         [change] => store.swap(change).await.map(|outcome| vec![outcome]),
         changes => store.swap_many(changes).await,
@@ -84,7 +88,7 @@ async fn send<S: RecordStore>(store: &S, changes: Vec<Change<S::Version>>, repli
         // One change can make the whole batch fail. Return a conflict to each caller. The callers then retry their changes in
         // separate requests.
         Err(error) if changes.len() > 1 && !error.is_retryable() => {
-            tracing::debug!(error = %error.chain(), "a batch of renewals failed; sending each renewal alone");
+            tracing::debug!(error = %error.chain(), "a batch of writes failed; sending each one alone");
             changes.iter().map(|_| Ok(SwapOutcome::Conflict(None))).collect()
         }
         Err(error) => changes.iter().map(|_| Err(error.clone())).collect::<Vec<_>>(),

@@ -119,6 +119,20 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         Ok(outcomes)
     }
 
+    /// The maximum number of records in one call of [`read_many`](Self::read_many) or [`swap_many`](Self::swap_many), when a caller
+    /// wants many locks at once. If it is more than 1, `swap_many` must also accept changes that create a record.
+    fn max_bulk_size(&self) -> usize {
+        1
+    }
+
+    /// Reads several records as [`read`](Self::read) does, and returns them in the same order.
+    ///
+    /// # Errors
+    /// Fails if the store does not reply. If one record can't be decoded, return the error in its place.
+    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<Self::Version>>>> {
+        Ok(futures_util::future::join_all(keys.iter().map(|key| self.read(key, answer_by))).await)
+    }
+
     /// Waits until the record may have changed since version `since`, but no longer than `at_most`.
     ///
     /// If the store has no notifications, sleep for the poll interval, with some random variation. If the

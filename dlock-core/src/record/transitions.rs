@@ -108,6 +108,24 @@ impl Record {
         Some(holder.clone())
     }
 
+    /// Gives an exclusive lock from the holder `from` to a new entry, with a new token (rule P1). If that entry already holds the lock,
+    /// renews it. `None` if neither holds the lock.
+    pub(super) fn transfer(&mut self, from: &HolderId, to: Entry, view: &ExpiryView) -> Option<Holder> {
+        if let Some(holder) = self.renew(&to.id, view) {
+            return Some(holder);
+        }
+        self.holders.pop_if(|holder| holder.entry.id == *from && holder.entry.mode == Mode::Exclusive)?;
+        let expires = view.now.latest + to.ttl();
+        Some(self.grant(to, expires, view))
+    }
+
+    /// Renews a lease with another TTL. Returns whether the record has the lease.
+    pub(super) fn prolong(&mut self, id: &HolderId, ttl_ms: u64, view: &ExpiryView) -> bool {
+        self.expire_and_grant(view);
+        self.holders.iter_mut().filter(|holder| holder.entry.id == *id).for_each(|holder| holder.entry.ttl_ms = ttl_ms);
+        self.renew(id, view).is_some()
+    }
+
     /// Renews those of the leases that the record still has.
     pub(super) fn renew_all(&mut self, ids: &[HolderId], view: &ExpiryView) {
         self.expire_and_grant(view);

@@ -1,14 +1,15 @@
 //! [`RecordUpdater`]: changes records by compare-and-swap.
 
+use super::bulk::Bulk;
 use super::joint_renewals::JointRenewals;
 use super::renewal_batcher::RenewalBatcher;
 use super::write_order::{Write, WriteOrder};
 use super::{
-    Change, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, WaiterNotifier,
-    plan_update,
+    Change, Entry, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan,
+    WaiterNotifier, plan_update,
 };
 use crate::types::mutex::locked;
-use crate::{Clock, Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Moment, Result, backoff};
+use crate::{Clock, Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Moment, Request, Result, backoff};
 use lru::LruCache;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,6 +24,7 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) clock: Clock,
     pub(super) notifier: WaiterNotifier,
     renewals: RenewalBatcher<S>,
+    bulk: Bulk<S>,
     /// The result of a renewal is the record afterwards, and [`Updated::sent`].
     joint: JointRenewals<(Arc<Record>, Moment)>,
     expiry: Mutex<ExpiryTracker>,
@@ -54,6 +56,9 @@ const SLOW_PAUSE: u32 = 4;
 /// The longest pause after the store has throttled a write.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(250);
 
+/// After this many conflicts, an update for one of many locks goes on alone. The first conflict may only show that the cache is outdated.
+const BULK_ATTEMPTS: u32 = 2;
+
 /// However slow a store is, this many waiters may join a queue.
 const MIN_QUEUE: usize = 16;
 
@@ -61,6 +66,10 @@ const MIN_QUEUE: usize = 16;
 pub(super) enum Purpose {
     /// Acquire the lock with this TTL, or refresh a queue entry.
     Acquire(Duration),
+    /// Like `Acquire`, for one of many locks.
+    BulkAcquire(Duration),
+    /// Release one of many locks.
+    BulkRelease,
     /// Renew a lease that has this TTL.
     Renew(Duration),
     Release {
@@ -91,6 +100,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         Self {
             notifier: store.notifier(),
             renewals: RenewalBatcher::new(store.clone(), clock.clone()),
+            bulk: Bulk::new(store.clone(), clock.clone()),
             joint: JointRenewals::new(),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
@@ -126,11 +136,27 @@ impl<S: RecordStore> RecordUpdater<S> {
             return Ok(renewed.answer.map(|holder| (holder, renewed.sent)));
         }
         let write = |ids: Vec<HolderId>| async move {
+            // Otherwise, a client that keeps adding leases would win every conflict with its own renewals.
+            let _write = self.wait_for_turn(key, answer_by).await;
             let renewed = self.update(key, purpose, answer_by, |record, view| record.renew_all(&ids, view)).await?;
             Ok((Arc::new(renewed.snapshot.record), renewed.sent))
         };
         let (record, sent) = Box::pin(self.joint.renew(key, id, &self.clock, answer_by, write)).await?;
         Ok(record.holder(id).map(|holder| (holder.clone(), sent)))
+    }
+
+    /// Gives an exclusive lock to `request`. Returns the same as [`renew`](Self::renew).
+    pub(super) async fn transfer(
+        self: &Arc<Self>,
+        from: &HolderId,
+        request: &Request,
+        origin: Option<String>,
+    ) -> Result<Option<(Holder, Moment)>> {
+        let entry = Entry::of(request, origin);
+        let answer_by = self.clock.now() + request.op_timeout();
+        let transfer = |record: &mut Record, view: &ExpiryView| record.transfer(from, entry.clone(), view);
+        let updated = self.update(request.key(), Purpose::Acquire(entry.ttl()), answer_by, transfer).await?;
+        Ok(updated.answer.map(|holder| (holder, updated.sent)))
     }
 
     /// Like [`update`](Self::update), but returns `None` if the writes of other clients have won every conflict until `last_try`.
@@ -153,9 +179,15 @@ impl<S: RecordStore> RecordUpdater<S> {
         let (mut refused, mut others_write) = (None, false);
         // Start with the cached record, if possible. The `bool` is `true` for records that were read from the store.
         let mut start = self.cached(key, purpose).map(|snapshot| (snapshot, false));
+        let is_bulk =
+            matches!(purpose, Purpose::BulkAcquire(_) | Purpose::BulkRelease) && self.store.max_bulk_size() > 1;
+        // In bulk, a read costs little, but a wrong guess that there is no record can fail the writes of other locks too.
+        start.take_if(|(snapshot, _)| is_bulk && snapshot.version.is_none());
         loop {
+            let is_bulk = is_bulk && conflicts < BULK_ATTEMPTS;
             let (snapshot, was_read) = match start.take() {
                 Some(start) => start,
+                None if is_bulk => (Box::pin(self.bulk.read(key, answer_by)).await?, true),
                 None => (self.read(key, answer_by).await?, true),
             };
             others_write |= was_read && refused.as_ref().is_some_and(|refused| *refused != snapshot.version);
@@ -182,6 +214,8 @@ impl<S: RecordStore> RecordUpdater<S> {
             let change = Change { key: key.clone(), expected: snapshot.version.clone(), next, granted, answer_by };
             let outcome = if std::mem::take(&mut may_batch) && self.renewals.accepts(&change) {
                 self.renewals.swap(change.clone()).await
+            } else if is_bulk && change.granted.is_empty() {
+                Box::pin(self.bulk.swap(change.clone())).await
             } else {
                 self.store.swap(&change).await
             };
@@ -192,7 +226,9 @@ impl<S: RecordStore> RecordUpdater<S> {
             match outcome? {
                 SwapOutcome::Written { version, reading } => {
                     locked(&self.expiry).observe_write(reading.as_ref());
-                    self.record_round_trip(sent);
+                    if !is_bulk {
+                        self.record_round_trip(sent);
+                    }
                     // If the expiry time was computed from an outdated clock reading, the lease ends that much sooner (rule C3).
                     let lag = reading.filter(|_| self.store.read_times_may_lag());
                     let sent = sent - lag.map_or(Duration::ZERO, |exact| exact.at.since(view.now.latest));
@@ -220,7 +256,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             }
             conflicts += 1;
             // Renewals and releases retry immediately, so that they usually win against competing updates (rule E7).
-            let may_pause = !matches!(purpose, Purpose::Renew(_) | Purpose::Release { .. });
+            let may_pause = !matches!(purpose, Purpose::Renew(_) | Purpose::Release { .. } | Purpose::BulkRelease);
             let now = self.clock.now();
             // Measure from the last hand-over. A recent hand-over shows that holders can still write, so this client need not pause.
             let elapsed = now.since(seen_at);
@@ -269,11 +305,16 @@ impl<S: RecordStore> RecordUpdater<S> {
             // with the writes of the next holder.
             Purpose::Release { is_still_wanted: true } => yield_once().await,
             Purpose::Release { is_still_wanted: false } | Purpose::Acquire(_) => {}
+            Purpose::BulkAcquire(_) | Purpose::BulkRelease => {}
         }
+        Some(self.wait_for_turn(key, answer_by).await)
+    }
+
+    async fn wait_for_turn<'a>(&'a self, key: &'a LockKey, answer_by: Moment) -> Write<'a> {
         let write = self.order.begin(key);
         let now = self.clock.now();
         write.wait_for_previous(now + MAX_PAUSE.min(answer_by.since(now) / 4)).await;
-        Some(write)
+        write
     }
 
     fn may_have_waiters(&self, key: &LockKey) -> bool {
@@ -289,8 +330,8 @@ impl<S: RecordStore> RecordUpdater<S> {
         let mut expiry = locked(&self.expiry);
         self.store.read_clock().iter().for_each(|reading| expiry.observe(reading));
         let lease_ttl = match purpose {
-            Purpose::Acquire(ttl) | Purpose::Renew(ttl) => ttl,
-            Purpose::Release { .. } | Purpose::Remove | Purpose::Withdraw => Duration::MAX,
+            Purpose::Acquire(ttl) | Purpose::BulkAcquire(ttl) | Purpose::Renew(ttl) => ttl,
+            Purpose::Release { .. } | Purpose::BulkRelease | Purpose::Remove | Purpose::Withdraw => Duration::MAX,
         };
         // Remove the record from the cache, because it may be outdated if the update fails.
         let cached = locked(&self.cache).pop(key);

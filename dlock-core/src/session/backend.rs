@@ -2,8 +2,10 @@
 
 use super::lease::SessionLease;
 use super::open_session::{EntryRef, OpenSession, no_answer};
+use super::parking::Mover;
 use super::pool::SessionPool;
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
+use crate::backend::{Lease, Parked};
 use crate::{
     Attempt, Capabilities, Clock, Config, Effect, Error, ErrorKind, HolderId, LockBackend, LockInfo, LockKey, Mode,
     Moment, Request, Result, Standing, StoreUrl, backoff,
@@ -96,7 +98,7 @@ impl<S: SessionStore> SessionBackend<S> {
 
     async fn grant(&self, entry: EntryRef<S>, own: QueueEntry, request: &Request) -> Result<Attempt> {
         let answer_by = self.0.clock.now() + request.op_timeout();
-        if let Err(error) = own.token().last_of_revision().check_range() {
+        if let Err(error) = own.first_token().last_of_revision().check_range() {
             // `dlock-core` removes the entry.
             return Err(error.with_effect(Effect::Unknown));
         }
@@ -286,6 +288,23 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
         let broken = self.0.store.break_lock(session.as_ref().map(|session| &session.handle), key, holder);
         let answer_by = self.0.clock.now() + self.0.op_timeout;
         self.0.clock.timeout_at(answer_by, broken).await.unwrap_or_else(|| Err(no_answer()))
+    }
+
+    fn can_park(&self) -> bool {
+        self.0.store.can_move_entries()
+    }
+
+    async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        let mover = Mover::new(&self.0, request);
+        let session = self.0.get(request.ttl(), self.0.clock.now() + request.op_timeout()).await?;
+        // Another task of this client may adopt the entry, so this call never forgets it. The clean-up deletes what nobody needs.
+        let entry = session.need_entry(parked.holder.clone());
+        let own = mover.adopt(&session, parked).await.inspect_err(|_| entry.keep_for_retry())?;
+        Ok(own.map(|own| Arc::new(SessionLease::new(self.0.clone(), entry, own, request.key().clone())) as _))
+    }
+
+    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        Mover::new(&self.0, request).prolong(parked).await
     }
 
     async fn diagnose(&self) -> Result<crate::Diagnosis> {

@@ -1,11 +1,13 @@
 //! [`SessionLease`]: a held lock.
 
 use super::open_session::EntryRef;
+use super::parking::{ADOPTIONS, Mover};
 use super::pool::SessionPool;
 use super::{Queue, QueueEntry, SessionStore};
+use crate::backend::Parked;
 use crate::{
-    Deadline, Error, FencingToken, HolderId, Lease, LockKey, LostCause, Mode, Moment, Release, ReleaseState, Result,
-    backoff,
+    Deadline, Error, FencingToken, HolderId, Lease, LockKey, LostCause, Mode, Moment, Release, ReleaseState, Request,
+    Result, backoff,
 };
 use async_trait::async_trait;
 use std::fmt;
@@ -27,7 +29,7 @@ struct HeldEntry<S: SessionStore> {
     deadline: Deadline,
     release: ReleaseState,
     /// Keeps the client's sessions alive.
-    _pool: Arc<SessionPool<S>>,
+    pool: Arc<SessionPool<S>>,
 }
 
 /// The delay before a new holder starts to watch its queue entry for deletion. Most locks are released sooner than that.
@@ -40,7 +42,7 @@ impl<S: SessionStore> SessionLease<S> {
     pub(super) fn new(pool: Arc<SessionPool<S>>, entry: EntryRef<S>, own: QueueEntry, key: LockKey) -> Self {
         let deadline = Deadline::in_session(&entry.session.deadline);
         let runtime = pool.runtime.clone();
-        let held = HeldEntry { entry, own, key, deadline, release: ReleaseState::default(), _pool: pool };
+        let held = HeldEntry { entry, own, key, deadline, release: ReleaseState::default(), pool };
         let held = Arc::new(held);
         let watching = runtime.spawn(held.clone().watch());
         Self { held, watching }
@@ -117,7 +119,13 @@ impl<S: SessionStore> Lease for SessionLease<S> {
     }
 
     fn last_token(&self) -> FencingToken {
-        self.token().last_of_revision()
+        match self.held.own.moved() {
+            Some(moved) => moved.token,
+            None if self.held.pool.store.can_move_entries() => {
+                FencingToken(self.token().last_of_revision().0 - ADOPTIONS)
+            }
+            None => self.token().last_of_revision(),
+        }
     }
 
     /// Entries get the lock in the order of their revisions. A shared lease's token is therefore larger than those of earlier
@@ -164,6 +172,18 @@ impl<S: SessionStore> Lease for SessionLease<S> {
             }
         };
         release.release(deadline, &session.clock, delete).await
+    }
+
+    async fn park(&self, request: &Request) -> Result<Option<Parked>> {
+        let HeldEntry { entry, own, deadline, release, pool, .. } = &*self.held;
+        // A clean-up that has already listed the entry must not delete it after this client has adopted it again.
+        entry.keep_for_retry();
+        let parked = Mover::new(pool, request).park(&entry.session.handle, own, self.last_token()).await?;
+        if parked.is_some() {
+            // From now on, a release of this lease sends nothing.
+            release.release(deadline, &pool.clock, async { Ok(true) }).await?;
+        }
+        Ok(parked)
     }
 }
 

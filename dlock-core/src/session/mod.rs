@@ -22,11 +22,13 @@ mod keep_alive;
 mod lease;
 mod names;
 mod open_session;
+mod parking;
 mod pool;
 mod queue;
 
 pub use backend::SessionBackend;
 pub use names::EntryNames;
+pub use parking::EntryMove;
 pub use queue::{EntryMetadata, Queue, QueueEntry};
 
 use crate::{Capabilities, Diagnosis, HolderId, LockInfo, LockKey, Mode, Request, Result, StoreUrl};
@@ -146,6 +148,20 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     ///
     /// A request that is still in flight must not add the entry again (rule R3).
     async fn break_lock(&self, session: Option<&Self::Session>, key: &LockKey, holder: &HolderId) -> Result<bool>;
+
+    /// Whether the store implements [`move_entry`](Self::move_entry). Locks can then be [parked](crate::Lease::park).
+    fn can_move_entries(&self) -> bool {
+        false
+    }
+
+    /// Gives an entry to another session and replaces its value, in one atomic step. The entry keeps its name, its revision and its
+    /// place. Returns `false` and changes nothing unless [`EntryMove::applies_to`] the present entry.
+    ///
+    /// Afterwards, no [`delete`](Self::delete) or [`withdraw`](Self::withdraw) of the earlier session may remove the entry, and no late
+    /// request of that session may add it again (rule P2).
+    async fn move_entry(&self, _step: &EntryMove<'_, Self::Session>) -> Result<bool> {
+        Err(crate::backend::parked::cannot_park())
+    }
 }
 
 /// The result of [`SessionStore::try_enqueue`].

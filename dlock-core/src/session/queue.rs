@@ -41,6 +41,20 @@ pub struct EntryMetadata {
     /// The format of the entry. Formats up to [`FORMAT`] have no such field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     v: Option<u64>,
+    /// `None` until the entry changes its session. Clients that don't know this field show the first token of the entry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) moved: Option<Moved>,
+}
+
+/// The last change of an entry's session (rule P2).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Moved {
+    /// The id of the request that moved the entry.
+    pub(super) by: HolderId,
+    /// The entry's present token, which is one of the tokens of its revision.
+    pub(super) token: FencingToken,
+    /// Whether no client keeps the entry's session alive.
+    pub(super) parked: bool,
 }
 
 /// When the client added an entry, by the client's clock.
@@ -62,9 +76,17 @@ const LATEST_MILLIS: u64 = 100_000_000_000_000;
 impl EntryMetadata {
     /// Encodes the label and start time of a request's queue entry as JSON.
     pub fn write(request: &Request) -> Vec<u8> {
+        Self::new(request.label(), None).encode()
+    }
+
+    pub(super) fn new(label: &str, moved: Option<Moved>) -> Self {
         let since = Since::Text(humantime::format_rfc3339_millis(SystemTime::now()).to_string());
-        // Serializing two strings never fails.
-        serde_json::to_vec(&Self { label: request.label().to_owned(), since, v: None }).unwrap_or_default()
+        Self { label: label.to_owned(), since, v: None, moved }
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        // Serializing strings and numbers never fails.
+        serde_json::to_vec(self).unwrap_or_default()
     }
 
     /// Reads the value of an entry. `None` if another program wrote the value.
@@ -86,9 +108,17 @@ impl EntryMetadata {
 }
 
 impl QueueEntry {
-    /// Computes the entry's fencing token from its revision.
     pub(super) fn token(&self) -> FencingToken {
+        self.moved().map_or_else(|| self.first_token(), |moved| moved.token)
+    }
+
+    /// The first of the tokens that belong to the entry's revision.
+    pub(super) fn first_token(&self) -> FencingToken {
         FencingToken::from_revision(self.revision.unwrap_or_default().cast_unsigned())
+    }
+
+    pub(super) fn moved(&self) -> Option<&Moved> {
+        self.metadata.as_ref()?.moved.as_ref()
     }
 
     fn newer_format(&self) -> Option<u64> {

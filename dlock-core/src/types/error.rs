@@ -33,6 +33,8 @@ pub enum ErrorKind {
     Closed,
     /// Any other error.
     Unexpected,
+    /// The call of a [`Scope`](crate::Scope) would wait for ever. Drop the scope's guards, and start the work again.
+    Deadlock,
 }
 
 /// Whether the failed operation may have changed the store.

@@ -53,6 +53,20 @@ pub struct HolderInfo {
 }
 
 impl HolderInfo {
+    /// The beginnings of the labels of parked locks. Every client and every tool of the store shows them.
+    pub(crate) const FINISHED: &str = "[finished] ";
+    pub(crate) const TICKET: &str = "[ticket] ";
+
+    /// Whether the job has ended, and the store keeps the lock only because of [`at_least`](crate::Lock::at_least).
+    pub fn is_finished_job(&self) -> bool {
+        self.label.as_ref().is_some_and(|label| label.starts_with(Self::FINISHED))
+    }
+
+    /// Whether the store keeps the lock for a [`Ticket`](crate::Ticket) that nobody has adopted yet.
+    pub fn is_ticket(&self) -> bool {
+        self.label.as_ref().is_some_and(|label| label.starts_with(Self::TICKET))
+    }
+
     /// Creates a holder with this id. All other fields are `None`.
     pub fn new(id: HolderId) -> Self {
         Self { id, label: None, mode: None, token: None, remaining: None, since: None }

@@ -52,9 +52,9 @@ impl Ttl {
 }
 
 fn round_up(value: Duration, step: Duration) -> Duration {
-    let value = value.as_nanos();
-    let step = step.as_nanos().max(1);
-    Duration::from_nanos(u64::try_from(value.div_ceil(step) * step).unwrap_or(u64::MAX))
+    // Each call for a lock comes here, and a division of 128 bits is slow.
+    let [value, step] = [value, step].map(|time| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
+    Duration::from_nanos(value.checked_next_multiple_of(step.max(1)).unwrap_or(u64::MAX))
 }
 
 impl Default for Ttl {

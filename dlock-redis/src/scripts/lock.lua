@@ -10,9 +10,11 @@
 --   renew|TTL              Extends a lease.
 --   keep|TTL               Extends a lease, and uses only the lock's own key.
 --   remove|duration        Removes a holder or a waiter. Ignores late `acquire` calls with this id for that long.
+--   transfer|TTL|options   Gives an exclusive lock to this id, with a new token. The options are "duration|holder|label". Ignores late
+--                          `acquire` calls of that holder for the duration.
 --   inspect|0              Returns the holders and the waiters.
 --
--- Each id identifies one acquisition. The options are "mode|tokens|channel|label". The mode is "exclusive", "shared", or a permit mode
+-- Each id identifies one acquisition. Its options are "mode|tokens|channel|label". The mode is "exclusive", "shared", or a permit mode
 -- such as "permit:3". "tokens" is the number of fencing tokens for the lease. The server notifies the waiter on "channel". Times are
 -- in milliseconds. A fencing token is the grant time in microseconds or the last token plus one, whichever is larger.
 --
@@ -169,17 +171,20 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     return to_text(last), count > 0 and held_as, list
   end
 
+  local function ignore(holder, duration)
+    if duration == 0 then return end
+    -- Begin with a deletion. When Redis is out of memory, it rejects any script whose first write could use more memory.
+    call('ZREMRANGEBYSCORE', withdrawn, 0, now)
+    call('ZADD', withdrawn, now + duration, holder)
+    fence_duration = max(duration, call('PTTL', withdrawn))
+    call('PEXPIRE', withdrawn, fence_duration)
+  end
+
   local function change()
     if name == 'renew' or name == 'keep' then return leases[id] ~= nil and extend(leases[id], ttl) end
 
     if name == 'remove' then
-      if ttl > 0 then
-        -- Begin with a deletion. When Redis is out of memory, it rejects any script whose first write could use more memory.
-        call('ZREMRANGEBYSCORE', withdrawn, 0, now)
-        call('ZADD', withdrawn, now + ttl, id)
-        fence_duration = max(ttl, call('PTTL', withdrawn))
-        call('PEXPIRE', withdrawn, fence_duration)
-      end
+      ignore(id, ttl)
       if type(value) == 'table' then error(value) end
       local is_removed = leases[id] ~= nil
       if is_removed then
@@ -211,6 +216,15 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
         end
       end
       return {list, describe()}
+    end
+
+    if name == 'transfer' then
+      local duration, from, label = match(options, '^(%d+)|([^|]*)|(.*)$')
+      if leases[id] then return extend(leases[id], ttl) end
+      if held_as ~= 'exclusive' or not leases[from] then return {'gone'} end
+      ignore(from, tonumber(duration))
+      leases[from], count = nil, 0
+      return grant(id, ttl, 'exclusive', 1, label)
     end
 
     local mode, tokens, channel, label = match(options, '^([^|]+)|(%d+)|([^|]*)|(.*)$')

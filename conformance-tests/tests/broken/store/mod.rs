@@ -444,6 +444,14 @@ impl RecordStore for Store {
         None
     }
 
+    fn max_bulk_size(&self) -> usize {
+        1
+    }
+
+    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<Self::Version>>>> {
+        Ok(futures_util::future::join_all(keys.iter().map(|key| self.read(key, answer_by))).await)
+    }
+
     fn max_batch_size(&self) -> usize {
         if self.has(Flaw::BatchResultsSorted) || self.has(Flaw::BatchCutShort) { 100 } else { 1 }
     }

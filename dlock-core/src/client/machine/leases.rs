@@ -178,7 +178,7 @@ impl<L: Clone> Leases<L> {
         Some(lease.grant.lease)
     }
 
-    fn check_by(&mut self, id: LeaseId, at: Moment) {
+    pub(super) fn check_by(&mut self, id: LeaseId, at: Moment) {
         if let Some(lease) = self.all.get_mut(&id).filter(|lease| at < lease.check_at) {
             self.checks.remove(&(std::mem::replace(&mut lease.check_at, at), id));
             self.checks.insert((at, id));

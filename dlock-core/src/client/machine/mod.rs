@@ -199,11 +199,33 @@ impl<T, L: Clone> Machine<T, L> {
         Ok(())
     }
 
+    /// A task moves the end of its `max_hold`. Fails if the hold is already over.
+    pub(crate) fn limit(
+        &mut self,
+        hold: &Arc<Hold>,
+        end: impl FnOnce(Moment) -> Moment,
+        now: Moment,
+    ) -> Result<(), LostCause> {
+        hold.limit(end, now).lost_cause().map_or(Ok(()), Err)?;
+        self.leases.check_by(hold.lease, hold.valid_until());
+        Ok(())
+    }
+
     /// A task gives its hold back. Returns the cause if the hold was already over, and the lease if the task must release it in the store.
     pub(crate) fn release(&mut self, hold: &Arc<Hold>, now: Moment) -> (Option<LostCause>, Option<L>) {
+        self.end_hold(hold, true, now)
+    }
+
+    /// Like [`release`](Self::release), but no other task gets the lease, because this task will park it.
+    pub(crate) fn take_out(&mut self, hold: &Arc<Hold>, now: Moment) -> (Option<LostCause>, Option<L>) {
+        self.end_hold(hold, false, now)
+    }
+
+    fn end_hold(&mut self, hold: &Arc<Hold>, may_pass: bool, now: Moment) -> (Option<LostCause>, Option<L>) {
         let before = hold.release(now);
         let was_valid = matches!(before, HoldState::Offered { .. } | HoldState::Held { .. });
-        if was_valid && self.leases.passing(&self.rules, now).is_some_and(|(lease, _)| lease == hold.lease) {
+        if may_pass && was_valid && self.leases.passing(&self.rules, now).is_some_and(|(lease, _)| lease == hold.lease)
+        {
             self.offer_to_next(hold.lease, TaskId::MAX, now);
         }
         self.note_own_leases(now);

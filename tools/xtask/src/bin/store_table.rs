@@ -25,12 +25,13 @@ fn main() {
         ("Kubernetes", "`kube://namespace`", "`kube`", dlocks::kube::KUBE_CAPABILITIES),
     ];
     println!(
-        "| store | URL | cargo feature | a waiter notices a free lock | a killed process's lock is free after | shortest TTL |"
+        "| store | URL | cargo feature | a waiter notices a free lock | a killed process's lock is free after | shortest TTL | `at_least` and tickets |"
     );
-    println!("|---|---|---|---|---|---|");
+    println!("|---|---|---|---|---|---|---|");
     for (name, url, feature, capabilities) in stores {
         let name = readme_of(feature).map_or_else(|| (*name).to_owned(), |path| format!("[{name}]({path})"));
-        println!("| {name} | {url} | {feature} | {} |", columns(capabilities).join(" | "));
+        let parks = if *feature == "`zk`" { "no" } else { "yes" };
+        println!("| {name} | {url} | {feature} | {} | {parks} |", columns(capabilities).join(" | "));
     }
 }
 

@@ -45,7 +45,7 @@ const WHOLE_SUITE: [&str; 2] = ["dlock-core/conformance", "dlock-etcd/conformanc
 const QUICK_SUITE: [&str; 4] =
     ["dlock-local/conformance", "dlock-redis/conformance", "dlock-sql/postgres", "dlock-zk/conformance"];
 /// The groups that the other stores run at the short level. The remaining groups mostly test code that the stores share.
-const STORE_GROUPS: &str = "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,outages";
+const STORE_GROUPS: &str = "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,outages";
 /// The stores whose own Go clients run next to dlock at the full level.
 const HAVE_GO_CLIENTS: [&str; 3] = ["consul", "etcd", "kube"];
 /// The package whose tests only compute. They need no timely CPU, so they use the CPU time that the other programs leave.

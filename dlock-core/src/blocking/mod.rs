@@ -15,10 +15,18 @@
 //! # Ok::<(), dlock_core::Error>(())
 //! ```
 
+mod all;
+mod election;
+mod scope;
+mod ticket;
+
+pub use all::{AllGuard, AllLocks};
+pub use election::{Changes, Election, Leadership};
+pub use scope::{Scope, ScopedGuard};
+
+use crate::api::lock::after_release;
 use crate::client::runtime::{ClientRuntime, runtime_is_gone};
-use crate::{
-    Capabilities, Config, Error, ErrorKind, Held, HolderId, LockBackend, LockInfo, LostCause, Registry, Result,
-};
+use crate::{Capabilities, Config, Held, HolderId, IntoLock, LockBackend, LockInfo, LostCause, Registry, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use std::fmt;
@@ -37,6 +45,43 @@ fn block_on<T: Send + 'static>(
     let (send, result) = std::sync::mpsc::sync_channel(1);
     runtime.spawn(async move { drop(send.send(AssertUnwindSafe(future).catch_unwind().await)) });
     result.recv().map_err(|_| runtime_is_gone())?.unwrap_or_else(|panic| resume_unwind(panic))
+}
+
+/// The items of a stream, which runs on the client's runtime.
+struct Items<T> {
+    runtime: ClientRuntime,
+    rest: Option<BoxStream<'static, Result<T>>>,
+}
+
+impl<T: Send + 'static> Iterator for Items<T> {
+    type Item = Result<T>;
+
+    fn next(&mut self) -> Option<Result<T>> {
+        match block_on(&self.runtime, self.rest.take()?.into_future().map(Ok)) {
+            Ok((next, rest)) => {
+                self.rest = next.is_some().then_some(rest);
+                next
+            }
+            Err(error) => Some(Err(error)),
+        }
+    }
+}
+
+/// Waits for the loss of a lock, but no longer than `limit`.
+fn wait_until_lost(
+    runtime: &ClientRuntime,
+    lost: impl Future<Output = LostCause> + Send + 'static,
+    limit: Duration,
+) -> Result<Option<LostCause>> {
+    let clock = crate::Clock::system();
+    block_on(runtime, async move { Ok(clock.timeout_at(clock.now() + limit, lost).await) })
+}
+
+/// Reports the failure of a release for which no caller waits.
+fn log_dropped(released: Result<()>) {
+    if let Err(error) = released {
+        tracing::debug!(error = %error.chain(), "could not release a dropped guard");
+    }
 }
 
 /// A client for one store: see [`crate::Locks`]. Clones are cheap and refer to the same client.
@@ -81,15 +126,7 @@ impl Locks {
 
     /// See [`crate::Locks::list`].
     pub fn list(&self, prefix: &str) -> impl Iterator<Item = Result<LockInfo>> + Send + use<> {
-        let runtime = self.0.runtime().clone();
-        let mut rest: Option<BoxStream<'static, _>> = Some(self.0.list(prefix));
-        std::iter::from_fn(move || match block_on(&runtime, rest.take()?.into_future().map(Ok)) {
-            Ok((next, locks)) => {
-                rest = next.is_some().then_some(locks);
-                next
-            }
-            Err(error) => Some(Err(error)),
-        })
+        Items { runtime: self.0.runtime().clone(), rest: Some(self.0.list(prefix)) }
     }
 
     /// Takes the lock away from a holder: see [`crate::Locks::break_lock`].
@@ -173,6 +210,11 @@ impl Lock {
         Self { lock: self.lock.max_hold(limit), ..self }
     }
 
+    /// See [`crate::Lock::at_least`].
+    pub fn at_least(self, time: Duration) -> Self {
+        Self { lock: self.lock.at_least(time), ..self }
+    }
+
     /// The TTL that the client requests.
     ///
     /// # Errors
@@ -202,7 +244,7 @@ impl Lock {
     /// Nothing can stop `body` if the lock is lost, so it should call [`Held::check`] between its steps.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](ErrorKind::LeaseLost) if the lock was lost before `body`
+    /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost before `body`
     /// returned.
     pub fn run<T>(&self, body: impl FnOnce(Held) -> T) -> Result<T> {
         self.acquire()?.run(body)
@@ -214,6 +256,12 @@ impl Lock {
     /// The same errors as [`run`](Self::run), except `TimedOut`.
     pub fn try_run<T>(&self, body: impl FnOnce(Held) -> T) -> Result<Option<T>> {
         self.try_acquire()?.map(|guard| guard.run(body)).transpose()
+    }
+}
+
+impl IntoLock for Lock {
+    fn into_lock(self, _: &crate::Locks) -> crate::Lock {
+        self.lock
     }
 }
 
@@ -237,10 +285,7 @@ impl LockGuard {
 
     /// Waits until the lock is no longer held, but no longer than `limit`. Returns the cause, or `None` if the lock is still held.
     pub fn wait_until_lost(&self, limit: Duration) -> Option<LostCause> {
-        let clock = crate::Clock::system();
-        let lost = self.held.lost();
-        let wait = async move { Ok(clock.timeout_at(clock.now() + limit, lost).await) };
-        block_on(self.held.runtime(), wait).unwrap_or_else(|_| self.held.lost_cause())
+        wait_until_lost(self.held.runtime(), self.held.lost(), limit).unwrap_or_else(|_| self.held.lost_cause())
     }
 
     /// Releases the lock.
@@ -257,9 +302,7 @@ impl LockGuard {
 
     fn run<T>(self, body: impl FnOnce(Held) -> T) -> Result<T> {
         let output = body(self.held());
-        // A failed release does not matter, because the lock was held until `body` returned.
-        let is_lost = |error: &Error| error.kind() == ErrorKind::LeaseLost;
-        self.release().err().filter(is_lost).map_or(Ok(output), Err)
+        after_release(output, self.release())
     }
 }
 
@@ -273,9 +316,7 @@ impl Deref for LockGuard {
 
 impl Drop for LockGuard {
     fn drop(&mut self) {
-        if let Err(error) = self.end() {
-            tracing::debug!(error = %error.chain(), "could not release a dropped guard");
-        }
+        log_dropped(self.end());
     }
 }
 

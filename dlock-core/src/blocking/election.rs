@@ -1,0 +1,122 @@
+//! Elections without an async runtime.
+
+use super::{Items, LockGuard, Locks, block_on};
+use crate::client::runtime::ClientRuntime;
+use crate::{ErrorKind, Held, Leader, Result};
+use std::fmt;
+use std::ops::Deref;
+use std::time::Duration;
+
+impl Locks {
+    /// See [`crate::Locks::election`].
+    pub fn election(&self, key: impl Into<String>) -> Election {
+        Election { election: self.0.election(key), runtime: self.0.runtime().clone() }
+    }
+}
+
+/// An election, for candidates and for observers: see [`crate::Election`].
+#[derive(Clone, Debug)]
+#[must_use = "an `Election` does nothing until you campaign or observe"]
+#[non_exhaustive]
+pub struct Election {
+    election: crate::Election,
+    runtime: ClientRuntime,
+}
+
+impl Election {
+    /// See [`crate::Election::ttl`].
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { election: self.election.ttl(ttl), ..self }
+    }
+
+    /// See [`crate::Election::margin`].
+    pub fn margin(self, margin: Duration) -> Self {
+        Self { election: self.election.margin(margin), ..self }
+    }
+
+    /// See [`crate::Election::poll_every`].
+    pub fn poll_every(self, interval: Duration) -> Self {
+        Self { election: self.election.poll_every(interval), ..self }
+    }
+
+    /// Waits until this candidate is the leader.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Election::campaign`].
+    pub fn campaign(&self, address: impl Into<String>) -> Result<Leadership> {
+        let leadership = block_on(&self.runtime, self.election.campaign(address.into()))?;
+        Ok(Leadership(LockGuard::new(leadership.0)))
+    }
+
+    /// Campaigns, runs `body`, and resigns. If the lease was lost before `body` returned, the candidate campaigns again.
+    ///
+    /// Nothing can stop `body`, so it must return as soon as [`Held::is_valid`] is `false`.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Election::campaign`].
+    pub fn run<T>(&self, address: impl Into<String>, mut body: impl FnMut(Held) -> T) -> Result<T> {
+        let address = address.into();
+        loop {
+            match self.campaign(&address)?.0.run(&mut body) {
+                Err(error) if error.kind() == ErrorKind::LeaseLost => {}
+                ended => return ended,
+            }
+        }
+    }
+
+    /// Reads who leads.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Election::leader`].
+    pub fn leader(&self) -> Result<Option<Leader>> {
+        let election = self.election.clone();
+        block_on(&self.runtime, async move { election.leader().await })
+    }
+
+    /// See [`crate::Election::changes`].
+    pub fn changes(&self) -> Changes {
+        Changes(Items { runtime: self.runtime.clone(), rest: Some(self.election.changes()) })
+    }
+}
+
+/// The iterator of [`Election::changes`].
+#[non_exhaustive]
+pub struct Changes(Items<Option<Leader>>);
+
+impl Iterator for Changes {
+    type Item = Result<Option<Leader>>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.0.next()
+    }
+}
+
+impl fmt::Debug for Changes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Changes").finish_non_exhaustive()
+    }
+}
+
+/// The term of a leader. Dropping this value resigns, and waits for the store's answer.
+#[derive(Debug)]
+#[must_use = "dropping this value resigns"]
+#[non_exhaustive]
+pub struct Leadership(LockGuard);
+
+impl Leadership {
+    /// Lets the next candidate lead.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Leadership::resign`].
+    pub fn resign(self) -> Result<()> {
+        self.0.release()
+    }
+}
+
+impl Deref for Leadership {
+    type Target = LockGuard;
+
+    fn deref(&self) -> &LockGuard {
+        &self.0
+    }
+}

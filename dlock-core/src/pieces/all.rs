@@ -1,0 +1,431 @@
+//! [`AllLocks`]: several locks at once.
+
+use super::into_lock::{IntoLock, check_client};
+use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
+use crate::api::lock::after_release;
+use crate::{Error, ErrorKind, FencingToken, Held, Lock, LockGuard, Locks, LostCause, Mode, Result};
+use futures_util::StreamExt;
+use futures_util::stream::{FuturesOrdered, FuturesUnordered};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::ops::Deref;
+use std::sync::Arc;
+use std::time::Duration;
+
+impl Locks {
+    /// Returns several locks that are acquired together: all or none. Each is a key, or a [`Lock`] with its mode and other settings.
+    ///
+    /// Two such calls never deadlock, because a call waits for a lock only while it holds locks with smaller keys. Free locks are
+    /// requested together, which takes only a few requests on Redis and in SQL databases. A key that is named twice counts once.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let accounts = locks.all(["account/7", "account/9"]).acquire().await?;
+    /// println!("the token of account 7 is {:?}", accounts.token("account/7"));
+    /// accounts.release().await?;
+    ///
+    /// let mixed = locks.all([locks.lock("prices").shared(), locks.lock("order/3")]);
+    /// mixed.run(async |held| println!("{} locks are held", held.iter().count())).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Changing the number of permits
+    ///
+    /// All users of a key must agree on its limit, so a new limit needs a new key, and two rollouts. The first version takes a permit of
+    /// both keys, and the second only one of the new key. There are never more holders than the larger limit allows.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let old = locks.lock("encoders").permits(4);
+    /// let new = locks.lock("encoders/8").permits(8);
+    /// let before = old.acquire().await?;
+    /// let first_rollout = locks.all([&old, &new]).acquire().await?;
+    /// let second_rollout = new.acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn all(&self, locks: impl IntoIterator<Item: IntoLock>) -> AllLocks {
+        let parts = locks.into_iter().map(|lock| lock.into_lock(self)).collect();
+        AllLocks { locks: self.clone(), parts }
+    }
+}
+
+/// Several locks that are acquired together: see [`Locks::all`]. Each setting applies to all of them.
+#[derive(Clone, Debug)]
+#[must_use = "`AllLocks` does nothing until you acquire it"]
+#[non_exhaustive]
+pub struct AllLocks {
+    locks: Locks,
+    parts: Vec<Lock>,
+}
+
+/// After a wait, a call tries this many of the next locks together, and this many times more after each success.
+const GROWTH: usize = 8;
+
+impl AllLocks {
+    /// The maximum number of locks in one call.
+    pub const MAX_LOCKS: usize = 10_000;
+
+    fn each(mut self, change: impl Fn(Lock) -> Lock) -> Self {
+        self.parts = self.parts.into_iter().map(change).collect();
+        self
+    }
+
+    /// See [`Lock::shared`].
+    pub fn shared(self) -> Self {
+        self.each(Lock::shared)
+    }
+
+    /// See [`Lock::ttl`].
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.each(|lock| lock.ttl(ttl))
+    }
+
+    /// See [`Lock::label`].
+    pub fn label(self, label: impl Into<String>) -> Self {
+        let label = label.into();
+        self.each(|lock| lock.label(&label))
+    }
+
+    /// Limits the wait for all locks together: see [`Lock::wait_at_most`]. If the locks have limits of their own, the shortest counts.
+    pub fn wait_at_most(self, limit: Duration) -> Self {
+        self.each(|lock| lock.wait_at_most(limit))
+    }
+
+    /// See [`Lock::margin`].
+    pub fn margin(self, margin: Duration) -> Self {
+        self.each(|lock| lock.margin(margin))
+    }
+
+    /// See [`Lock::max_hold`]. The time counts from when all locks are held.
+    pub fn max_hold(self, limit: Duration) -> Self {
+        self.each(|lock| lock.max_hold(limit))
+    }
+
+    /// Waits until all locks are held.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
+    ///
+    /// # Errors
+    /// The same errors as [`Lock::acquire`]. After an error, no lock is held. More than [`MAX_LOCKS`](Self::MAX_LOCKS) locks, or a lock
+    /// of another client, are [`InvalidConfig`](ErrorKind::InvalidConfig).
+    pub fn acquire(&self) -> impl Future<Output = Result<AllGuard>> + Send + use<> {
+        let this = self.clone();
+        async move {
+            let clock = this.locks.clock();
+            let limit = this.parts.iter().filter_map(|lock| lock.0.wait_at_most).min();
+            let time_up = limit.map(|limit| clock.now() + limit);
+            let mut attempt = this.begin().await?;
+            let mut losses = 0;
+            // The first lock is requested alone. Calls for the same locks then meet there, and don't take a part each.
+            let mut together = 0;
+            loop {
+                if attempt.is_complete() {
+                    let Some(lost) = attempt.guards.iter().position(|guard| !guard.is_valid()) else {
+                        return Ok(attempt.finish());
+                    };
+                    losses += 1;
+                    attempt.keep_first(lost).await;
+                    if losses == MAX_EXPIRED {
+                        return attempt.fail(expired_too_often()).await;
+                    }
+                }
+                match attempt.try_next(together).await {
+                    Err(error) => return attempt.fail(error).await,
+                    Ok(true) if together > 0 => together = together.saturating_mul(GROWTH),
+                    Ok(_) => {
+                        let mut next = attempt.plain(attempt.guards.len());
+                        next.0.wait_at_most = time_up.map(|time_up| time_up.since(clock.now()));
+                        match next.acquire().await {
+                            Ok(guard) => attempt.guards.push(guard),
+                            Err(error) => return attempt.fail(error).await,
+                        }
+                        together = if together == 0 { usize::MAX } else { GROWTH };
+                    }
+                }
+            }
+        }
+    }
+
+    /// Acquires all locks if they are free now. Otherwise, holds none and returns `None`. Two calls at the same time whose locks only
+    /// overlap may both get `None`.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a dropped future leaves no lock behind.
+    ///
+    /// # Errors
+    /// The same errors as [`acquire`](Self::acquire), except `TimedOut`.
+    pub fn try_acquire(&self) -> impl Future<Output = Result<Option<AllGuard>>> + Send + use<> {
+        let this = self.clone();
+        async move {
+            let mut attempt = this.begin().await?;
+            for together in [1, usize::MAX] {
+                match attempt.try_next(together).await {
+                    Ok(true) => {}
+                    Ok(false) => {
+                        attempt.keep_first(0).await;
+                        return Ok(None);
+                    }
+                    Err(error) => return attempt.fail(error).await,
+                }
+            }
+            match attempt.guards.iter().find_map(|guard| guard.check().err()) {
+                Some(error) => attempt.fail(error).await,
+                None => Ok(Some(attempt.finish())),
+            }
+        }
+    }
+
+    /// Waits for all locks, runs `body`, and releases them. If one of them is lost, `body` is dropped.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, `body` is dropped as well, and the locks are released in the background.
+    ///
+    /// # Errors
+    /// The same errors as [`Lock::run`].
+    pub fn run<F, Fut, T>(&self, body: F) -> impl Future<Output = Result<T>> + use<F, Fut, T>
+    where
+        F: FnOnce(AllHeld) -> Fut,
+        Fut: Future<Output = T>,
+    {
+        let acquire = self.acquire();
+        async move { acquire.await?.run(body).await }
+    }
+
+    /// Like [`run`](Self::run), but returns `None` without running `body` if others hold one of the locks.
+    ///
+    /// # Cancel safety
+    /// The same as for [`run`](Self::run).
+    ///
+    /// # Errors
+    /// The same errors as [`run`](Self::run), except `TimedOut`.
+    pub fn try_run<F, Fut, T>(&self, body: F) -> impl Future<Output = Result<Option<T>>> + use<F, Fut, T>
+    where
+        F: FnOnce(AllHeld) -> Fut,
+        Fut: Future<Output = T>,
+    {
+        let acquire = self.try_acquire();
+        async move {
+            match acquire.await? {
+                Some(guard) => guard.run(body).await.map(Some),
+                None => Ok(None),
+            }
+        }
+    }
+
+    /// Checks all settings before the first request, and orders the locks by their keys.
+    async fn begin(&self) -> Result<Attempt> {
+        if self.parts.len() > Self::MAX_LOCKS {
+            let message =
+                format!("{} locks are too many for one call; use at most {}", self.parts.len(), Self::MAX_LOCKS);
+            return Err(Error::invalid_config(message));
+        }
+        self.locks.0.connect().await?;
+        let mut by_key = BTreeMap::new();
+        for lock in &self.parts {
+            check_client(lock, &self.locks)?;
+            let mode = lock.0.queue_settings()?.mode;
+            match by_key.entry(lock.0.key.as_str()) {
+                Entry::Vacant(vacant) => drop(vacant.insert((lock, mode))),
+                Entry::Occupied(earlier) if !mode.agrees_with(earlier.get().1) => {
+                    let message = format!(
+                        "the lock {:?} is named as {} and as {mode}; use one mode",
+                        lock.0.key,
+                        earlier.get().1
+                    );
+                    return Err(Error::invalid_config(message));
+                }
+                Entry::Occupied(mut earlier) if mode == Mode::Exclusive => drop(earlier.insert((lock, mode))),
+                Entry::Occupied(_) => {}
+            }
+        }
+        Ok(Attempt { wanted: by_key.into_values().map(|(lock, _)| lock.clone()).collect(), guards: Vec::new() })
+    }
+}
+
+/// Holds the first few of the wanted locks.
+struct Attempt {
+    wanted: Vec<Lock>,
+    guards: Vec<LockGuard>,
+}
+
+impl Attempt {
+    fn is_complete(&self) -> bool {
+        self.guards.len() == self.wanted.len()
+    }
+
+    /// A wanted lock without the limits that start when all locks are held.
+    fn plain(&self, index: usize) -> Lock {
+        let mut lock = self.wanted[index].clone();
+        (lock.0.max_hold, lock.0.at_least) = (None, None);
+        lock
+    }
+
+    /// Tries the next `count` locks together. Keeps those before the first one that others hold, and returns whether it has kept all.
+    async fn try_next(&mut self, count: usize) -> Result<bool> {
+        let next = self.guards.len()..self.wanted.len().min(self.guards.len().saturating_add(count));
+        let is_bulk = next.len() > GROWTH;
+        let try_one = |index| {
+            let mut lock = self.plain(index);
+            lock.0.is_bulk = is_bulk;
+            lock.try_acquire()
+        };
+        let tried: Vec<_> = next.map(try_one).collect::<FuturesOrdered<_>>().collect().await;
+        let mut outcome = Ok(true);
+        let mut beyond = Vec::new();
+        for one in tried {
+            match one {
+                Ok(Some(guard)) if matches!(outcome, Ok(true)) => self.guards.push(guard),
+                Ok(Some(guard)) => beyond.push(guard),
+                Ok(None) => outcome = outcome.and(Ok(false)),
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        if outcome.is_ok() {
+            // A release that fails continues in the background.
+            let _ = release(beyond).await;
+        }
+        outcome
+    }
+
+    async fn keep_first(&mut self, count: usize) {
+        let _ = release(self.guards.split_off(count)).await;
+    }
+
+    async fn fail<T>(mut self, error: Error) -> Result<T> {
+        // During an outage, waiting for the releases would only delay the error.
+        if error.kind() != ErrorKind::Unavailable {
+            self.keep_first(0).await;
+        }
+        Err(error)
+    }
+
+    fn finish(self) -> AllGuard {
+        for (lock, guard) in self.wanted.iter().zip(&self.guards) {
+            guard.start_max_hold(lock.0.max_hold);
+            guard.start_at_least(lock.0.at_least);
+        }
+        let held =
+            self.wanted.into_iter().map(|lock| lock.0.key).zip(self.guards.iter().map(LockGuard::held)).collect();
+        AllGuard { held: AllHeld(held), guards: self.guards }
+    }
+}
+
+/// Starts all releases at once. The future reports a lost lock rather than any other error.
+fn release(guards: Vec<LockGuard>) -> impl Future<Output = Result<()>> + Send {
+    let releases: FuturesUnordered<_> = guards.into_iter().map(LockGuard::release).collect();
+    async move {
+        let errors = releases.collect::<Vec<_>>().await.into_iter().filter_map(Result::err);
+        errors.min_by_key(|error| error.kind() != ErrorKind::LeaseLost).map_or(Ok(()), Err)
+    }
+}
+
+/// Holds several locks. Dropping the guard releases them in the background.
+#[derive(Debug)]
+#[must_use = "dropping the guard releases the locks"]
+#[non_exhaustive]
+pub struct AllGuard {
+    held: AllHeld,
+    guards: Vec<LockGuard>,
+}
+
+impl AllGuard {
+    /// Returns a handle with which other tasks can check the locks.
+    pub fn held(&self) -> AllHeld {
+        self.held.clone()
+    }
+
+    /// Releases all locks.
+    ///
+    /// # Cancel safety
+    /// The same as for [`LockGuard::release`].
+    ///
+    /// # Errors
+    /// The same errors as [`LockGuard::release`]. The other locks are released even if one fails.
+    pub fn release(self) -> impl Future<Output = Result<()>> + Send + use<> {
+        release(self.guards)
+    }
+
+    #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
+    async fn run<Fut: Future>(self, body: impl FnOnce(AllHeld) -> Fut) -> Result<Fut::Output> {
+        let lost = self.lost();
+        let body = body(self.held());
+        let output = tokio::select! {
+            biased;
+            cause = lost => return Err(self.check().err().unwrap_or_else(|| Error::lost(cause))),
+            output = body => output,
+        };
+        after_release(output, self.release().await)
+    }
+}
+
+impl Deref for AllGuard {
+    type Target = AllHeld;
+
+    fn deref(&self) -> &AllHeld {
+        &self.held
+    }
+}
+
+/// Shows whether several locks are still held. They count as lost as soon as one of them is.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct AllHeld(Arc<[(String, Held)]>);
+
+impl AllHeld {
+    /// The lock with this key, as it was given to [`Locks::all`].
+    pub fn get(&self, key: &str) -> Option<&Held> {
+        self.0.binary_search_by_key(&key, |(key, _)| key).ok().map(|index| &self.0[index].1)
+    }
+
+    /// The fencing token of the lock with this key.
+    pub fn token(&self, key: &str) -> Option<FencingToken> {
+        self.get(key).map(Held::token)
+    }
+
+    /// All keys and their locks, ordered by key.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &Held)> {
+        self.0.iter().map(|(key, held)| (key.as_str(), held))
+    }
+
+    /// Whether all locks are still held.
+    pub fn is_valid(&self) -> bool {
+        self.iter().all(|(_, held)| held.is_valid())
+    }
+
+    /// Fails unless all locks are still held.
+    ///
+    /// # Errors
+    /// [`LeaseLost`](ErrorKind::LeaseLost), with the key of a lost lock.
+    pub fn check(&self) -> Result<()> {
+        self.iter().try_for_each(|(_, held)| held.check())
+    }
+
+    /// Calls [`Held::extend_max_hold`] for each lock.
+    ///
+    /// # Errors
+    /// The same error as [`check`](Self::check).
+    pub fn extend_max_hold(&self, limit: Duration) -> Result<()> {
+        self.iter().try_for_each(|(_, held)| held.extend_max_hold(limit))
+    }
+
+    /// Waits until one of the locks is no longer held, and returns the cause.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    pub fn lost(&self) -> impl Future<Output = LostCause> + Send + 'static + use<> {
+        let mut each: FuturesUnordered<_> = self.iter().map(|(_, held)| held.lost()).collect();
+        Box::pin(async move {
+            match each.next().await {
+                Some(cause) => cause,
+                None => std::future::pending().await,
+            }
+        })
+    }
+}

@@ -1,0 +1,208 @@
+//! [`Election`]: one leader among many processes.
+
+use crate::api::lock::run_guarded;
+use crate::backend::random_id;
+use crate::{
+    Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, Locks, ReleaseLock, Request, Result, backoff,
+};
+use futures_core::stream::BoxStream;
+use futures_util::StreamExt;
+use serde::Serialize;
+use std::ops::Deref;
+use std::time::Duration;
+
+impl Locks {
+    /// Returns the election with this key. The leader is the holder of the exclusive lock with that key, and its address is the label.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let election = locks.election("scheduler");
+    /// let leadership = election.campaign("10.0.0.7:8080").await?;
+    /// assert_eq!(election.leader().await?.expect("a leader").address, "10.0.0.7:8080");
+    /// leadership.resign().await?;
+    /// assert!(election.leader().await?.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn election(&self, key: impl Into<String>) -> Election {
+        Election { locks: self.clone(), lock: self.lock(key), poll: Duration::from_secs(1) }
+    }
+}
+
+/// An election, for candidates and for observers: see [`Locks::election`].
+#[derive(Clone, Debug)]
+#[must_use = "an `Election` does nothing until you campaign or observe"]
+#[non_exhaustive]
+pub struct Election {
+    locks: Locks,
+    lock: Lock,
+    poll: Duration,
+}
+
+/// The leader of an election, as the store has reported it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Leader {
+    /// The text with which the leader has campaigned. Empty if the holder of the lock does not use dlock.
+    pub address: String,
+    /// The leader's fencing token, which grows with each term.
+    pub token: Option<FencingToken>,
+    /// The holder id, which differs in each term.
+    pub holder: HolderId,
+}
+
+/// The shortest pause between two reads of an observer.
+const SHORTEST_POLL: Duration = Duration::from_millis(10);
+
+impl Election {
+    /// Sets how long the other candidates wait after the leader has crashed: see [`Lock::ttl`].
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.lock = self.lock.ttl(ttl);
+        self
+    }
+
+    /// Sets how long before its lease ends a leader is stopped: see [`Lock::margin`].
+    pub fn margin(mut self, margin: Duration) -> Self {
+        self.lock = self.lock.margin(margin);
+        self
+    }
+
+    /// Sets how often [`changes`](Self::changes) reads the store. The default is one second.
+    pub fn poll_every(mut self, interval: Duration) -> Self {
+        self.poll = interval.max(SHORTEST_POLL);
+        self
+    }
+
+    /// Waits until this candidate is the leader, also through outages of the store. `address` is what observers see.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a dropped future is no longer a candidate.
+    ///
+    /// # Errors
+    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. An address of more than
+    /// [`Request::MAX_LABEL_BYTES`] bytes is [`InvalidConfig`](ErrorKind::InvalidConfig).
+    pub fn campaign<A: Into<String>>(&self, address: A) -> impl Future<Output = Result<Leadership>> + Send + use<A> {
+        let address = address.into();
+        let clock = self.locks.clock().clone();
+        let mut lock = self.lock.clone().label(&address);
+        // Two candidates of one client must not share a lease, which has only one label.
+        lock.0.owner = random_id() | 1;
+        async move {
+            if address.len() > Request::MAX_LABEL_BYTES {
+                let message =
+                    format!("the address has {} bytes; use at most {}", address.len(), Request::MAX_LABEL_BYTES);
+                return Err(Error::invalid_config(message));
+            }
+            let mut pauses = backoff();
+            loop {
+                match lock.acquire().await {
+                    Err(error) if error.is_retryable() => {
+                        tracing::warn!(key = lock.0.key, error = %error.chain(), "could not campaign; trying again");
+                        clock.sleep(pauses.next().unwrap_or_default()).await;
+                    }
+                    acquired => return acquired.map(Leadership),
+                }
+            }
+        }
+    }
+
+    /// Campaigns, and runs `body` while this candidate is the leader. If the lease is lost, `body` is dropped, and the candidate campaigns
+    /// again. When `body` returns, the leader resigns.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, `body` is dropped as well, and the leader resigns in the background.
+    ///
+    /// # Errors
+    /// The same errors as [`campaign`](Self::campaign).
+    pub fn run<A, F, Fut, T>(&self, address: A, mut body: F) -> impl Future<Output = Result<T>> + use<A, F, Fut, T>
+    where
+        A: Into<String>,
+        F: FnMut(Held) -> Fut,
+        Fut: Future<Output = T>,
+    {
+        let this = self.clone();
+        let address = address.into();
+        async move {
+            loop {
+                match run_guarded(this.campaign(address.clone()).await?.0, &mut body).await {
+                    Err(error) if error.kind() == ErrorKind::LeaseLost => {}
+                    ended => return ended,
+                }
+            }
+        }
+    }
+
+    /// Reads who leads. The call takes no place in the queue. A leader that has crashed is reported until its lease expires.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The same errors as [`Locks::inspect`].
+    pub async fn leader(&self) -> Result<Option<Leader>> {
+        let holder = self.locks.inspect(&self.lock.0.key).await?.holders.into_iter().next();
+        Ok(holder.map(|holder| Leader {
+            address: holder.label.unwrap_or_default(),
+            token: holder.token,
+            holder: holder.id,
+        }))
+    }
+
+    /// Yields the present leader, and then each change. A term that is shorter than the [interval](Self::poll_every) may be missed.
+    ///
+    /// An outage yields one error, and the leader again when it is over. After any other error, the stream ends.
+    pub fn changes(&self) -> BoxStream<'static, Result<Option<Leader>>> {
+        // The last result, without the details of an error.
+        type Seen = Option<Result<Option<Leader>, ErrorKind>>;
+        let next = |(this, last): (Self, Seen)| async move {
+            if matches!(last, Some(Err(kind)) if kind != ErrorKind::Unavailable) {
+                return None;
+            }
+            loop {
+                if last.is_some() {
+                    this.locks.clock().sleep(this.poll).await;
+                }
+                let leader = this.leader().await;
+                let seen = Some(leader.clone().map_err(|error| error.kind()));
+                if seen != last {
+                    return Some((leader, (this, seen)));
+                }
+            }
+        };
+        futures_util::stream::unfold((self.clone(), None), next).boxed()
+    }
+}
+
+/// The term of a leader. Stop leading when it is [`lost`](Held::lost). Dropping this value resigns in the background.
+#[derive(Debug)]
+#[must_use = "dropping this value resigns"]
+#[non_exhaustive]
+pub struct Leadership(pub(crate) LockGuard);
+
+impl Leadership {
+    /// Returns a handle with which other tasks can check the term.
+    pub fn held(&self) -> Held {
+        self.0.held()
+    }
+
+    /// Lets the next candidate lead.
+    ///
+    /// # Cancel safety
+    /// The same as for [`LockGuard::release`].
+    ///
+    /// # Errors
+    /// The same errors as [`LockGuard::release`].
+    pub fn resign(self) -> ReleaseLock {
+        self.0.release()
+    }
+}
+
+impl Deref for Leadership {
+    type Target = Held;
+
+    fn deref(&self) -> &Held {
+        &self.0
+    }
+}

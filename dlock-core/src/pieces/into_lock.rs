@@ -1,0 +1,45 @@
+//! [`IntoLock`]: a key, or a lock with its settings.
+
+use crate::{Error, Lock, Locks, Result};
+use std::sync::Arc;
+
+/// A key, or a [`Lock`] with its settings. A key stands for an exclusive lock with the client's defaults.
+pub trait IntoLock {
+    /// Returns the lock. `locks` is the client for a key.
+    fn into_lock(self, locks: &Locks) -> Lock;
+}
+
+impl IntoLock for Lock {
+    fn into_lock(self, _: &Locks) -> Lock {
+        self
+    }
+}
+
+impl IntoLock for &str {
+    fn into_lock(self, locks: &Locks) -> Lock {
+        locks.lock(self)
+    }
+}
+
+impl IntoLock for String {
+    fn into_lock(self, locks: &Locks) -> Lock {
+        locks.lock(self)
+    }
+}
+
+impl<T: IntoLock + Clone> IntoLock for &T {
+    fn into_lock(self, locks: &Locks) -> Lock {
+        self.clone().into_lock(locks)
+    }
+}
+
+/// Fails if the lock was made by another client, whose keys may mean other locks.
+pub(super) fn check_client(lock: &Lock, locks: &Locks) -> Result<()> {
+    if Arc::ptr_eq(&lock.0.client, &locks.0) {
+        return Ok(());
+    }
+    Err(Error::invalid_config(format!(
+        "the lock {:?} belongs to another client; make all locks with one client",
+        lock.0.key
+    )))
+}

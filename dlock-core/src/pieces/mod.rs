@@ -1,0 +1,9 @@
+//! What teams build on a lock. Each piece uses only the API and the backend contract, and so works on every store.
+
+pub(crate) mod all;
+mod announcement;
+pub(crate) mod deadlock;
+pub(crate) mod election;
+pub(crate) mod into_lock;
+pub(crate) mod scope;
+pub(crate) mod ticket;

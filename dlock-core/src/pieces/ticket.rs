@@ -1,0 +1,242 @@
+//! [`Ticket`]: hands a held lock to another process.
+
+use crate::api::options::{LockOptions, check_parking};
+use crate::backend::Parked;
+use crate::backend::parked::cannot_park;
+use crate::client::Client;
+use crate::client::store::Store;
+use crate::{Error, ErrorKind, FencingToken, HolderId, HolderInfo, LockGuard, LockKey, Locks, Mode, Result};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The right to take over a held lock, once. Its text is one word, which fits into a message or a variable.
+///
+/// A ticket is no secret: whoever can inspect the lock can write its ticket.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), dlock_core::Error> {
+/// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+/// // The web request:
+/// let guard = locks.lock("invoices/42").acquire().await?;
+/// let message = guard.into_ticket(std::time::Duration::from_secs(600)).await?.to_string();
+/// // The worker, in another process:
+/// let guard = locks.adopt(&message.parse()?).await?;
+/// assert!(locks.adopt(&message.parse()?).await.is_err());
+/// guard.release().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct Ticket {
+    key: LockKey,
+    parked: Parked,
+}
+
+/// The first part of a ticket's text. The number is the version of the format.
+const BEGINNING: &str = "dlock1.";
+
+impl Ticket {
+    /// The lock's key, including the prefix of the client that made the ticket.
+    pub fn key(&self) -> &LockKey {
+        &self.key
+    }
+
+    /// A fencing token for the time until the adoption. It is at least as large as the guard's, and smaller than the adopter's.
+    pub fn token(&self) -> FencingToken {
+        self.parked.token
+    }
+}
+
+impl fmt::Display for Ticket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{BEGINNING}{}.{}.{}", self.key.to_plain_text("/"), self.parked.token, self.parked.holder)
+    }
+}
+
+impl FromStr for Ticket {
+    type Err = Error;
+
+    /// Ignores white space, quotes and a byte order mark around the text.
+    fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'".contains(c));
+        let read = || {
+            let (key, rest) = text.strip_prefix(BEGINNING)?.split_once('.')?;
+            let (token, holder) = rest.split_once('.')?;
+            // The length of the id shows that the text was not cut off.
+            let holder = Some(holder).filter(|id| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))?;
+            let parked = Parked::new(HolderId::from_store(holder), FencingToken(token.parse().ok()?));
+            Some(Self { key: LockKey::from_plain_text(key, "/")?, parked })
+        };
+        read().ok_or_else(|| {
+            Error::invalid_config(match text {
+                "" => "the ticket is empty; pass the text that into_ticket or `dlock acquire` gave",
+                _ if text.starts_with(BEGINNING) => "the ticket is damaged or cut off; pass its whole text",
+                _ => "this is not a ticket, which begins with dlock1; pass the text that into_ticket or `dlock acquire` gave",
+            })
+        })
+    }
+}
+
+impl Serialize for Ticket {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Ticket {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+    }
+}
+
+/// Frees the lock if the caller never receives its ticket.
+struct Undelivered {
+    store: Arc<Store>,
+    ticket: Ticket,
+    is_delivered: bool,
+}
+
+impl Drop for Undelivered {
+    fn drop(&mut self) {
+        if !self.is_delivered && self.store.runtime().is_in_this_process() {
+            let store = self.store.clone();
+            let Ticket { key, parked } = self.ticket.clone();
+            self.store.calls.in_background(async move { store.free(&key, &parked).await });
+        }
+    }
+}
+
+impl LockGuard {
+    /// Ends this guard, but leaves the lock in the store for `time`, or until a client [adopts](Locks::adopt) it. The lock is never free
+    /// in between, and this process may exit.
+    ///
+    /// The lock must be exclusive, and the time at most a day. The store rounds the time up as it does a TTL. On etcd and Consul, a
+    /// lock can be handed over 256 times in a row.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: if the future is dropped, the lock is released in the background.
+    ///
+    /// # Errors
+    /// After each error, the lock is released.
+    /// - [`LeaseLost`](ErrorKind::LeaseLost): the lock was lost before this call.
+    /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the lock is not exclusive, or the time is out of range.
+    /// - [`Unsupported`](ErrorKind::Unsupported): the store has no tickets.
+    pub async fn into_ticket(mut self, time: Duration) -> Result<Ticket> {
+        let queue = self.claim.shared.queue.clone();
+        let key = queue.settings.key.clone();
+        let in_context = |error| queue.store.in_context(error, "hand over", &queue.settings.key);
+        self.cancel_at_least();
+        check_parking(&*queue.store.backend, queue.settings.mode, time).map_err(in_context)?;
+        let (lost, ending) = self.claim.end(Some((time, HolderInfo::TICKET)));
+        let store = queue.store.clone();
+        let park = async move {
+            let ending = ending.ok_or_else(|| Error::lost(lost.unwrap_or(crate::LostCause::Released)))?;
+            let parked = match &ending.parking {
+                Some(request) => store.park(&ending.granted, request, true).await?,
+                None => store.end(&ending).await.map(|_| None).unwrap_or_default(),
+            };
+            let deadline = ending.granted.lease.deadline();
+            let Some(parked) = parked else {
+                deadline.mark_gone(store.clock.now());
+                return Err(lost.map_or_else(|| deadline.error(), Error::lost));
+            };
+            Ok(Undelivered { store, ticket: Ticket { key, parked }, is_delivered: false })
+        };
+        let mut made = queue.store.calls.call(park).await.map_err(in_context)?;
+        made.is_delivered = true;
+        Ok(made.ticket.clone())
+    }
+}
+
+impl Locks {
+    /// Takes over the lock of a ticket, with the client's TTL and label, and with a larger token. Of all calls with one ticket, only one
+    /// succeeds. To give up a ticket, adopt it and release the guard.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the ticket may be used up. The lock is then released in the background.
+    ///
+    /// # Errors
+    /// - [`LeaseLost`](ErrorKind::LeaseLost): the ticket was already adopted, its time is over, or its lock was broken.
+    /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`. The ticket may be used up.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the ticket's key lacks this client's prefix.
+    pub async fn adopt(&self, ticket: &Ticket) -> Result<LockGuard> {
+        let client = self.0.clone();
+        let own = ticket.clone();
+        let adopt = async move {
+            let key = key_for(&client, &own).await?;
+            let lock = LockOptions::new(client.clone(), key).check()?;
+            let asked = client.store.clock.now();
+            let mut claim = lock.queue.adopt(&own.parked, &lock.terms).await?.ok_or_else(used_up)?;
+            claim.start(asked, &lock.terms).map_err(Error::lost)?;
+            client.store.check_open().map(|()| LockGuard::new(claim))
+        };
+        self.0.store.calls.call(adopt).await.map_err(|error| self.0.store.in_context(error, "adopt", &ticket.key))
+    }
+
+    /// Keeps the lock of a ticket for `time` from now. The ticket's text stays the same.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a call that has started is completed in the background.
+    ///
+    /// # Errors
+    /// The same errors as [`adopt`](Self::adopt), but the ticket is never used up.
+    pub async fn renew_ticket(&self, ticket: &Ticket, time: Duration) -> Result<()> {
+        let client = self.0.clone();
+        let own = ticket.clone();
+        let renew = async move {
+            key_for(&client, &own).await?;
+            check_parking(&*client.store.backend, Mode::Exclusive, time)?;
+            client.store.prolong(&own.key, &own.parked, time).await?.then_some(()).ok_or_else(used_up)
+        };
+        self.0.store.calls.call(renew).await.map_err(|error| self.0.store.in_context(error, "renew", &ticket.key))
+    }
+}
+
+/// Connects the client, and returns the ticket's key without the client's prefix.
+async fn key_for(client: &Client, ticket: &Ticket) -> Result<String> {
+    client.connect().await?;
+    if !client.store.backend.can_park() {
+        return Err(cannot_park());
+    }
+    let key = ticket.key.as_str();
+    let prefix = &client.store.settings.prefix;
+    let own =
+        if prefix.is_empty() { Some(key) } else { key.strip_prefix(prefix).and_then(|key| key.strip_prefix('/')) };
+    own.map(str::to_owned).ok_or_else(|| {
+        Error::invalid_config(format!(
+            "the ticket is not for the prefix {prefix:?}; use the prefix with which it was made"
+        ))
+    })
+}
+
+fn used_up() -> Error {
+    let message = "the store has no lock for this ticket: it was adopted, released or broken, its time is over, or it is for another store";
+    Error::new(ErrorKind::LeaseLost, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_of_a_ticket_is_one_word_and_never_changes() {
+        let holder = HolderId::from_store("0123456789abcdef0123456789abcdef");
+        let ticket =
+            Ticket { key: LockKey::new("shop/a b.$é").unwrap(), parked: Parked::new(holder, FencingToken(7)) };
+        let text = "dlock1.shop/a=20b=2e=24=c3=a9.7.0123456789abcdef0123456789abcdef";
+        assert_eq!(ticket.to_string(), text);
+        for saved in [text.to_owned(), format!("\u{feff}{text}\r\n"), format!(" \"{text}\"")] {
+            assert_eq!(saved.parse::<Ticket>().unwrap(), ticket);
+        }
+        assert_eq!(serde_json::from_str::<Ticket>(&serde_json::to_string(&ticket).unwrap()).unwrap(), ticket);
+        for end in 0..text.len() {
+            assert_eq!(text[..end].parse::<Ticket>().unwrap_err().kind(), ErrorKind::InvalidConfig);
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! Parks, prolongs and adopts locks, by moving their entries between sessions (rule P2).
+//!
+//! A parked entry has a session of its own, which nobody keeps alive. The entry keeps its revision, because later waiters have larger
+//! ones. So each adoption takes the next of the tokens that belong to that revision.
+
+use super::open_session::{OpenSession, no_answer};
+use super::pool::SessionPool;
+use super::queue::Moved;
+use super::{EntryMetadata, QueueEntry, SessionStore};
+use crate::backend::Parked;
+use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Mode, Moment, Request, Result};
+
+/// How many tokens at the end of a revision's range are kept for adoptions.
+pub(super) const ADOPTIONS: u64 = 256;
+
+/// The arguments of [`SessionStore::move_entry`].
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct EntryMove<'a, T> {
+    /// The key of the lock.
+    pub key: &'a LockKey,
+    /// The entry as the client has read it.
+    pub entry: &'a QueueEntry,
+    /// The session that has the entry. `None` if the entry is parked: the store then also ends that entry's session, if it can.
+    pub from: Option<&'a T>,
+    /// The session that gets the entry.
+    pub to: &'a T,
+    /// The new value of the entry.
+    pub value: Vec<u8>,
+}
+
+impl<T> EntryMove<'_, T> {
+    /// Whether the entry with this revision and this value is still the one that the client has read.
+    pub fn applies_to(&self, revision: i64, value: &[u8]) -> bool {
+        self.entry.revision == Some(revision) && EntryMetadata::read(value) == self.entry.metadata
+    }
+}
+
+/// One call that moves an entry.
+pub(super) struct Mover<'a, S: SessionStore> {
+    pool: &'a SessionPool<S>,
+    request: &'a Request,
+    answer_by: Moment,
+}
+
+impl<'a, S: SessionStore> Mover<'a, S> {
+    pub(super) fn new(pool: &'a SessionPool<S>, request: &'a Request) -> Self {
+        Self { pool, request, answer_by: pool.clock.now() + request.op_timeout() }
+    }
+
+    /// Parks the entry `own` of a lease whose last token is `token`.
+    pub(super) async fn park(
+        &self,
+        from: &S::Session,
+        own: &QueueEntry,
+        token: FencingToken,
+    ) -> Result<Option<Parked>> {
+        let parked = Parked::new(own.id.clone(), token);
+        let is_own = |entry: &QueueEntry| entry.revision == own.revision && entry.moved() == own.moved();
+        let is_parked = self.move_to_new_session(Some(from), &parked, is_own, Some(self.request.label())).await?;
+        Ok(is_parked.then_some(parked))
+    }
+
+    pub(super) async fn prolong(&self, parked: &Parked) -> Result<bool> {
+        self.move_to_new_session(None, parked, |entry| is_parked_as(entry, parked), None).await
+    }
+
+    /// Returns the entry as it is after the adoption.
+    pub(super) async fn adopt(&self, session: &OpenSession<S>, parked: &Parked) -> Result<Option<QueueEntry>> {
+        let token = FencingToken(parked.token.0.saturating_add(1));
+        let moved = Moved { by: self.request.holder(), token, parked: false };
+        loop {
+            let Some(entry) = self.find(&session.handle, &parked.holder).await? else { return Ok(None) };
+            // After a lost reply, the entry may be in an earlier session of this client, so it is moved once more.
+            if !is_parked_as(&entry, parked) && entry.moved() != Some(&moved) {
+                return Ok(None);
+            }
+            if token > entry.first_token().last_of_revision() {
+                let message = format!(
+                    "this store hands a lock over at most {ADOPTIONS} times in a row; break the lock, or wait until the ticket ends"
+                );
+                return Err(Error::new(ErrorKind::Unsupported, message));
+            }
+            let metadata = EntryMetadata::new(self.request.label(), Some(moved.clone()));
+            let from = (entry.moved() == Some(&moved)).then_some(&session.handle);
+            let step = EntryMove {
+                key: self.request.key(),
+                entry: &entry,
+                from,
+                to: &session.handle,
+                value: metadata.encode(),
+            };
+            if session.call(self.answer_by, self.pool.store.move_entry(&step)).await? {
+                return Ok(Some(QueueEntry { metadata: Some(metadata), ..entry }));
+            }
+        }
+    }
+
+    /// Returns `false` if there is no entry that `may_move`. Without a `label`, the entry keeps its label and its time.
+    async fn move_to_new_session(
+        &self,
+        from: Option<&S::Session>,
+        parked: &Parked,
+        may_move: impl Fn(&QueueEntry) -> bool + Send + Sync,
+        label: Option<&str>,
+    ) -> Result<bool> {
+        let store = &self.pool.store;
+        let moved = Moved { by: self.request.holder(), token: parked.token, parked: true };
+        let opened = self.call(store.open(self.request.ttl().get())).await;
+        let (to, _) = opened.map_err(|error| error.with_effect(Effect::NotApplied))?;
+        let is_moved = loop {
+            let Some(entry) = self.find(from.unwrap_or(&to), &parked.holder).await? else { break false };
+            if entry.moved() == Some(&moved) {
+                break true;
+            }
+            let Some(old) = entry.metadata.clone().filter(|_| may_move(&entry)) else { break false };
+            let mut metadata = label.map_or(old, |label| EntryMetadata::new(label, None));
+            metadata.moved = Some(moved.clone());
+            let step = EntryMove { key: self.request.key(), entry: &entry, from, to: &to, value: metadata.encode() };
+            if self.call(store.move_entry(&step)).await? {
+                return Ok(true);
+            }
+        };
+        // The unused session would otherwise stay until its TTL has expired.
+        let _ = self.call(store.end(&to)).await;
+        Ok(is_moved)
+    }
+
+    async fn find(&self, session: &S::Session, id: &HolderId) -> Result<Option<QueueEntry>> {
+        let queue = self.call(self.pool.store.queue(session, self.request.key())).await?;
+        Ok(queue.entries.into_iter().next().filter(|entry| entry.id == *id && entry.mode == Mode::Exclusive))
+    }
+
+    async fn call<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        self.pool.clock.timeout_at(self.answer_by, request).await.unwrap_or_else(|| Err(no_answer()))
+    }
+}
+
+fn is_parked_as(entry: &QueueEntry, parked: &Parked) -> bool {
+    entry.moved().is_some_and(|moved| moved.parked && moved.token == parked.token)
+}

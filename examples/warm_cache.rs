@@ -1,0 +1,33 @@
+//! Many requests miss a cache at once, and only one computes the value: `cargo run --example warm_cache`
+
+use dlocks::Locks;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+/// Stands for a cache that all processes share.
+static CACHE: OnceLock<u64> = OnceLock::new();
+
+async fn price(locks: &Locks) -> dlocks::Result<u64> {
+    if let Some(price) = CACHE.get() {
+        return Ok(*price);
+    }
+    let fill = async |_| {
+        // Another request may have filled the cache while this one waited.
+        if let Some(price) = CACHE.get() {
+            return *price;
+        }
+        println!("computing the price");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        CACHE.set(42).expect("only one request computes the price");
+        42
+    };
+    locks.lock("cache/price").wait_at_most(Duration::from_secs(30)).run(fill).await
+}
+
+#[tokio::main]
+async fn main() -> dlocks::Result<()> {
+    let locks = dlocks::connect("memory:").await?;
+    let prices = futures_util::future::try_join_all((0..100).map(|_| price(&locks))).await?;
+    assert_eq!(prices, [42; 100]);
+    locks.close().await
+}
