@@ -37,6 +37,24 @@ pub(crate) enum Command {
     /// Run a command while holding a lock
     #[command(after_help = help::RUN_SHORT, after_long_help = help::run(), override_usage = help::RUN_USAGE)]
     Run(RunArgs),
+    /// Take a lock for several steps of a pipeline, and print its ticket
+    #[command(after_help = help::TICKETS)]
+    Acquire(AcquireArgs),
+    /// Keep the lock of a ticket for a new time
+    #[command(after_help = help::TICKETS)]
+    Renew {
+        /// The text that `dlock acquire` has printed
+        ticket: String,
+        /// How long the lock stays held from now, up to 24h
+        #[arg(long = "for", alias = "ttl", value_parser = duration, value_name = "DURATION")]
+        time: Duration,
+    },
+    /// Release the lock of a ticket
+    #[command(after_help = help::TICKETS)]
+    Release {
+        /// The text that `dlock acquire` has printed
+        ticket: String,
+    },
     /// List all locks that have a holder or a waiter
     Ls {
         /// List only locks whose key starts with this prefix
@@ -67,6 +85,13 @@ pub(crate) enum Command {
         /// Remove only the holder with this fencing token
         #[arg(long)]
         token: Option<u64>,
+    },
+    /// Print the scopes of programs that wait for each other in a cycle
+    #[command(after_help = "Exit status: 0 no deadlock, 1 at least one")]
+    Deadlocks {
+        /// Print JSON, one cycle per line
+        #[arg(long)]
+        json: bool,
     },
     /// Create or update the table that the store needs for locks; safe to run more than once
     Init,
@@ -109,6 +134,27 @@ pub(crate) enum Command {
 }
 
 #[derive(Args, Debug)]
+pub(crate) struct AcquireArgs {
+    /// The lock's key
+    pub(crate) key: String,
+    /// How long the lock stays held unless it is renewed or released, up to 24h
+    #[arg(long = "for", alias = "ttl", value_parser = duration, value_name = "DURATION")]
+    pub(crate) time: Duration,
+    /// Give up at once if another client holds the lock
+    #[arg(short = 'n', long = "try", conflicts_with = "wait")]
+    pub(crate) try_once: bool,
+    /// How long to wait for the lock [default: indefinitely]
+    #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
+    pub(crate) wait: Option<Duration>,
+    /// The name that other users see for this holder [default: host, process id and program]
+    #[arg(long)]
+    pub(crate) label: Option<String>,
+    /// Print JSON with the ticket, the key and the fencing token
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Args, Debug)]
 pub(crate) struct RunArgs {
     /// Give up at once if another client holds the lock
     #[arg(short = 'n', long = "try", aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
@@ -135,6 +181,12 @@ pub(crate) struct RunArgs {
     /// Keep the lock for at least this long after CMD has started, even if CMD ends earlier; use it with --try
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) at_least: Option<Duration>,
+    /// With --at-least: exit when CMD does, and let the store keep the lock; on ZooKeeper, `dlock` still waits
+    #[arg(long, requires = "at_least", conflicts_with_all = ["shared", "permits"])]
+    pub(crate) exit_early: bool,
+    /// With --at-least: release the lock at once if CMD fails, so that another machine can try
+    #[arg(long, requires = "at_least")]
+    pub(crate) release_on_failure: bool,
     /// Hold the lock for at most this long; shortly before the limit, CMD gets SIGTERM, and then SIGKILL (see --grace)
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) max_hold: Option<Duration>,

@@ -23,7 +23,7 @@ pub(crate) const RUN_SHORT: &str = "\
 Examples:
   dlock run migrate -- ./migrate --all
   dlock run --wait 10m backup -c 'pg_dump shop | gzip > shop.gz'
-  dlock run --try --skip-code 0 --at-least 5m nightly -- ./report";
+  dlock run --try --skip-code 0 --at-least 5m --exit-early nightly -- ./report";
 
 const RUN: &str = "\
 Processes:
@@ -58,6 +58,16 @@ Exit status:
   78     the store is not set up: its URL, credentials, rights or table
   126    CMD can't be executed
   127    CMD was not found";
+
+pub(crate) const TICKETS: &str = "\
+Examples:
+  TICKET=$(dlock acquire deploy --for 30m --wait 1h)
+  dlock renew \"$TICKET\" --for 30m
+  dlock release \"$TICKET\"
+
+Tickets:
+  No process stays to hold the lock, and nothing stops a step when the time is
+  over. `renew` and `release` then exit with 76. ZooKeeper has no tickets.";
 
 pub(crate) const BENCH: &str = "\
 Load:

@@ -14,6 +14,18 @@ pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<
     connect_to(url(store)?, store, label).await
 }
 
+/// Says which store a command that takes a lock uses, if the user has named none.
+pub(crate) fn note_private_store(store: &StoreArgs) -> Result<(), Failure> {
+    if given_url(store)?.is_none() {
+        let url = url(store)?;
+        print_message(&format!(
+            "no --url, --url-file or DLOCK_URL: this lock only excludes processes of this user on this machine ({url}); \
+             name the store to silence this notice"
+        ));
+    }
+    Ok(())
+}
+
 /// Connects for a command that only looks at existing locks. Creates no lock file. Calls `note` if there is no such file, or if
 /// the user gave no URL.
 pub(crate) async fn connect_existing(store: &StoreArgs, note: fn(&str)) -> Result<Locks, Failure> {

@@ -43,7 +43,16 @@ fn may_be_secret(argument: &str) -> bool {
 
 fn hint(error: &Error) -> Option<String> {
     let is_run = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock run"));
+    let is_acquire = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock acquire"));
     match error.kind() {
+        ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument if is_acquire => Some(format!(
+            "write `dlock acquire KEY --for DURATION`, with --try, --wait, --label or --json; its lock is always exclusive; to hold a lock for one command, {RUN_FORMS}"
+        )),
+        ErrorKind::MissingRequiredArgument
+            if format!("{:?}", error.get(ContextKind::InvalidArg)).contains("--at-least") =>
+        {
+            None
+        }
         ErrorKind::InvalidSubcommand => subcommand_hint(typed(error, ContextKind::InvalidSubcommand)?),
         ErrorKind::UnknownArgument => {
             let argument = typed(error, ContextKind::InvalidArg)?;
@@ -61,12 +70,12 @@ const RUN_FORMS: &str = "write `dlock run [OPTIONS] KEY -- COMMAND…` or `dlock
 
 fn subcommand_hint(typed: &str) -> Option<String> {
     let advice = match typed {
-        "unlock" | "release" | "rm" | "remove" | "delete" | "clear" | "kill" | "steal" => {
+        "unlock" | "rm" | "remove" | "delete" | "clear" | "kill" | "steal" => {
             "`dlock run` releases its lock automatically, and `dlock break KEY` takes a lock away from its holder"
         }
         "status" | "info" | "inspect" | "get" | "who" => "`dlock show KEY` shows one lock, and `dlock ls` lists all",
         "list" | "ps" | "locks" => "`dlock ls` lists all locks",
-        "lock" | "acquire" | "exec" | "hold" | "with" => RUN_FORMS,
+        "lock" | "exec" | "hold" | "with" => RUN_FORMS,
         "version" => "write `dlock --version`",
         _ if typed.contains("://") => return Some(URL_HINT.to_owned()),
         _ if typed.contains('/') => return Some(format!("dlock locks a key in a store, and not a file; {RUN_FORMS}")),

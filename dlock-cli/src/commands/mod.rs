@@ -3,6 +3,7 @@
 mod bench;
 mod break_lock;
 mod check;
+mod deadlocks;
 mod doctor;
 mod init;
 mod ls;
@@ -10,6 +11,7 @@ mod manual;
 #[cfg(unix)]
 mod run;
 mod show;
+mod ticket;
 
 use crate::cli::{Cli, Command};
 use crate::exit::{CONFIG, Failure, UNAVAILABLE, USAGE};
@@ -40,6 +42,10 @@ async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Run(_) => {
             Err(Failure::new(USAGE, "`dlock run` does not work on this system: it needs Unix process groups"))
         }
+        Command::Acquire(args) => ticket::acquire(&store, args).await,
+        Command::Renew { ticket, time } => ticket::renew(&store, &ticket, time).await,
+        Command::Release { ticket } => ticket::release(&store, &ticket).await,
+        Command::Deadlocks { json } => deadlocks::deadlocks(&store, json).await,
         Command::Ls { begin, json } => ls::ls(&store, &begin, json).await,
         Command::Show { key, json, quiet } => {
             show::show(&environment::with_own_prefix(store, &key), &key, json, quiet).await

@@ -28,6 +28,8 @@ fn as_text(info: &LockInfo) -> String {
     let mut text = String::new();
     for holder in &info.holders {
         let facts = [
+            holder.is_finished_job().then(|| "the job has finished".to_owned()),
+            holder.is_ticket().then(|| "kept for a ticket".to_owned()),
             holder.mode.map(|mode| mode.to_string()),
             holder.since.map(|_| format!("since {}", text::ago(holder.since))),
             holder.remaining.map(|left| format!("lease ends in {}", text::rounded(left))),

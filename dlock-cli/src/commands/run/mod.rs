@@ -9,7 +9,7 @@ use crate::signals::Signals;
 use crate::supervisor::{self, Settings};
 use crate::{messages, store, text};
 use acquire::Acquired;
-use dlocks::{Clock, ErrorKind, Lock, LockGuard, Locks, LostCause};
+use dlocks::{Clock, ErrorKind, Lock, LockGuard, Locks, LostCause, Moment};
 use hold::{Hold, Outcome};
 use std::process::ExitCode;
 use std::time::Duration;
@@ -45,7 +45,11 @@ async fn run_under_lock(store: &StoreArgs, args: &RunArgs, signals: &mut Signals
         locks = acquire::connect(store, &label, wait_until) => locks?,
         number = signals.next() => return Ok(exit::of_signal(number)),
     };
-    let lock = acquire::lock(&locks, args, wait_until);
+    let mut lock = acquire::lock(&locks, args, wait_until);
+    let parked_for = args.at_least.filter(|_| args.exit_early && locks.backend().can_park());
+    if let Some(least) = parked_for {
+        lock = lock.at_least(least);
+    }
     let settings = settings(&lock, args)?;
     if args.verbose {
         let prefix = store.prefix.as_ref().map_or_else(String::new, |prefix| format!(" with the prefix {prefix:?}"));
@@ -82,13 +86,19 @@ async fn run_under_lock(store: &StoreArgs, args: &RunArgs, signals: &mut Signals
     let Outcome { status, has_started, was_told_to_end } = match hold.run_command(signals).await {
         Ok(outcome) => outcome,
         Err(failure) => {
+            guard.cancel_at_least();
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, guard.release()).await;
             return Err(failure);
         }
     };
     // Release the lock at once if the command did not start, or if a termination signal has arrived.
-    if let Some(least) = args.at_least.filter(|least| has_started && !was_told_to_end && clock.now() < started + *least)
-    {
+    let keeps = has_started && !was_told_to_end && (status == 0 || !args.release_on_failure);
+    if !keeps {
+        guard.cancel_at_least();
+    }
+    let least = args.at_least.filter(|least| keeps && clock.now() < started + *least);
+    let kept_until = least.filter(|_| parked_for.is_some()).map(|least| started + least);
+    if let Some(least) = least.filter(|_| parked_for.is_none()) {
         if args.verbose {
             let left = text::duration((started + least).since(clock.now()));
             messages::queue(&format!("keeping the lock for another {left} because of --at-least"));
@@ -107,18 +117,12 @@ async fn run_under_lock(store: &StoreArgs, args: &RunArgs, signals: &mut Signals
             }
         }
     }
-    release(&locks, guard, args, signals).await.map(|()| status)
+    release(&locks, guard, args, kept_until, signals).await.map(|()| status)
 }
 
 /// Warns about options that can't do what the user evidently wants.
 fn warn(store: &StoreArgs, args: &RunArgs) -> Result<(), Failure> {
-    if store::given_url(store)?.is_none() {
-        let url = store::url(store)?;
-        print_message(&format!(
-            "no --url, --url-file or DLOCK_URL: this lock only excludes processes of this user on this machine ({url}); \
-             name the store to silence this notice"
-        ));
-    }
+    store::note_private_store(store)?;
     if args
         .at_least
         .is_some_and(|least| !least.is_zero() && !args.try_once && args.wait.is_none_or(|wait| wait >= least))
@@ -130,8 +134,14 @@ fn warn(store: &StoreArgs, args: &RunArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Releases the lock after the job has ended. Fails only if the lock turns out to be lost.
-async fn release(locks: &Locks, guard: LockGuard, args: &RunArgs, signals: &mut Signals) -> Result<(), Failure> {
+/// Releases the lock after the job has ended, or leaves it in the store until `kept_until`. Fails only if the lock turns out to be lost.
+async fn release(
+    locks: &Locks,
+    guard: LockGuard,
+    args: &RunArgs,
+    kept_until: Option<Moment>,
+    signals: &mut Signals,
+) -> Result<(), Failure> {
     let key = &args.key;
     let release = async {
         let released = guard.release().await;
@@ -148,7 +158,13 @@ async fn release(locks: &Locks, guard: LockGuard, args: &RunArgs, signals: &mut 
         }
         // The command finished while the lock was held, so a failed release does not change the exit status.
         Some(Err(error)) => messages::queue(&format!("{}; the lock is free after its TTL", error.chain())),
-        Some(Ok(())) if args.verbose => messages::queue(&format!("released the lock {key:?}")),
+        Some(Ok(())) if args.verbose => messages::queue(&match kept_until {
+            Some(until) => format!(
+                "the store keeps the lock {key:?} for another {}",
+                text::duration(until.since(locks.clock().now()))
+            ),
+            None => format!("released the lock {key:?}"),
+        }),
         Some(Ok(())) => {}
     }
     Ok(())

@@ -1,0 +1,139 @@
+//! Tests locks that the store keeps after `dlock` has exited: `run --exit-early`, and tickets.
+#![cfg(unix)]
+#![allow(clippy::unwrap_used)]
+
+mod common;
+
+use common::{SOON, TestStore, stderr, wait_for_exit};
+use std::process::{Output, Stdio};
+use std::time::{Duration, Instant};
+
+fn stdout(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stdout).into_owned()
+}
+
+/// Runs `check` on all stores at the same time.
+fn on_all_stores(check: impl Fn(&TestStore) + Sync) {
+    let check = &check;
+    std::thread::scope(|scope| TestStore::all().into_iter().for_each(|store| drop(scope.spawn(move || check(&store)))));
+}
+
+#[test]
+fn job_that_three_machines_start_two_seconds_apart_runs_once() {
+    on_all_stores(|store| {
+        let least = if store.name == "zk" { "1s" } else { "10m" };
+        let job = |key, flags: &[&str], line| {
+            store.output(&[&["run", "--try", "--at-least", least, "--exit-early"], flags, &[key, "-c", line]].concat())
+        };
+        let started = Instant::now();
+        let first = job("nightly", &[], "echo ran >> $J");
+        assert_eq!((first.status.code(), stderr(&first)), (Some(0), String::new()), "{}", store.name);
+        if store.name == "zk" {
+            return assert!(started.elapsed() >= Duration::from_secs(1), "dlock has not waited");
+        }
+        for _ in 0..2 {
+            std::thread::sleep(Duration::from_secs(2));
+            assert_eq!(job("nightly", &[], "echo ran >> $J").status.code(), Some(75), "{}", store.name);
+        }
+        assert_eq!(store.journal(), "ran\n", "{}", store.name);
+        assert!(stdout(&store.output(&["show", "nightly"])).contains("the job has finished"), "{}", store.name);
+
+        assert_eq!(job("retried", &["--release-on-failure"], "exit 3").status.code(), Some(3));
+        assert_eq!(job("retried", &[], "exit 4").status.code(), Some(4), "{}", store.name);
+        assert_eq!(job("retried", &[], "true").status.code(), Some(75), "{}", store.name);
+    });
+}
+
+#[test]
+fn pipeline_holds_a_lock_across_its_steps() {
+    on_all_stores(|store| {
+        let status = |arguments: &[&str]| store.output(arguments).status.code().unwrap();
+        let acquired = store.output(&["--prefix", "ci", "acquire", "deploy prod", "--for", "10m"]);
+        if store.name == "zk" {
+            return assert!(
+                acquired.status.code() == Some(78) && stderr(&acquired).contains("no tickets"),
+                "{acquired:?}"
+            );
+        }
+        // The text keeps its line feed, as it does in a file.
+        let ticket = stdout(&acquired);
+        assert!(acquired.status.success() && ticket.starts_with("dlock1.ci/deploy"), "{}: {acquired:?}", store.name);
+        assert_eq!(status(&["acquire", "ci/deploy prod", "--for", "1m", "--try"]), 75, "{}", store.name);
+        assert_eq!(status(&["renew", &ticket, "--for", "20m"]), 0, "{}", store.name);
+        assert_eq!(status(&["--prefix", "other", "release", &ticket]), 64, "{}", store.name);
+        assert!(stdout(&store.output(&["show", "ci/deploy prod"])).contains("kept for a ticket"), "{}", store.name);
+
+        let mut next = store.dlock(&["acquire", "ci/deploy prod", "--for", "1m", "--json"]);
+        let next = next.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        store.wait_for_waiter("ci/deploy prod");
+        assert_eq!(status(&["--prefix", "ci", "release", &ticket]), 0, "{}", store.name);
+        let next: serde_json::Value = serde_json::from_slice(&next.wait_with_output().unwrap().stdout).unwrap();
+        assert!(next["token"].as_u64().unwrap() > ticket.parse::<dlocks::Ticket>().unwrap().token().0);
+        assert_eq!(status(&["release", &ticket]), 76, "{}", store.name);
+        assert_eq!(status(&["renew", &ticket, "--for", "1m"]), 76, "{}", store.name);
+        assert_eq!(status(&["release", next["ticket"].as_str().unwrap()]), 0, "{}", store.name);
+        assert_eq!(status(&["show", "-q", "ci/deploy prod"]), 1, "{}", store.name);
+    });
+}
+
+#[test]
+fn acquire_that_is_stopped_or_cannot_print_leaves_nothing() {
+    let store = TestStore::redis();
+    let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+    let failed = store.dlock(&["acquire", "k", "--for", "10m"]).stdout(full).output().unwrap();
+    assert!(stderr(&failed).contains("released the lock"), "{failed:?}");
+    assert!(store.output(&["acquire", "k", "--for", "10m", "--try"]).status.success());
+
+    let waiter = store.detached(&["acquire", "k", "--for", "10m"]).stderr(Stdio::piped()).spawn().unwrap();
+    store.wait_for_waiter("k");
+    rustix::process::kill_process(rustix::process::Pid::from_child(&waiter), rustix::process::Signal::TERM).unwrap();
+    assert_eq!(wait_for_exit(waiter, SOON).0, Some(143));
+    assert!(!stdout(&store.output(&["show", "k"])).contains("waits"));
+}
+
+#[test]
+fn wrong_arguments_get_a_hint() {
+    let store = TestStore::local();
+    for (arguments, hint) in [
+        (&["acquire", "k"][..], "--for DURATION"),
+        (&["acquire", "k", "--for", "25h"], "1s to 24h"),
+        (&["release", "k"], "dlock break KEY"),
+        (&["release", ""], "the ticket is empty"),
+        (&["renew", "dlock1.k.17.0123", "--for", "1m"], "cut off"),
+        (&["run", "--exit-early", "k", "--", "true"], "--at-least"),
+        (&["run", "--try", "--at-least", "25h", "--exit-early", "k", "--", "true"], "1day"),
+    ] {
+        let output = store.output(arguments);
+        assert!(output.status.code() == Some(64) && stderr(&output).contains(hint), "{arguments:?}: {output:?}");
+    }
+}
+
+#[tokio::test]
+async fn deadlocks_prints_a_cycle_whose_scopes_are_not_polled() {
+    let store = TestStore::redis();
+    assert!(store.output(&["deadlocks"]).status.success());
+    let locks = dlocks::connect(&format!("{}?own_thread=true&prefix=shop", store.url.split('?').next().unwrap()))
+        .await
+        .unwrap();
+    let scopes = [locks.scope(), locks.scope()];
+    let _held = [scopes[0].acquire("a").await.unwrap(), scopes[1].acquire("b").await.unwrap()];
+    let mut waits = [Box::pin(scopes[0].acquire("b")), Box::pin(scopes[1].acquire("a"))];
+    // Each scope is polled until it has announced its wait, and so never gets to read the cycle.
+    for (announced, wait) in waits.iter_mut().enumerate() {
+        let count = async || {
+            let all: Vec<_> = futures_util::StreamExt::collect(locks.list("dlock-waits/")).await;
+            all.into_iter().map(|info| info.unwrap().holders.len()).sum::<usize>()
+        };
+        while count().await == announced {
+            assert!(futures_util::poll!(wait.as_mut()).is_pending());
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+    let text = store.output(&["deadlocks"]);
+    assert_eq!((text.status.code(), stdout(&text).lines().count()), (Some(1), 1), "{text:?}");
+    assert!(stdout(&text).contains("waits for \"a\"") && stdout(&text).contains("waits for \"b\""), "{text:?}");
+    assert!(stdout(&text).contains("prefix \"shop\""), "{text:?}");
+    let json: serde_json::Value =
+        serde_json::from_slice(&store.output(&["--prefix", "shop", "deadlocks", "--json"]).stdout).unwrap();
+    assert_eq!(json["waits"].as_array().unwrap().len(), 2);
+}
