@@ -15,3 +15,7 @@ struct Fencing;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/GETTING-STARTED.md")]
 struct GettingStarted;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/PATTERNS.md")]
+struct Patterns;
