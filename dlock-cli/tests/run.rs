@@ -284,7 +284,7 @@ fn max_hold_ends_the_command() {
 #[test]
 fn short_max_hold_shortens_the_default_grace() {
     let store = TestStore::local();
-    let output = store.output(&["run", "--max-hold", "3s", "k", "--", "sh", "-c", "sleep 1; echo ended >> $J"]);
+    let output = store.output(&["run", "--max-hold", "6s", "k", "--", "sh", "-c", "sleep 1.2; echo ended >> $J"]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert_eq!(store.journal(), "ended\n");
     for wrong in

@@ -8,6 +8,21 @@ async fn connect(url: &str) -> Result<Locks, Error> {
     Registry::new().with(dlock_etcd::driver()).connect(url).await
 }
 
+/// Creates the users `root` and `app`. `app` may only use the keys of the locks.
+fn enable_users(server: &EtcdServer) {
+    for words in [
+        "user add root:hunter1",
+        "user grant-role root root",
+        "user add app:hunter2",
+        "role add locks",
+        "role grant-permission --prefix=true locks readwrite dlock/",
+        "user grant-role app locks",
+        "auth enable",
+    ] {
+        server.ctl(&words.split(' ').collect::<Vec<_>>());
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn server_needs_a_certificate_of_the_given_authority() {
     let server = EtcdServer::start_with(&EtcdOptions { tls: true, ..EtcdOptions::default() });
@@ -32,24 +47,16 @@ async fn server_needs_a_certificate_of_the_given_authority() {
 #[tokio::test(flavor = "multi_thread")]
 async fn user_needs_its_password_and_only_the_keys_under_the_prefix() {
     let server = EtcdServer::start();
-    for words in [
-        "user add root:hunter1",
-        "user grant-role root root",
-        "user add app:hunter2",
-        "role add locks",
-        "role grant-permission --prefix=true locks readwrite dlock/",
-        "user grant-role app locks",
-        "auth enable",
-    ] {
-        server.ctl(&words.split(' ').collect::<Vec<_>>());
-    }
+    enable_users(&server);
     let at = server.url().replace("etcd://", "");
     let locks = connect(&format!("etcd://app:hunter2@{at}")).await.unwrap();
-    let guard = locks.lock("k").ttl(std::time::Duration::from_secs(1)).acquire().await.unwrap();
+    let short = locks.lock("short").ttl(std::time::Duration::from_secs(1)).acquire().await.unwrap();
+    let guard = locks.lock("k").acquire().await.unwrap();
     let waiting = tokio::spawn(locks.lock("k").acquire());
     tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
     // The user has all permissions that a session needs.
-    assert!(guard.is_valid());
+    assert!(short.is_valid());
+    short.release().await.unwrap();
     // After a restart, the server no longer accepts the auth tokens that it issued before.
     let server = tokio::task::spawn_blocking(move || {
         let mut server = server;
@@ -81,17 +88,7 @@ async fn user_needs_its_password_and_only_the_keys_under_the_prefix() {
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_holder_keeps_its_lock_when_a_user_is_added() {
     let server = EtcdServer::start_with(&EtcdOptions { jwt: true, ..EtcdOptions::default() });
-    for words in [
-        "user add root:hunter1",
-        "user grant-role root root",
-        "user add app:hunter2",
-        "role add locks",
-        "role grant-permission --prefix=true locks readwrite dlock/",
-        "user grant-role app locks",
-        "auth enable",
-    ] {
-        server.ctl(&words.split(' ').collect::<Vec<_>>());
-    }
+    enable_users(&server);
     let locks = connect(&server.url().replace("etcd://", "etcd://app:hunter2@")).await.unwrap();
     let guard = locks.lock("k").ttl(std::time::Duration::from_secs(5)).acquire().await.unwrap();
     let mut until = guard.renewed(guard.valid_until()).await;

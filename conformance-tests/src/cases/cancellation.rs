@@ -69,7 +69,8 @@ async fn dropped_acquire_leaves_nothing(context: CaseContext) {
             release(&lease).await;
         }
         let next = two.lock(&key).wait_at_most(PATIENCE).acquire();
-        let guard = in_time(context.hand_over_limit(), "the lock is free after a call was dropped", next).await;
+        // The lock may first go to the dropped call, and then from there to this one.
+        let guard = in_time(2 * context.hand_over_limit(), "the lock is free after a call was dropped", next).await;
         guard.expect("acquire").release().await.expect("release");
     }
     // A call sends no request before its future is polled.

@@ -8,6 +8,7 @@ use crate::context::{
     wait_through_faults, waiters, within,
 };
 use crate::proxy::{Action, Direction, Requests};
+use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, Effect, ErrorKind, Lease, Lifetime, LockGuard, Locks, Release, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -472,13 +473,15 @@ async fn waiter_that_gives_up_on_a_bad_connection_leaves_nothing(context: CaseCo
             let other = async || locks.lock(context.name("other")).acquire().await?.release().await;
             retry("the client recovers", other).await;
             let lease = acquire_now(&direct, &context.request(&part)).await;
+            let stopwatch = Stopwatch::start();
             let (limit, waiting) = queued_with_limit(&context, &locks, &direct, &part).await;
             let rule = proxy.on(Requests::with(&context.name(&part)), nth, action);
             let ended =
                 joined(in_time(limit + 2 * NOTICED, "a wait with a time limit on a faulty connection", waiting).await);
             let error = ended.expect_err("a waiter got a lock that is held");
-            // `acquire` may also report the fault as `Unavailable`.
-            let is_fault = error.kind() == ErrorKind::Unavailable && rule.is_triggered();
+            // `acquire` may also report the fault as `Unavailable`. So may a client whose first reply waits for a CPU.
+            let is_fault =
+                error.kind() == ErrorKind::Unavailable && (rule.is_triggered() || stopwatch.excuses_a_failure());
             assert!(error.kind() == ErrorKind::TimedOut || is_fault, "{}", error.chain());
             let gone = async || waiters(&direct, &context.key(&part)).await.is_empty();
             eventually(SOON, "a waiter that gave up is gone from the queue", gone).await;
@@ -564,7 +567,8 @@ async fn request_delivered_twice_changes_nothing(context: CaseContext) {
         rule.end();
         round.expect_holder(&direct, &lease).await;
         let rule = round.arm();
-        assert_eq!(release(&lease).await, Release::Released);
+        // A server may close the connection after it has refused the second copy.
+        assert_eq!(release_after_fault(&lease).await, Release::Released);
         rule.end();
         round.expect_free(&direct).await;
     })

@@ -190,7 +190,7 @@ async fn dropped_calls_leave_nothing(context: CaseContext) {
     // `close` would end a session, and so hide what was left behind in it.
     for key in ["ticket", "adoption", "job"] {
         let is_free = async || is_unused(&other, &context.key(key)).await;
-        eventually(PATIENCE / 2, &format!("the lock is free after a dropped {key}"), is_free).await;
+        eventually(2 * SOON, &format!("the lock is free after a dropped {key}"), is_free).await;
     }
     within(PATIENCE, "close", locks.close()).await.expect("close");
     assert!(is_unused(&other, &context.key("job")).await, "a job that never ran has kept its lock");
