@@ -116,9 +116,18 @@ fn child_can_not_use_or_harm_the_client_of_its_parent(url: &str) {
     parent.block_on(guard.release()).unwrap();
 }
 
+/// A generator in the process would continue with the same numbers in each worker.
+fn workers_draw_different_ids() {
+    let draw = |_: &str| format!("{} {}", dlock_core::backend::random_id(), dlock_core::HolderId::random());
+    draw("");
+    let [one, other] = [(); 2].map(|()| Worker::fork(|| draw).ask("next"));
+    assert!(one.split(' ').zip(other.split(' ')).all(|(one, other)| one != other), "{one}, and {other}");
+}
+
 /// One test, because a fork while another test's thread holds a mutex would block the child.
 #[test]
 fn forked_workers_have_their_own_clients() {
+    workers_draw_different_ids();
     let folder = tempfile::tempdir().unwrap();
     let (redis, postgres, mariadb) = (RedisServer::start(), PostgresServer::start(), MariaDbServer::start());
     let create = |url: String| format!("{url}{}create=true", if url.contains('?') { '&' } else { '?' });
