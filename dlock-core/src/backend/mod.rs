@@ -20,6 +20,7 @@ pub(crate) mod request;
 pub(crate) mod standing;
 
 pub use crate::connect::registry::Driver;
+pub use crate::connect::retry::retry_connect;
 pub use crate::connect::url::Host;
 pub use crate::time::backoff::backoff;
 pub use crate::types::mutex::locked;

@@ -194,7 +194,9 @@ impl Driver {
         for (written, value) in &given.params {
             let folded = fold(written);
             let is_own = self.parameters.contains(&written.as_str());
-            let alias = self.aliases.iter().find(|(alias, _)| !is_own && fold(alias) == folded);
+            // Without TLS, the name of a TLS parameter is free for another meaning.
+            let is_free = TLS_PARAMETERS.contains(&written.as_str()) && tls.is_some_and(|tls| tls.plain == url.scheme);
+            let alias = self.aliases.iter().find(|(alias, _)| (!is_own || is_free) && fold(alias) == folded);
             let name = alias.map_or(written.as_str(), |(_, name)| name);
             if let Some(tls) = tls.filter(|tls| tls.plain == url.scheme && TLS_PARAMETERS.contains(&name)) {
                 return Err(tls.needed_by(written));

@@ -11,6 +11,7 @@ mod files;
 pub mod input;
 mod parse;
 pub(crate) mod registry;
+pub(crate) mod retry;
 mod schemes;
 mod spelling;
 #[cfg(feature = "tls")]

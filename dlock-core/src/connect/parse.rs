@@ -68,6 +68,9 @@ fn parse(text: &str) -> Result<StoreUrl> {
     }
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let mut url = StoreUrl { scheme: scheme.to_ascii_lowercase(), ..StoreUrl::default() };
+    // The ARN of a DynamoDB table has colons, so it is read as the path.
+    let rest =
+        rest.strip_prefix("//").filter(|rest| url.scheme == "dynamodb" && rest.starts_with("arn:aws")).unwrap_or(rest);
     let path = match rest.strip_prefix("//") {
         None => rest,
         Some(rest) => read_servers(&mut url, rest)?,

@@ -86,6 +86,12 @@ impl Registry {
         if let Some(op_timeout) = settings.op_timeout {
             settings.url.set_param("op_timeout", humantime::format_duration(op_timeout).to_string());
         }
+        // These stores test their rights while they connect, and a policy may limit the rights to the prefix.
+        let tests_rights =
+            ["dynamodb", "s3", "gs", "az"].contains(&super::schemes::canonical(settings.url.scheme()).as_str());
+        if let Some(prefix) = settings.prefix.clone().filter(|_| tests_rights) {
+            settings.url.set_param("prefix", prefix);
+        }
         let runtime = match own_thread {
             Some(runtime) => runtime,
             None if settings.own_thread == Some(true) => ClientRuntime::own_thread()?,

@@ -1,0 +1,68 @@
+//! [`retry_connect`]: repeats a first connection that fails for a passing reason.
+
+use crate::{Clock, Error, Moment, Result, backoff};
+
+/// How often a connection is tried if the store does not say that the failure is temporary. The address may be wrong, and the user
+/// should not have to wait for that message.
+const QUICK_TRIES: usize = 3;
+
+/// Repeats `attempt` after an [`Unavailable`](crate::ErrorKind::Unavailable) error. If `is_temporary` holds for the error, for example
+/// because the cluster is electing a leader, the attempts go on until shortly before `answer_by`. Otherwise, there are three attempts.
+///
+/// `attempt` must be safe to repeat, and needs its own time limit.
+///
+/// # Cancel safety
+/// Cancel-safe if `attempt` is.
+///
+/// # Errors
+/// The error of the last attempt.
+pub async fn retry_connect<T, F: Future<Output = Result<T>>>(
+    clock: &Clock,
+    answer_by: Moment,
+    is_temporary: impl Fn(&Error) -> bool,
+    mut attempt: impl FnMut() -> F,
+) -> Result<T> {
+    // Leave time for the last attempt, so that the caller gets the store's error instead of a timeout.
+    let last_try = clock.now() + answer_by.since(clock.now()) / 10 * 9;
+    let mut pauses = backoff();
+    let mut quick_tries = 0;
+    loop {
+        let error = match attempt().await {
+            Err(error) if error.is_retryable() => error,
+            result => return result,
+        };
+        quick_tries += usize::from(!is_temporary(&error));
+        if quick_tries == QUICK_TRIES || clock.now() >= last_try {
+            return Err(error);
+        }
+        tracing::debug!(error = %error.chain(), "could not connect; trying again");
+        clock.sleep_until(last_try.min(clock.now() + pauses.next().unwrap_or_default())).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ErrorKind;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn only_temporary_errors_are_retried_until_the_time_is_up() {
+        let clock = Clock::system();
+        for (kind, is_temporary, seconds, expected) in [
+            (ErrorKind::Unavailable, true, 600, 5),
+            (ErrorKind::Unavailable, true, 0, 1),
+            (ErrorKind::Unavailable, false, 600, QUICK_TRIES),
+            (ErrorKind::Unauthorized, true, 600, 1),
+        ] {
+            let mut tries = 0;
+            let attempt = || {
+                tries += 1;
+                std::future::ready(if tries == 5 { Ok(()) } else { Err(Error::new(kind, "no leader")) })
+            };
+            let answer_by = clock.now() + Duration::from_secs(seconds);
+            let result = retry_connect(&clock, answer_by, |_| is_temporary, attempt).await;
+            assert_eq!((tries, result.is_ok()), (expected, expected == 5), "{kind:?}");
+        }
+    }
+}
