@@ -1,16 +1,18 @@
 //! [`HttpClient`]: sends requests over pooled connections.
 
-use crate::error::{from_http, no_answer};
+use crate::connector::{Connector, ProxyError, is_forwarded};
+use crate::error::{PROXY_LOGIN, from_http, no_answer};
+use crate::proxy::Proxy;
 use crate::reply::Reply;
-use crate::tls::{Tls, add_tls};
+use crate::tls::{Tls, TlsSettings};
 use dlock_core::input::TlsOptions;
 use dlock_core::{Clock, Moment, Result, locked};
-use http::{Request, Response};
+use http::header::PROXY_AUTHORIZATION;
+use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use std::fmt;
 use std::sync::Mutex;
@@ -18,21 +20,19 @@ use std::time::Duration;
 
 /// Sends HTTP/1.1 requests over reused connections.
 pub struct HttpClient {
-    connector: HttpsConnector<HttpConnector>,
+    tls: TlsSettings,
+    proxy: Proxy,
+    headers: HeaderMap,
     clock: Clock,
     pool: Mutex<Pool>,
 }
 
 struct Pool {
-    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
     /// When the most recent reply arrived. Initially, this is the pool's creation time.
     last_reply: Moment,
 }
 
-/// The time limit for connecting. It is short, so that an unreachable server is detected quickly.
-const CONNECT: Duration = Duration::from_secs(2);
-/// The idle time before the first TCP keepalive probe. Also used as the interval between probes.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// The client closes idle connections after this time, because many proxies silently drop connections that are idle for a minute.
 const IDLE: Duration = Duration::from_secs(50);
 /// A connection is considered dead only if the client has waited at least this long for a reply.
@@ -52,21 +52,31 @@ impl HttpClient {
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if no authority is given and the operating system has none.
     pub fn with_options(tls: Option<&TlsOptions>) -> Result<Self> {
-        let mut connector = HttpConnector::new();
-        connector.enforce_http(false);
-        connector.set_nodelay(true);
-        connector.set_connect_timeout(Some(CONNECT));
-        connector.set_keepalive(Some(KEEP_ALIVE));
-        connector.set_keepalive_interval(Some(KEEP_ALIVE));
-        let connector = add_tls(connector, tls)?;
+        let tls = TlsSettings::new(tls)?;
+        let proxy = Proxy::default();
         let clock = Clock::system();
-        let pool = Mutex::new(Pool::new(&connector, clock.now()));
-        Ok(Self { connector, clock, pool })
+        let pool = Mutex::new(Pool::new(&tls, &proxy, clock.now()));
+        Ok(Self { tls, proxy, headers: HeaderMap::new(), clock, pool })
+    }
+
+    /// Sends requests through a proxy. By default, the client uses none, whatever the environment says.
+    #[must_use]
+    pub fn with_proxy(mut self, proxy: Proxy) -> Self {
+        self.proxy = proxy;
+        self.reconnect();
+        self
+    }
+
+    /// Adds these headers to each request. A name may have several values. A request's own headers replace those of the same name.
+    #[must_use]
+    pub fn with_headers(mut self, headers: HeaderMap) -> Self {
+        self.headers = headers;
+        self
     }
 
     /// Makes the next requests open new connections. Call this if the server's address may have changed.
     pub fn reconnect(&self) {
-        *locked(&self.pool) = Pool::new(&self.connector, self.clock.now());
+        *locked(&self.pool) = Pool::new(&self.tls, &self.proxy, self.clock.now());
     }
 
     /// Sends a request, and returns the complete reply, even if its status reports an error.
@@ -121,7 +131,13 @@ impl HttpClient {
 
     /// Sends a request, and waits for the headers of the reply. Also returns two local times: when the request was sent, and when the
     /// headers arrived.
-    async fn open(&self, request: Request<Bytes>) -> Result<(Response<Incoming>, Moment, Moment)> {
+    async fn open(&self, mut request: Request<Bytes>) -> Result<(Response<Incoming>, Moment, Moment)> {
+        let own = std::mem::replace(request.headers_mut(), self.headers.clone());
+        request.headers_mut().extend(own);
+        let forwarder = self.proxy.of(request.uri()).filter(|proxy| is_forwarded(request.uri(), proxy));
+        if let Some(login) = forwarder.as_ref().and_then(|proxy| proxy.basic_auth()) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, login.clone());
+        }
         let mut pending = PendingRequest { client: self, sent: self.clock.now(), is_done: false };
         let response = locked(&self.pool).client.request(request.map(Full::new));
         let response = response.await.map_err(|error| {
@@ -132,15 +148,18 @@ impl HttpClient {
         pending.is_done = true;
         let response = response?;
         locked(&self.pool).last_reply = received;
+        if let Some(proxy) = forwarder.filter(|_| response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED) {
+            return Err(from_http(ProxyError::new(&proxy, PROXY_LOGIN), false));
+        }
         Ok((response, pending.sent, received))
     }
 }
 
 impl Pool {
-    fn new(connector: &HttpsConnector<HttpConnector>, now: Moment) -> Self {
+    fn new(tls: &TlsSettings, proxy: &Proxy, now: Moment) -> Self {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE);
-        Self { client: builder.build(connector.clone()), last_reply: now }
+        Self { client: builder.build(tls.wrap(Connector { proxy: proxy.clone() })), last_reply: now }
     }
 }
 
@@ -162,7 +181,7 @@ impl Drop for PendingRequest<'_> {
         let mut pool = locked(&client.pool);
         if pool.last_reply <= *sent {
             tracing::debug!("the server is silent; connecting again");
-            *pool = Pool::new(&client.connector, now);
+            *pool = Pool::new(&client.tls, &client.proxy, now);
         }
     }
 }

@@ -3,7 +3,7 @@
 use dlock_core::input::TlsOptions;
 use dlock_core::{Error, Result};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::HttpConnector;
+use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use std::fmt;
 use std::sync::Arc;
@@ -56,14 +56,28 @@ fn describe(setting: &str, file: Option<&String>) -> String {
     file.map_or_else(|| format!("the {setting} data"), |file| format!("the {setting} file {file}"))
 }
 
-/// If `tls` is `None`, the client trusts no certificate, so `https` connections fail.
-pub(crate) fn add_tls(connector: HttpConnector, tls: Option<&TlsOptions>) -> Result<HttpsConnector<HttpConnector>> {
-    let config = tls.map_or_else(trusting_nobody, TlsOptions::client_config)?;
-    let mut builder = HttpsConnectorBuilder::new().with_tls_config(config).https_or_http();
-    if let Some((tls, domain)) = tls.and_then(|tls| Some((tls, tls.domain()?))) {
-        builder = builder.with_server_name_resolver(FixedServerNameResolver::new(tls.server_name(domain)?));
+/// TLS settings that are ready for use.
+pub(crate) struct TlsSettings {
+    config: ClientConfig,
+    /// The name in the server's certificate, if it differs from the host name.
+    name: Option<ServerName<'static>>,
+}
+
+impl TlsSettings {
+    /// If `tls` is `None`, the client trusts no certificate, so `https` connections fail.
+    pub(crate) fn new(tls: Option<&TlsOptions>) -> Result<Self> {
+        let config = tls.map_or_else(trusting_nobody, TlsOptions::client_config)?;
+        let name = tls.and_then(|tls| Some(tls.server_name(tls.domain()?))).transpose()?;
+        Ok(Self { config, name })
     }
-    Ok(builder.enable_http1().wrap_connector(connector))
+
+    pub(crate) fn wrap<C>(&self, connector: C) -> HttpsConnector<C> {
+        let mut builder = HttpsConnectorBuilder::new().with_tls_config(self.config.clone()).https_or_http();
+        if let Some(name) = &self.name {
+            builder = builder.with_server_name_resolver(FixedServerNameResolver::new(name.clone()));
+        }
+        builder.enable_http1().wrap_connector(connector)
+    }
 }
 
 fn trusting_nobody() -> Result<ClientConfig> {

@@ -1,6 +1,6 @@
 //! [`AccessToken`] and [`TokenCache`].
 
-use crate::Reply;
+use crate::{Fetched, Reply};
 use dlock_core::{Clock, Error, ErrorKind, Moment, Result, locked};
 use http::StatusCode;
 use serde::Deserialize;
@@ -14,11 +14,24 @@ pub struct AccessToken {
     #[serde(rename = "access_token")]
     text: String,
     /// In seconds.
-    #[serde(rename = "expires_in")]
+    #[serde(rename = "expires_in", deserialize_with = "seconds")]
     lifetime: u64,
 }
 
-/// Stores an access token until it expires.
+/// Some token servers send the number as a string.
+fn seconds<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    let value = serde_json::Value::deserialize(deserializer)?;
+    value.as_u64().or_else(|| value.as_str()?.parse().ok()).ok_or_else(|| serde::de::Error::custom("not a number"))
+}
+
+impl From<AccessToken> for Fetched<String> {
+    fn from(token: AccessToken) -> Self {
+        Self::valid_for(token.text, Duration::from_secs(token.lifetime))
+    }
+}
+
+/// Stores an access token until it expires. A request fetches the next token; [`CredentialCache`](crate::CredentialCache) does so in the
+/// background instead.
 #[derive(Debug, Default)]
 pub struct TokenCache(Mutex<Option<Cached>>);
 
@@ -47,7 +60,8 @@ impl AccessToken {
     /// [`ErrorKind::Unauthorized`] if the server refused to issue a token, and [`ErrorKind::Unavailable`] if the failure is
     /// temporary.
     pub fn from_reply(reply: &Reply) -> Result<Self> {
-        let is_temporary = reply.status.is_server_error() || reply.status == StatusCode::TOO_MANY_REQUESTS;
+        let is_temporary = reply.status.is_server_error()
+            || matches!(reply.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::REQUEST_TIMEOUT);
         let (kind, message) = if is_temporary {
             (ErrorKind::Unavailable, "the token server can't answer now")
         } else {

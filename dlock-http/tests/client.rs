@@ -194,3 +194,97 @@ fn unreadable_certificates_are_refused() {
         assert_eq!(HttpClient::new(Some(&tls)).unwrap_err().kind(), ErrorKind::InvalidConfig, "{tls:?}");
     }
 }
+
+/// A proxy that sends everything to `port`. Returns its own port, and the head of the first request on each connection.
+async fn start_proxy(port: u16) -> (u16, tokio::sync::mpsc::UnboundedReceiver<String>) {
+    let (log, heads) = tokio::sync::mpsc::unbounded_channel();
+    let proxy = start(move |mut client, _| {
+        let log = log.clone();
+        async move {
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(client.read_u8().await.unwrap());
+            }
+            let text = String::from_utf8_lossy(&head).into_owned();
+            log.send(text.clone()).unwrap();
+            // This is "me:se/cret".
+            if !text.contains("Basic bWU6c2UvY3JldA==") {
+                return client.write_all(b"HTTP/1.1 407 No\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+            }
+            let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+            if text.starts_with("CONNECT") {
+                client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+            } else {
+                server.write_all(&head).await.unwrap();
+            }
+            let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+        }
+    });
+    (proxy.await, heads)
+}
+
+fn through(client: HttpClient, proxy: &str) -> HttpClient {
+    client.with_proxy(dlock_http::Proxy::from_url("the proxy", proxy).unwrap())
+}
+
+#[tokio::test]
+async fn plain_request_is_forwarded_by_the_proxy_with_the_extra_headers() {
+    let (proxy, mut heads) = start_proxy(start(|connection, _| serve(connection, OK)).await).await;
+    let headers = ["a", "b"].map(|group| ("group".parse().unwrap(), group.parse().unwrap()));
+    let client = HttpClient::new(None).unwrap().with_headers(headers.into_iter().collect());
+    let client = through(client, &format!("http://me:se%2Fcret@127.0.0.1:{proxy}"));
+    assert_eq!(get(&client, "http://store.invalid/x", LONG).await.unwrap().body, "hi");
+    let head = heads.recv().await.unwrap();
+    assert!(head.starts_with("GET http://store.invalid/x ") && head.contains("group: a\r\ngroup: b\r\n"), "{head}");
+}
+
+#[tokio::test]
+async fn tls_goes_through_a_tunnel() {
+    let folder = tempfile::tempdir().unwrap();
+    let files = Certificate::make(folder.path());
+    let certificate = CertificateDer::from_pem_file(&files.certificate).unwrap();
+    let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let config = config.with_single_cert(vec![certificate], PrivateKeyDer::from_pem_file(&files.key).unwrap());
+    let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+    let server = start(move |connection, _| {
+        let accepted = acceptor.accept(connection);
+        async move { serve(accepted.await.unwrap(), OK).await }
+    });
+    let (proxy, mut heads) = start_proxy(server.await).await;
+    let ca = Some(std::fs::read_to_string(&files.certificate).unwrap());
+    let tls = Tls { ca, domain: Some("127.0.0.1".to_owned()), ..Tls::default() };
+    let client = through(HttpClient::new(Some(&tls)).unwrap(), &format!("me:se%2Fcret@127.0.0.1:{proxy}"));
+    assert_eq!(get(&client, "https://store.invalid/x", LONG).await.unwrap().body, "hi");
+    assert!(heads.recv().await.unwrap().starts_with("CONNECT store.invalid:443 "));
+}
+
+#[tokio::test]
+async fn socks_proxy_resolves_the_name() {
+    let proxy = start(|mut client, _| async move {
+        client.read_exact(&mut [0; 3]).await.unwrap();
+        client.write_all(&[5, 0]).await.unwrap();
+        let mut request = [0; 20];
+        client.read_exact(&mut request).await.unwrap();
+        assert_eq!(&request, b"\x05\x01\x00\x03\x0dstore.invalid\x00\x50");
+        client.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
+        serve(client, OK).await;
+    });
+    let client = through(HttpClient::new(None).unwrap(), &format!("socks5://127.0.0.1:{}", proxy.await));
+    assert_eq!(get(&client, "http://store.invalid/x", LONG).await.unwrap().body, "hi");
+}
+
+#[tokio::test]
+async fn errors_name_the_proxy_but_not_its_password() {
+    let closed = dlock_fixtures::free_port();
+    let (proxy, _heads) = start_proxy(closed).await;
+    for (port, kind) in [(proxy, ErrorKind::Unauthorized), (closed, ErrorKind::Unavailable)] {
+        let client = through(HttpClient::new(None).unwrap(), &format!("http://me:hunter2@127.0.0.1:{port}"));
+        for address in ["http://store.invalid/", "https://store.invalid/"] {
+            let error = get(&client, address, LONG).await.unwrap_err();
+            let text = error.chain();
+            assert_eq!((error.kind(), error.effect()), (kind, Effect::NotApplied), "{text}");
+            assert!(text.contains(&format!("the proxy 127.0.0.1:{port}")) && !text.contains("hunter2"), "{text}");
+        }
+    }
+}
