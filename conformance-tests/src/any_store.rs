@@ -2,7 +2,9 @@
 
 use crate::Proxy;
 use async_trait::async_trait;
-use dlock_core::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
+use dlock_core::record::{
+    Change, ClockReading, HandOver, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+};
 use dlock_core::{Capabilities, Clock, Error, ErrorKind, HolderId, LockKey, Moment, Result};
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -161,12 +163,24 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.origin()
     }
 
+    fn expect_turn(&self, key: &LockKey, waiter: &HolderId, record: &Record) -> Option<Duration> {
+        self.0.expect_turn(key, waiter, record)
+    }
+
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<AnyVersion>> {
         self.0.read(key, answer_by).await.map(erase)
     }
 
     async fn swap(&self, change: &Change<AnyVersion>) -> Result<SwapOutcome<AnyVersion>> {
         self.0.swap(&typed(change)).await.map(erase_outcome)
+    }
+
+    fn can_hand_over(&self) -> bool {
+        self.0.can_hand_over()
+    }
+
+    async fn hand_over(&self, change: &Change<AnyVersion>, front: &HandOver) -> Result<Option<Snapshot<AnyVersion>>> {
+        Ok(self.0.hand_over(&typed(change), front).await?.map(erase))
     }
 
     fn max_batch_size(&self) -> usize {
@@ -271,6 +285,10 @@ impl RecordStore for BehindProxy {
 
     fn origin(&self) -> Option<String> {
         self.store.origin()
+    }
+
+    fn expect_turn(&self, key: &LockKey, waiter: &HolderId, record: &Record) -> Option<Duration> {
+        self.store.expect_turn(key, waiter, record)
     }
 
     fn notifier(&self) -> WaiterNotifier {

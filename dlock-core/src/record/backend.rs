@@ -121,11 +121,13 @@ impl<S: RecordStore> RecordBackend<S> {
             // If the queue moves quickly, don't leave the lock unused for a whole poll interval.
             let pause = speed.pause(&snapshot.record, &id, &view, updater.clock.now());
             let reads_early = updater.store.poll_interval().is_some_and(|interval| pause < interval);
+            let at_most = time_left.min(at_most);
+            let woken_within = updater.store.expect_turn(key, &id, &snapshot.record).map(|limit| limit.min(at_most));
             tokio::select! {
                 biased;
                 () = subscription.notified() => {}
-                () = updater.clock.sleep(pause), if reads_early => {}
-                _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), time_left.min(at_most)) => {}
+                () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => {}
+                _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => {}
             }
             snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;
             view = updater.view(key, &snapshot)?;

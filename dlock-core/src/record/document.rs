@@ -108,11 +108,63 @@ struct Format {
     v: u64,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Document<R> {
+#[derive(Serialize)]
+struct Document<'a> {
     v: u64,
     #[serde(flatten)]
-    record: R,
+    record: &'a Record,
+}
+
+/// The document as it is read. With `flatten`, serde would first copy all of it, and take several times as long.
+#[derive(Deserialize)]
+struct ReadDocument {
+    v: u64,
+    last_token: u64,
+    last_exclusive: u64,
+    #[serde(default)]
+    holders: Vec<ReadEntry>,
+    #[serde(default)]
+    queue: Vec<ReadEntry>,
+}
+
+/// A [`Holder`] or a [`Waiter`].
+#[derive(Deserialize)]
+struct ReadEntry {
+    id: HolderId,
+    mode: Mode,
+    ttl_ms: u64,
+    label: String,
+    since: u64,
+    #[serde(default = "one")]
+    tokens: u32,
+    origin: Option<String>,
+    token: Option<u64>,
+    floor: Option<u64>,
+    expires: Option<StoreTime>,
+    alive_until: Option<StoreTime>,
+}
+
+impl ReadEntry {
+    fn entry(self) -> Entry {
+        let Self { id, mode, ttl_ms, label, since, tokens, origin, .. } = self;
+        Entry { id, mode, ttl_ms, label, since, tokens, origin }
+    }
+
+    fn holder(self) -> Option<Holder> {
+        Some(Holder { token: self.token?, floor: self.floor?, expires: self.expires?, entry: self.entry() })
+    }
+
+    fn waiter(self) -> Option<Waiter> {
+        Some(Waiter { alive_until: self.alive_until?, entry: self.entry() })
+    }
+}
+
+impl ReadDocument {
+    fn record(self) -> Option<Record> {
+        let holders = self.holders.into_iter().map(ReadEntry::holder).collect::<Option<_>>()?;
+        let queue = self.queue.into_iter().map(ReadEntry::waiter).collect::<Option<_>>()?;
+        Some(Record { last_token: self.last_token, last_exclusive: self.last_exclusive, holders, queue })
+    }
 }
 
 impl Record {
@@ -133,15 +185,18 @@ impl Record {
                 "the data that the store has under this key is not a lock record; remove the data if it is not needed";
             Error::new(ErrorKind::Corrupt, message).with_source(error)
         };
-        let Format { v } = serde_json::from_slice(bytes).map_err(corrupt)?;
+        let document = serde_json::from_slice::<ReadDocument>(bytes);
+        let v = match &document {
+            Ok(document) => document.v,
+            Err(_) => serde_json::from_slice::<Format>(bytes).map_err(corrupt)?.v,
+        };
         if v > FORMAT {
             let message = format!(
                 "a newer version of dlock wrote this lock record, in format {v}; update this client, which reads up to format {FORMAT}"
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        let document: Document<Record> = serde_json::from_slice(bytes).map_err(corrupt)?;
-        Ok(document.record)
+        document.map_err(corrupt)?.record().ok_or_else(|| corrupt(serde::de::Error::custom("an entry is incomplete")))
     }
 
     /// Whether the lock has no holder and no waiter.
@@ -157,6 +212,12 @@ impl Record {
     /// The holder with this id.
     pub fn holder(&self, id: &HolderId) -> Option<&Holder> {
         self.holders.iter().find(|holder| holder.entry.id == *id)
+    }
+
+    /// The entry directly in front of a waiter: the waiter before it, or the newest holder. `None` if the queue has no such waiter.
+    pub fn in_front_of(&self, waiter: &HolderId) -> Option<&Entry> {
+        let position = self.queue.iter().position(|other| other.entry.id == *waiter)?;
+        self.entries().take(self.holders.len() + position).last().map(|(entry, _)| entry)
     }
 
     /// All holders and waiters, each with its expiry time.

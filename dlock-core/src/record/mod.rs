@@ -45,7 +45,7 @@
 // Source files:
 //
 // - document.rs: `Record` and its JSON
-// - transitions.rs: acquire, renew and remove, as functions of a record
+// - transitions.rs, hand_over.rs: acquire, renew and remove, as functions of a record
 // - store_clock.rs, expiry.rs: the time on the store's clock, and which entries have expired
 // - planner.rs: when a client writes, and when it reads
 // - store.rs, connect.rs: the traits that the author of a store implements
@@ -62,6 +62,7 @@ mod connect;
 mod deprecated;
 mod document;
 mod expiry;
+mod hand_over;
 mod joint_renewals;
 mod lease;
 mod planner;
@@ -81,6 +82,7 @@ pub use connect::Connect;
 pub use deprecated::{HasNew, HasOpen, StoreReading};
 pub use document::{Entry, Holder, Record, Waiter};
 pub use expiry::{ExpiryTracker, ExpiryView};
+pub use hand_over::HandOver;
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};
 pub use polling::{Polling, retry_throttled};
 pub use store::{Change, RecordStore, Snapshot, SwapOutcome};

@@ -1,6 +1,6 @@
 //! [`RecordStore`]: what a store must do to keep lock records.
 
-use super::{ClockReading, MAX_QUEUE, Record, WaiterNotifier};
+use super::{ClockReading, HandOver, MAX_QUEUE, Record, WaiterNotifier};
 use crate::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Wake};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -96,6 +96,26 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// [`Effect::Unknown`](crate::Effect::Unknown) if the record may have been written.
     async fn swap(&self, change: &Change<Self::Version>) -> Result<SwapOutcome<Self::Version>>;
 
+    /// Whether the store implements [`hand_over`](Self::hand_over).
+    fn can_hand_over(&self) -> bool {
+        false
+    }
+
+    /// Like [`swap`](Self::swap), but ignores the version. If the stored text begins with [`HandOver::before`], replaces that part and
+    /// the version in one atomic step. Returns the record as it was then or later, or `None` if nothing was written.
+    ///
+    /// Implement this if the store can change a part of a text. A release then does not conflict with clients that join the queue.
+    ///
+    /// # Errors
+    /// The same errors as `swap`.
+    async fn hand_over(
+        &self,
+        _change: &Change<Self::Version>,
+        _front: &HandOver,
+    ) -> Result<Option<Snapshot<Self::Version>>> {
+        Ok(None)
+    }
+
     /// The maximum number of changes that [`swap_many`](Self::swap_many) sends in one request.
     fn max_batch_size(&self) -> usize {
         1
@@ -148,6 +168,15 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         since: Option<&Self::Version>,
         at_most: Duration,
     ) -> Result<()>;
+
+    /// dlock calls this each time a waiter in the queue of `record` begins to pause. If the [`notifier`](Self::notifier) will probably wake
+    /// this waiter at its turn, return how long it may sleep without that. dlock then neither calls
+    /// [`wait_for_change`](Self::wait_for_change) nor reads early.
+    ///
+    /// Implement this if only some waiters can be woken, for example only those behind a client that sends notifications.
+    fn expect_turn(&self, _key: &LockKey, _waiter: &HolderId, _record: &Record) -> Option<Duration> {
+        None
+    }
 
     /// How long [`wait_for_change`](Self::wait_for_change) usually sleeps. `None` if waiters are usually notified.
     ///

@@ -5,7 +5,7 @@ use super::joint_renewals::JointRenewals;
 use super::renewal_batcher::RenewalBatcher;
 use super::write_order::{Write, WriteOrder};
 use super::{
-    Change, Entry, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan,
+    Change, Entry, ExpiryTracker, ExpiryView, HandOver, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan,
     WaiterNotifier, plan_update,
 };
 use crate::types::mutex::locked;
@@ -212,6 +212,17 @@ impl<S: RecordStore> RecordUpdater<S> {
                 FencingToken(next.last_token).check_range()?;
             }
             let change = Change { key: key.clone(), expected: snapshot.version.clone(), next, granted, answer_by };
+            let may_hand_over =
+                conflicts == 0 && matches!(purpose, Purpose::Release { .. }) && self.store.can_hand_over();
+            if let Some(front) =
+                may_hand_over.then(|| HandOver::between(&snapshot.record, &change.next, &view)).flatten()
+            {
+                match Box::pin(self.hand_over(&change, &front)).await? {
+                    Some(snapshot) => return Ok(Some(Updated { answer, snapshot, view, sent })),
+                    None => conflicts += 1,
+                }
+                continue;
+            }
             let outcome = if std::mem::take(&mut may_batch) && self.renewals.accepts(&change) {
                 self.renewals.swap(change.clone()).await
             } else if is_bulk && change.granted.is_empty() {
@@ -275,6 +286,20 @@ impl<S: RecordStore> RecordUpdater<S> {
                 return if others_write { Ok(None) } else { Err(crowded()) };
             }
         }
+    }
+
+    async fn hand_over(
+        self: &Arc<Self>,
+        change: &Change<S::Version>,
+        front: &HandOver,
+    ) -> Result<Option<Snapshot<S::Version>>> {
+        let written = self.store.hand_over(change, front).await;
+        // Notify the waiter even after an error, because the record may have been written.
+        change.granted.iter().filter(|_| !matches!(written, Ok(None))).for_each(|waiter| self.notifier.notify(waiter));
+        Ok(written?.inspect(|snapshot| {
+            locked(&self.expiry).observe_write(snapshot.reading.as_ref());
+            self.cache(&change.key, snapshot.clone());
+        }))
     }
 
     fn record_round_trip(&self, sent: Moment) {

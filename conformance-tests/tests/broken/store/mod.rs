@@ -7,7 +7,7 @@ use super::Flaw;
 use async_trait::async_trait;
 use dlock_core::memory::Memory;
 use dlock_core::record::{
-    Change, ClockReading, Holder, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, HandOver, Holder, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::{Capabilities, Clock, Error, ErrorKind, HolderId, LockKey, Mode, Moment, Result, TokenSurvives};
 use futures_util::stream::BoxStream;
@@ -404,6 +404,18 @@ impl RecordStore for Store {
 
     fn origin(&self) -> Option<String> {
         None
+    }
+
+    fn expect_turn(&self, _: &LockKey, _: &HolderId, _: &Record) -> Option<Duration> {
+        None
+    }
+
+    fn can_hand_over(&self) -> bool {
+        false
+    }
+
+    async fn hand_over(&self, _: &Change<u64>, _: &HandOver) -> Result<Option<Snapshot<u64>>> {
+        Ok(None)
     }
 
     async fn read(&self, key: &LockKey, _answer_by: Moment) -> Result<Snapshot<u64>> {
