@@ -9,7 +9,7 @@
 //! | `parking` | leaves locks in the store without a holder, and takes them over |
 //! | `store`, `admission`, `lazy` | requests to the backend |
 //! | `machine`, `hold` | the rules, without I/O |
-//! | `call`, `runtime` | where requests run |
+//! | `call`, `young`, `runtime` | where requests run |
 
 mod acquisition;
 mod admission;
@@ -23,6 +23,7 @@ pub(crate) mod queue;
 pub(crate) mod runtime;
 pub(crate) mod settings;
 pub(crate) mod store;
+mod young;
 
 use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result};
 use call::{Call, Calls};

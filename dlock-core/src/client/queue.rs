@@ -6,6 +6,7 @@ use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, TaskId, W
 use super::parking::Ending;
 use super::runtime::{runtime_is_gone, runtime_is_stalled};
 use super::store::{Granted, Store, closed};
+use super::young::{Runner, YOUTH, YoungRequest};
 use crate::backend::Parked;
 use crate::time::timers::Timer;
 use crate::types::FastMap;
@@ -202,21 +203,16 @@ impl Queue {
                 .check_open()
                 .map(|()| (machine.arrive(sender, label, has_limit, now), machine.waits_for_runtime()))
         });
+        let mut request = None;
         for action in actions {
-            let Action::Request(wanted) = action else {
-                self.carry_out(action);
-                continue;
-            };
-            // The first poll sends the request without a detour, and a store in memory grants the lock at once. All later polls
-            // belong to the client's runtime, because a program may stop polling its task (rule T4).
-            let mut request = self.run_request(wanted);
-            let _runtime = self.store.runtime().enter();
-            if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
-                self.spawn_request(request);
+            match action {
+                Action::Request(wanted) => request = Some(self.run_request(wanted)),
+                action => self.carry_out(action),
             }
         }
         let (task, waits_for_runtime) = entered?;
-        Ok(Waiting { queue: self.clone(), task: Some(task), reply, stalled: waits_for_runtime.then(|| self.stalled()) })
+        let stalled = (waits_for_runtime && request.is_none()).then(|| self.stalled());
+        Ok(Waiting { queue: self.clone(), task: Some(task), reply, request, young: None, stalled })
     }
 
     /// Resolves if the request has not begun after `op_timeout`, because the client's runtime is parked or blocked. The waiting task polls
@@ -230,14 +226,6 @@ impl Queue {
                 std::future::pending::<()>().await;
             }
         })
-    }
-
-    fn spawn_request(self: &Arc<Self>, request: crate::BoxFuture<()>) {
-        let queue = self.clone();
-        self.store.runtime().spawn(async move {
-            queue.handle(|machine, now| machine.progress(Progress::Running, now));
-            request.await;
-        });
     }
 
     /// Returns the future that gets one lease from the store.
@@ -331,6 +319,16 @@ impl Queue {
     }
 }
 
+impl Runner for Queue {
+    fn spawn_request(self: &Arc<Self>, request: crate::BoxFuture<()>) {
+        let queue = self.clone();
+        self.store.runtime().spawn(async move {
+            queue.handle(|machine, now| machine.progress(Progress::Running, now));
+            request.await;
+        });
+    }
+}
+
 fn grant(granted: Granted, label: Arc<str>) -> Grant<Granted> {
     let lease = &granted.lease;
     let tokens = lease.token().0..=lease.last_token().0.max(lease.token().0);
@@ -370,11 +368,28 @@ pub(crate) struct Waiting {
     /// `None` once the task has its answer.
     task: Option<TaskId>,
     reply: oneshot::Receiver<Result<Claim>>,
+    /// The request that this task has caused, until its first poll.
+    request: Option<crate::BoxFuture<()>>,
+    young: Option<YoungRequest<Queue>>,
     /// See [`Queue::stalled`].
     stalled: Option<crate::BoxFuture<()>>,
 }
 
 impl Waiting {
+    /// Polls the request that this task has caused, unless the client's runtime has taken over.
+    fn poll_request(&mut self, context: &mut Context<'_>) {
+        let Self { queue, reply, young, .. } = self;
+        if let Some(mut request) = self.request.take() {
+            let _runtime = queue.store.runtime().enter();
+            if request.as_mut().poll(context).is_pending() {
+                let youth = YOUTH.min(queue.store.settings.op_timeout / 4);
+                *young = Some(YoungRequest::new(request, context.waker().clone(), youth, queue.clone()));
+            }
+        } else if young.take_if(|young| !young.poll(queue.store.runtime(), context)).is_some() && reply.is_empty() {
+            self.stalled = Some(queue.stalled());
+        }
+    }
+
     /// Reports that the task has reached its time limit. Returns when to report it again, if the task has no answer by then.
     pub(crate) fn time_up(&self) -> Moment {
         self.task.map_or(Moment::MAX, |task| self.queue.handle(|machine, now| machine.time_up(task, now)))
@@ -385,7 +400,16 @@ impl Future for Waiting {
     type Output = Result<Claim>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Poll::Ready(reply) = Pin::new(&mut self.reply).poll(context) else {
+        let mut reply = Poll::Pending;
+        if self.young.is_some() {
+            // The request must not wake the task that polls it, which would cost a turn of the scheduler.
+            reply = Pin::new(&mut self.reply).poll(&mut Context::from_waker(Waker::noop()));
+        }
+        if reply.is_pending() {
+            self.poll_request(context);
+            reply = Pin::new(&mut self.reply).poll(context);
+        }
+        let Poll::Ready(reply) = reply else {
             let stalled = self.stalled.as_mut().map_or(Poll::Pending, |stalled| stalled.as_mut().poll(context));
             return stalled.map(|()| Err(runtime_is_stalled()));
         };
@@ -396,9 +420,13 @@ impl Future for Waiting {
 
 impl Drop for Waiting {
     fn drop(&mut self) {
-        if let Some(task) = self.task.filter(|_| self.queue.store.runtime().is_in_this_process()) {
+        if !self.queue.store.runtime().is_in_this_process() {
+            return std::mem::forget((self.request.take(), self.young.take(), self.stalled.take()));
+        }
+        if let Some(task) = self.task {
             self.queue.handle(|machine, now| machine.leave(task, now));
         }
+        self.request.take().into_iter().for_each(|request| self.queue.spawn_request(request));
     }
 }
 

@@ -80,10 +80,23 @@ impl<L: Clone> Leases<L> {
 
     /// The lease that its holder may hand to another task, and until when (rule T1). Only the newest lease can be valid in the store.
     pub(super) fn passing(&self, rules: &Rules, now: Moment) -> Option<(LeaseId, Moment)> {
+        self.in_window(rules, now)
+            .filter(|(_, lease, _)| !lease.grant.tokens.is_empty())
+            .map(|(id, _, until)| (id, until))
+    }
+
+    /// Until when waiting tasks need no new request. If tasks have passed a lease on until its tokens ran out, the last of them will
+    /// probably release it in a moment. A request before that would have to queue behind the client's own lease.
+    pub(super) fn defers_request(&self, rules: &Rules, now: Moment) -> Option<Moment> {
+        let (_, lease, until) = self.in_window(rules, now)?;
+        (!lease.grant.tokens.is_empty() || self.used_tokens > 1).then_some(until)
+    }
+
+    fn in_window(&self, rules: &Rules, now: Moment) -> Option<(LeaseId, &LeaseUse<L>, Moment)> {
         let id = self.next_id.checked_sub(1)?;
         let lease = self.all.get(&id)?;
         let until = lease.passes_until.min(lease.grant.deadline.at() - rules.margin);
-        (now < until && !lease.grant.tokens.is_empty()).then_some((id, until))
+        (now < until).then_some((id, lease, until))
     }
 
     /// Creates a hold with the lease's next fencing token. `None` if all tokens are used (rule T2).

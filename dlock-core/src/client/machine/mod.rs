@@ -88,7 +88,7 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// When the caller must call [`tick`](Self::tick).
     pub(crate) fn next_tick(&self, now: Moment) -> Moment {
-        let passes_until = || self.leases.passing(&self.rules, now).map_or(now, |(_, until)| until);
+        let passes_until = || self.leases.defers_request(&self.rules, now).unwrap_or(now);
         let needs_request = self.request.is_none() && !self.waiters.is_empty();
         self.leases.next_check().min(if needs_request { passes_until() } else { Moment::MAX })
     }
@@ -266,7 +266,7 @@ impl<T, L: Clone> Machine<T, L> {
                 self.overdue.clear();
                 self.evidence = Evidence::default();
             }
-            Some((_, first)) if self.request.is_none() && self.leases.passing(&self.rules, now).is_none() => {
+            Some((_, first)) if self.request.is_none() && self.leases.defers_request(&self.rules, now).is_none() => {
                 let cancel = Cancel::new();
                 let label = first.label.clone();
                 let wanted =

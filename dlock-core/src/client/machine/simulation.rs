@@ -274,7 +274,7 @@ impl World {
                     assert!(self.clients[client].machine.next_tick(self.now) > self.now, "the timer spins");
                 }
                 let Client { machine, request, .. } = &self.clients[client];
-                let is_served = request.is_some() || machine.leases.passing(&machine.rules, self.now).is_some();
+                let is_served = request.is_some() || machine.leases.defers_request(&machine.rules, self.now).is_some();
                 assert!(is_served || machine.waiters.is_empty(), "tasks wait, but the store does not know it");
             }
             for task in 0..self.tasks.len() {
