@@ -96,6 +96,7 @@ impl Tls {
         if mode == Mode::Disable || (is_socket && (is_postgres(url) || mode == Mode::Prefer)) {
             return Ok(Self { mode: Mode::Disable, ca: Vec::new(), identity: None, replaces_channel_binding: false });
         }
+        refuse_ignored_variables(variables, mode)?;
         if mode == Mode::VerifyCa {
             // In this mode, the driver uses the default provider of rustls, which panics if a program links several and has chosen none.
             let _ = rustls::crypto::ring::default_provider().install_default();
@@ -106,6 +107,20 @@ impl Tls {
         let ca = options.ca_pem().unwrap_or_default().into_bytes();
         Ok(Self { mode, ca, identity: options.identity_pem()?, replaces_channel_binding })
     }
+}
+
+/// Refuses the variables with which libpq would accept fewer servers than the driver can be made to.
+fn refuse_ignored_variables(variables: Variables<'_>, mode: Mode) -> Result<()> {
+    let list = ["PGSSLCRL", "PGSSLCRLDIR"].into_iter().find(|name| variables(name).is_some());
+    if let Some(name) = list.filter(|_| mode >= Mode::VerifyCa) {
+        return Err(invalid(format!("dlock can't check lists of revoked certificates; unset {name} for dlock")));
+    }
+    if mode >= Mode::Require && variables("PGSSLMINPROTOCOLVERSION").is_some_and(|version| version.ends_with("1.3")) {
+        return Err(invalid(
+            "dlock uses TLS 1.3 or 1.2, and can't insist on 1.3; unset PGSSLMINPROTOCOLVERSION for dlock",
+        ));
+    }
+    Ok(())
 }
 
 /// Whether a file has a certificate that may sign others.
@@ -213,6 +228,17 @@ mod tests {
             assert_eq!(read(url, &variables).unwrap().tls.mode, mode, "{url}");
         }
         assert!(read("postgres://h/d", &[("PGSSLMODE", "verify-ful")]).is_err());
+    }
+
+    #[test]
+    fn a_demand_of_the_environment_that_the_driver_would_ignore_is_refused() {
+        for variable @ (name, _) in
+            [("PGSSLCRL", "revoked.crl"), ("PGSSLCRLDIR", "crl"), ("PGSSLMINPROTOCOLVERSION", "TLSv1.3")]
+        {
+            let error = read("postgres://h/d?sslmode=verify-full", &[variable]).err().unwrap();
+            assert!(error.to_string().contains(name), "{error}");
+            assert!(read("postgres://h/d?sslmode=disable", &[variable]).is_ok());
+        }
     }
 
     #[test]
