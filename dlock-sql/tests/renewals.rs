@@ -158,11 +158,13 @@ async fn ten_thousand_leases_take_few_statements(server: Server) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than ten seconds"]
 async fn ten_thousand_leases_take_few_statements_in_postgres() {
     ten_thousand_leases_take_few_statements(postgres()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than ten seconds"]
 async fn ten_thousand_leases_take_few_statements_in_mariadb() {
     ten_thousand_leases_take_few_statements(Server::mariadb()).await;
 }

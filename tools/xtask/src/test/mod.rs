@@ -105,8 +105,9 @@ pub(crate) fn test(options: &Test) -> TaskResult {
         return Err(format!("no test program's name begins with {:?}; a name is PACKAGE/PROGRAM", options.names));
     }
     let environment = environment(options)?;
+    let templates = tempfile::tempdir().map_err(|error| format!("can't create a temporary folder: {error}"))?;
     for job in &mut jobs {
-        job.command.envs(environment.iter().cloned());
+        job.command.envs(environment.iter().cloned()).env("DLOCK_TEST_TEMPLATES", templates.path());
     }
     let limit = Duration::from_secs(options.limit.unwrap_or(if options.full { 2_400 } else { 600 }));
     let preparation = start.elapsed();
