@@ -130,8 +130,10 @@ pinned! {
         "INSERT INTO dlock_locks (version, record, holders, expires, last_token, key, changed)",
         "COMMENT ON TABLE dlock_locks IS 'dlock schema 2'",
         r#"LISTEN "dlock_grants""#,
-        "pg_notify('dlock_grants', ",
-        r#"["…","… Pin/user:{42} 50%.ä"]"#,
+        r#"LISTEN "dlock_…""#,
+        r#""origin":"…""#,
+        // `dlock-sql/tests/waking.rs` pins what a waiter without an origin gets on `dlock_grants`.
+        r#"[["dlock_…","…"]]"#,
     ];
     mariadb: RECORD, &[
         KEY,

@@ -1,5 +1,7 @@
 //! The columns that are for display only: the holders, the expiry time and the last token. dlock itself never reads them.
 
+use crate::database::Arg;
+use dlock_core::LockKey;
 use dlock_core::record::Record;
 
 #[derive(Debug)]
@@ -36,6 +38,12 @@ impl Columns {
             expires: expires.map(|micros| i64::try_from(micros).unwrap_or(LATEST).min(LATEST)),
             last_token: i64::try_from(record.last_token).unwrap_or(i64::MAX),
         }
+    }
+
+    /// The arguments with which each write of one row begins.
+    pub(crate) fn args<'a>(&'a self, version: i64, record: &'a str, key: &'a LockKey) -> Vec<Arg<'a>> {
+        let [version, expires, last_token] = [Some(version), self.expires, Some(self.last_token)].map(Arg::Int);
+        vec![version, Arg::Text(record), Arg::Text(&self.holders), expires, last_token, Arg::key(key)]
     }
 }
 

@@ -8,11 +8,11 @@ use dlock_core::{Clock, Moment, locked};
 use sqlx::pool::{PoolConnection, PoolOptions};
 use sqlx::{AssertSqlSafe, Connection, Pool};
 use std::io::ErrorKind;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 #[derive(Debug)]
 pub(crate) struct Connections<DB: SqlDatabase> {
@@ -23,7 +23,9 @@ pub(crate) struct Connections<DB: SqlDatabase> {
     permits: Semaphore,
     /// Idle connections that the client keeps for its next statements instead of returning them to the pool: see [`KEEP`].
     kept: Mutex<Vec<Borrowed<DB>>>,
-    runtime: Handle,
+    /// The number of [`Reserved`] connections.
+    reserved: AtomicU32,
+    pub(crate) runtime: Handle,
     /// The default time limit for statements.
     pub(crate) op_timeout: Duration,
     /// Whether each connection has its own server session. Behind a transaction pooler, connections share sessions.
@@ -38,6 +40,34 @@ struct Borrowed<DB: SqlDatabase> {
     connection: PoolConnection<DB>,
     /// The time at which the connection goes back to the pool.
     until: Moment,
+}
+
+/// A connection whose session has state. It is closed unless it is [given back](Self::give_back).
+pub(crate) struct Reserved<'a, DB: SqlDatabase> {
+    connections: &'a Connections<DB>,
+    borrowed: Option<Borrowed<DB>>,
+    _permit: SemaphorePermit<'a>,
+}
+
+impl<DB: SqlDatabase> Reserved<'_, DB> {
+    /// Runs a statement that may wait in the server for the time `waits`.
+    pub(crate) async fn run(&mut self, sql: &str, args: &[Arg<'_>], waits: Duration) -> sqlx::Result<Reply> {
+        let clock = Clock::system();
+        let connection = &mut self.borrowed.as_mut().ok_or(sqlx::Error::PoolClosed)?.connection;
+        let reply = DB::send(connection, DB::query(sql, args, true)?);
+        clock.timeout_at(clock.now() + waits + self.connections.op_timeout, reply).await.ok_or_else(timed_out)?
+    }
+
+    pub(crate) fn give_back(mut self) {
+        self.borrowed.take().into_iter().for_each(|borrowed| self.connections.keep(borrowed));
+    }
+}
+
+impl<DB: SqlDatabase> Drop for Reserved<'_, DB> {
+    fn drop(&mut self) {
+        self.borrowed.take().into_iter().for_each(|borrowed| drop(borrowed.connection.detach()));
+        self.connections.reserved.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// How long the client keeps a connection for further statements. The pool pings the server each time a connection comes back, so
@@ -87,6 +117,7 @@ impl<DB: SqlDatabase> Connections<DB> {
         Self {
             permits: Semaphore::new(pool.options().get_max_connections() as usize),
             kept: Mutex::default(),
+            reserved: AtomicU32::new(0),
             runtime: Handle::current(),
             has_sessions: AtomicBool::new(false),
             demoted: Notify::new(),
@@ -141,6 +172,24 @@ impl<DB: SqlDatabase> Connections<DB> {
             Err(_) => self.return_to_pool(borrowed),
         }
         reply
+    }
+
+    /// Takes a connection for the caller alone. Fails unless another one is open for statements, because the server may refuse more.
+    pub(crate) async fn reserve(self: &Arc<Self>) -> sqlx::Result<Reserved<'_, DB>> {
+        let _permit = self.permits.acquire().await.map_err(|_| sqlx::Error::PoolClosed)?;
+        let borrowed = Some(self.borrow().await?);
+        let count = self.reserved.fetch_add(1, Ordering::Relaxed) + 1;
+        let reserved = Reserved { connections: self, borrowed, _permit };
+        if self.pool.size() <= count {
+            match self.borrow().await {
+                Ok(spare) => self.keep(spare),
+                Err(error) => {
+                    reserved.give_back();
+                    return Err(error);
+                }
+            }
+        }
+        Ok(reserved)
     }
 
     /// The error for a statement that got no connection in time.

@@ -1,5 +1,6 @@
 #![doc = include_str!("../README.md")]
 
+mod bells;
 mod columns;
 mod config;
 mod connect;

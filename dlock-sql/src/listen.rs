@@ -2,20 +2,32 @@
 
 use crate::config::POLL_INTERVAL;
 use crate::connections::Connections;
-use dlock_core::record::WaiterNotifier;
-use dlock_core::{Clock, HolderId, LockKey};
+use crate::store::StoreInner;
+use dlock_core::record::{Change, Entry, Holder, WaiterNotifier};
+use dlock_core::{Clock, HolderId};
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{Postgres, Row};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The channel of dlock's notifications.
-pub(crate) const CHANNEL: &str = "dlock_grants";
+/// The channel that all clients listen to. Clients that have no channel of their own, or don't know of them, use only this one.
+const CHANNEL: &str = "dlock_grants";
 
-/// The texts that wake the waiters that got a lock: `ID` and `ID KEY` for each waiter. Each of the released versions reads only one of
-/// the two forms.
-pub(crate) fn notifications(key: &LockKey, waiters: &[HolderId]) -> Vec<String> {
-    waiters.iter().flat_map(|id| [id.to_string(), format!("{id} {key}")]).collect()
+/// The channel of one client. On [`CHANNEL`], each grant would wake every client. `None` if dlock has not written this origin.
+fn channel_of(origin: &str) -> Option<String> {
+    (origin.len() <= 32 && origin.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| format!("dlock_{origin}"))
+}
+
+/// The channels and texts that wake the waiters that got a lock. On [`CHANNEL`], each waiter gets `ID` and `ID KEY`, because each of the
+/// released versions reads only one of the two forms.
+pub(crate) fn notifications<V>(change: &Change<V>) -> Vec<[String; 2]> {
+    let granted = change.granted.iter().filter_map(|id| change.next.holder(id));
+    let notify = |Holder { entry: Entry { id, origin, .. }, .. }: &Holder| match origin.as_deref().and_then(channel_of)
+    {
+        Some(channel) => vec![[channel, id.to_string()]],
+        None => [id.to_string(), format!("{id} {}", change.key)].map(|text| [CHANNEL.to_owned(), text]).into(),
+    };
+    granted.flat_map(notify).collect()
 }
 
 fn waiter_in(notification: &str) -> HolderId {
@@ -36,23 +48,28 @@ const QUIET: Duration = Duration::from_secs(10);
 struct ListenTask {
     connections: Arc<Connections<Postgres>>,
     notifier: WaiterNotifier,
+    own_channel: String,
     clock: Clock,
 }
 
 /// Returns the task that receives notifications. Returns `None` if notifications don't arrive, for example behind a transaction
 /// pooler.
-pub(crate) async fn listen(
-    connections: &Arc<Connections<Postgres>>,
-    notifier: &WaiterNotifier,
-) -> Option<impl Future<Output = ()> + Send + 'static> {
-    let task = ListenTask { connections: connections.clone(), notifier: notifier.clone(), clock: Clock::system() };
+pub(crate) async fn listen(store: &StoreInner<Postgres>) -> Option<impl Future<Output = ()> + Send + 'static + use<>> {
+    let StoreInner { connections, notifier, origin, .. } = store;
+    let own_channel = channel_of(origin)?;
+    let task = ListenTask {
+        connections: connections.clone(),
+        notifier: notifier.clone(),
+        own_channel,
+        clock: Clock::system(),
+    };
     let limit = task.clock.now() + SELF_TEST;
     let mut connected = None;
     let test = async {
         let listener = connected.insert(task.connect().await.ok()?);
-        listener.listen(CHANNEL).await.ok()?;
+        listener.listen_all([CHANNEL, &task.own_channel]).await.ok()?;
         let word = format!("test {:016x}", dlock_core::backend::random_id());
-        let notify = format!("SELECT pg_notify('{CHANNEL}', '{word}')");
+        let notify = format!("SELECT pg_notify('{}', '{word}')", task.own_channel);
         connections.run(&notify, &[], limit).await.ok()?;
         while listener.recv().await.ok()?.payload() != word {}
         Some(())
@@ -118,7 +135,7 @@ impl ListenTask {
                 if !self.is_primary(&mut listener).await {
                     return None;
                 }
-                listener.listen(CHANNEL).await.ok()?;
+                listener.listen_all([CHANNEL, &self.own_channel]).await.ok()?;
                 Some(listener)
             };
             let limit = self.clock.now() + self.connections.op_timeout;
@@ -134,10 +151,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_of_a_notification_name_the_waiter() {
-        let id = HolderId::from_store("4f0c");
-        let texts = notifications(&LockKey::new("a key").unwrap(), std::slice::from_ref(&id));
-        assert_eq!(texts, ["4f0c", "4f0c a key"]);
-        assert!(texts.iter().all(|text| waiter_in(text) == id));
+    fn a_waiter_without_a_channel_gets_both_forms_of_a_notification() {
+        let holder = |(id, origin): (&str, Option<&str>)| {
+            let entry = serde_json::json!({
+                "id": id, "mode": "shared", "ttl_ms": 1, "label": "", "since": 1, "origin": origin, "token": 1, "floor": 0, "expires": 1
+            });
+            serde_json::from_value::<Holder>(entry).unwrap()
+        };
+        let holders = [("4f0c", None), ("5a", Some("0b1e")), ("6b", Some("no channel"))].map(holder).to_vec();
+        let granted = holders.iter().map(|holder| holder.entry.id.clone()).collect();
+        let next = dlock_core::record::Record { holders, ..Default::default() };
+        let key = dlock_core::LockKey::new("a key").unwrap();
+        let sent =
+            notifications(&Change::<i64> { key, expected: None, next, granted, answer_by: dlock_core::Moment::MAX });
+        let expected =
+            [[CHANNEL, "4f0c"], [CHANNEL, "4f0c a key"], ["dlock_0b1e", "5a"], [CHANNEL, "6b"], [CHANNEL, "6b a key"]];
+        assert_eq!(sent, expected);
+        assert!(sent[..2].iter().all(|[_, text]| waiter_in(text).as_str() == "4f0c"));
     }
 }

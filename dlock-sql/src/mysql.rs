@@ -1,6 +1,7 @@
 //! The parts that are specific to MySQL and MariaDB.
 
 use crate::MySqlStore;
+use crate::bells::Bells;
 use crate::database::{Arg, Query, Reply, SqlDatabase, Statements, fetch};
 use crate::options::{LEAST_IDLE, invalid};
 use crate::purge::BATCH;
@@ -134,6 +135,11 @@ impl SqlDatabase for MySql {
                  last_token = ?, changed = UTC_TIMESTAMP(6) WHERE `key` = ? AND version = ? AND NOT {READ_ONLY}"
             ),
             update_and_notify: None,
+            hand_over: format!(
+                "UPDATE {table} SET version = IF({returns_time}, ?, NULL), \
+                 record = CONCAT(?, SUBSTRING(record, CHAR_LENGTH(?) + 1)), holders = ?, expires = {expires}, last_token = ?, \
+                 changed = UTC_TIMESTAMP(6) WHERE `key` = ? AND LOCATE(CAST(? AS BINARY), CAST(record AS BINARY)) = 1 AND NOT {READ_ONLY}"
+            ),
             // MySQL needs `OF l`, which MariaDB lacks, so it stands in a comment that only MySQL runs. Without the limit, MySQL would merge
             // the subquery into the update, and wait for locked rows.
             update_many: format!(
@@ -208,6 +214,12 @@ impl SqlDatabase for MySql {
     async fn start(store: &MySqlStore) -> Result<()> {
         let uncommitted = store.run("SELECT 1 FROM DUAL WHERE NOT @@autocommit", &[], Moment::MAX).await?;
         if uncommitted.rows.is_empty() {
+            let shared = &store.0;
+            // A pool of the application has no connections to spare, and a pooler would have to reserve its own.
+            if shared.connections.login.is_some() && !shared.options.pooler {
+                let bells = Bells::new(shared.connections.clone(), shared.notifier.clone(), shared.origin.clone());
+                shared.bells.get_or_init(|| bells);
+            }
             return Ok(());
         }
         Err(invalid(

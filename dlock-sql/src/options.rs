@@ -73,8 +73,8 @@ impl SqlOptions {
         self
     }
 
-    /// Sets whether the connections to PostgreSQL go through a transaction pooler. If this is `false`, the client probes for a
-    /// pooler, which can take a second. MySQL ignores this option.
+    /// Sets whether the connections go through a transaction pooler, so that waiters must poll. If this is `false`, the client probes
+    /// for a pooler on PostgreSQL, which can take a second.
     #[must_use]
     pub fn pooler(mut self, pooler: bool) -> Self {
         self.pooler = pooler;
@@ -133,11 +133,6 @@ impl SqlOptions {
                 return Err(invalid("the parameter clock_margin is too long; use a duration up to 1h"));
             }
             this.clock_margin = clock_margin;
-        }
-        if this.pooler && !is_postgres(url) {
-            return Err(invalid(
-                "the parameter pooler is only for PostgreSQL; remove it, because MySQL works through poolers without it",
-            ));
         }
         Ok(this)
     }

@@ -3,7 +3,7 @@
 use crate::PostgresStore;
 use crate::config::POLL_INTERVAL;
 use crate::database::{Arg, Query, Reply, SqlDatabase, Statements, fetch};
-use crate::listen::{CHANNEL, listen};
+use crate::listen::listen;
 use crate::options::LEAST_IDLE;
 use crate::purge::BATCH;
 use crate::schema::{VERSION, fences_beside};
@@ -98,12 +98,17 @@ impl SqlDatabase for Postgres {
         let create = postgres_schema(table);
         let least_idle = LEAST_IDLE.as_secs();
         let expires = "timestamptz 'epoch' + $4 * interval '1 microsecond'";
-        // After a conflict, this statement returns nothing, and a second one reads the row. An UPDATE that locks the row and returns it
-        // costs the server more, and makes hand-overs no faster.
-        let update = format!(
-            "UPDATE {table} SET version = $1, record = $2, holders = $3, expires = {expires}, last_token = $5, \
-             changed = clock_timestamp() WHERE key = $6 AND version = $7 RETURNING {MICROS}, {COMMIT}"
-        );
+        let write = |record: &str, condition: &str| {
+            format!(
+                "UPDATE {table} SET version = $1, record = {record}, holders = $3, expires = {expires}, last_token = $5, \
+                 changed = clock_timestamp() WHERE key = $6 AND {condition} RETURNING {MICROS}, {COMMIT}"
+            )
+        };
+        let update = write("$2", "version = $7");
+        let hand_over = write("$2 || substr(record, length($7) + 1)", "starts_with(record, $7)");
+        // The condition makes the server notify once for the changed row, and not before it.
+        let notify =
+            "(SELECT count(pg_notify(n ->> 0, n ->> 1)) FROM json_array_elements($8::json) n WHERE number > 0)";
         // While the migration is waiting for a table lock, it blocks all other statements on that table. So limit the wait to 3 s.
         let alone = format!("SELECT set_config('lock_timeout', '3s', true); SELECT pg_advisory_xact_lock({INIT_LOCK})");
         let (schema, name) = match table.rsplit_once('.') {
@@ -146,11 +151,15 @@ impl SqlDatabase for Postgres {
                  RETURNING {MICROS}, {COMMIT}) SELECT number, NULL::bigint AS version, NULL::text AS record FROM inserted \
                  UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
             ),
+            // If the row changed while the statement waited for it, the second SELECT still sees the expected version, and returns nothing.
             update_and_notify: Some(format!(
-                "WITH changed AS ({update}), notified AS (SELECT pg_notify('{CHANNEL}', id) \
-                 FROM changed, json_array_elements_text($8::json) waiter (id)) \
-                 SELECT number, (SELECT count(*) FROM notified) FROM changed"
+                "WITH changed AS ({update}) SELECT number, NULL::bigint AS version, NULL::text AS record, \
+                 {notify} FROM changed \
+                 UNION ALL SELECT {MICROS}, version, record, 0 FROM {table} WHERE key = $6 AND version <> $7"
             )),
+            hand_over: format!(
+                "WITH changed AS ({hand_over}, version, record) SELECT number, version, record, {notify} FROM changed"
+            ),
             update,
             update_many: format!(
                 "UPDATE {table} l SET version = c.next, record = c.record, holders = c.holders, \
@@ -224,7 +233,7 @@ impl SqlDatabase for Postgres {
 
     async fn start(store: &PostgresStore) -> Result<()> {
         let shared = &store.0;
-        let listener = if shared.options.pooler { None } else { listen(&shared.connections, &shared.notifier).await };
+        let listener = if shared.options.pooler { None } else { listen(shared).await };
         let Some(listener) = listener else {
             tracing::info!(
                 table = shared.options.table,

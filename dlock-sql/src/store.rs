@@ -1,5 +1,6 @@
 //! [`SqlStore`]: stores lock records in a table.
 
+use crate::bells::Bells;
 use crate::columns::Columns;
 use crate::config::POLL_INTERVAL;
 use crate::connections::{self, Connections};
@@ -13,14 +14,15 @@ use crate::schema::{self, Found, VERSION};
 use crate::target::{Target, environment};
 use async_trait::async_trait;
 use dlock_core::record::{
-    Change, ClockReading, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, HandOver, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
+    WaiterNotifier,
 };
 use dlock_core::{Capabilities, Clock, Error, HolderId, LockKey, Moment, Result, StoreUrl, Wake};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use sqlx::{MySql, Pool, Postgres};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -55,11 +57,21 @@ pub(crate) struct StoreInner<DB: SqlDatabase> {
     pub(crate) options: SqlOptions,
     pub(crate) sql: Statements,
     pub(crate) notifier: WaiterNotifier,
+    /// The name by which other clients wake this client's waiters.
+    pub(crate) origin: String,
+    /// Set if the database is MySQL, and the client may use its named locks.
+    pub(crate) bells: OnceLock<Arc<Bells>>,
     pub(crate) abandoned: tokio::sync::Mutex<Abandoned>,
     /// Whether the server supports `update_many`, which needs MariaDB 10.6 or newer.
     updates_many: AtomicBool,
     /// The background tasks, which end when the store is dropped.
     tasks: Mutex<JoinSet<()>>,
+}
+
+impl<DB: SqlDatabase> Drop for StoreInner<DB> {
+    fn drop(&mut self) {
+        self.bells.get().into_iter().for_each(|bells| bells.close());
+    }
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
@@ -158,6 +170,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
             sql: DB::statements(&options.table),
             options,
             notifier: WaiterNotifier::default(),
+            origin: format!("{:012x}", dlock_core::backend::random_id() >> 16),
+            bells: OnceLock::new(),
             abandoned: tokio::sync::Mutex::default(),
             updates_many: AtomicBool::new(true),
             tasks: Mutex::default(),
@@ -308,7 +322,9 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<i64>> {
         let sent = Clock::system().now();
         let reply = self.run(&self.0.sql.read, &[Arg::key(key)], answer_by).await?;
-        snapshot(reply.rows.first().ok_or_else(no_row)?, sent)
+        let snapshot = snapshot(reply.rows.first().ok_or_else(no_row)?, sent)?;
+        self.0.bells.get().into_iter().for_each(|bells| bells.seen(key, &snapshot.record));
+        Ok(snapshot)
     }
 
     async fn swap(&self, change: &Change<i64>) -> Result<SwapOutcome<i64>> {
@@ -318,21 +334,15 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         let record = change.next.encode();
         let columns = Columns::of(&change.next);
         let waiters;
-        let mut args = vec![
-            Arg::Int(Some(version)),
-            Arg::Text(&record),
-            Arg::Text(&columns.holders),
-            Arg::Int(columns.expires),
-            Arg::Int(Some(columns.last_token)),
-            Arg::key(&change.key),
-        ];
+        let mut args = columns.args(version, &record, &change.key);
         // A new record has no waiters to notify.
         let mut statement = &sql.insert;
         if let Some(expected) = change.expected {
             args.push(Arg::Int(Some(expected)));
             statement = &sql.update;
-            if let Some(update_and_notify) = sql.update_and_notify.as_ref().filter(|_| !change.granted.is_empty()) {
-                waiters = serde_json::json!(notifications(&change.key, &change.granted)).to_string();
+            let is_contended = !change.granted.is_empty() || !change.next.queue.is_empty();
+            if let Some(update_and_notify) = sql.update_and_notify.as_ref().filter(|_| is_contended) {
+                waiters = serde_json::json!(notifications(change)).to_string();
                 args.push(Arg::Text(&waiters));
                 statement = update_and_notify;
             }
@@ -341,8 +351,38 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         match reply.rows.first() {
             Some(present) if present.version.is_some() => Ok(SwapOutcome::Conflict(Some(snapshot(present, sent)?))),
             _ if reply.affected == 0 => Ok(SwapOutcome::Conflict(None)),
-            _ => Ok(SwapOutcome::Written { version: Some(version), reading: reading(reply.number, sent) }),
+            _ => {
+                self.0.bells.get().into_iter().for_each(|bells| bells.written(&change.key, &change.next));
+                Ok(SwapOutcome::Written { version: Some(version), reading: reading(reply.number, sent) })
+            }
         }
+    }
+
+    fn can_hand_over(&self) -> bool {
+        true
+    }
+
+    async fn hand_over(&self, change: &Change<i64>, front: &HandOver) -> Result<Option<Snapshot<i64>>> {
+        let sent = Clock::system().now();
+        let columns = Columns::of(&change.next);
+        let waiters = serde_json::json!(notifications(change)).to_string();
+        let mut args = columns.args(dlock_core::backend::random_id().cast_signed(), &front.after, &change.key);
+        args.push(Arg::Text(&front.before));
+        match self.0.sql.update_and_notify {
+            Some(_) => args.push(Arg::Text(&waiters)),
+            None => args.insert(2, Arg::Text(&front.before)),
+        }
+        let reply = self.write(&self.0.sql.hand_over, &args, change.answer_by).await?;
+        if reply.affected == 0 {
+            return Ok(None);
+        }
+        self.0.bells.get().into_iter().for_each(|bells| bells.seen(&change.key, &change.next));
+        // MySQL's reply has no row. The next holder is already on its way, and this client needs the row if it joins the queue again.
+        let stored = match reply.rows.first() {
+            Some(row) => snapshot(row, sent),
+            None => self.read(&change.key, change.answer_by).await,
+        };
+        stored.map(Some).map_err(|error| error.with_effect(dlock_core::Effect::Unknown))
     }
 
     fn max_batch_size(&self) -> usize {
@@ -350,7 +390,13 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn swap_many(&self, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
-        crate::many::swap(self, changes).await
+        let outcomes = crate::many::swap(self, changes).await?;
+        if let Some(bells) = self.0.bells.get() {
+            let written =
+                changes.iter().zip(&outcomes).filter(|(_, outcome)| matches!(outcome, SwapOutcome::Written { .. }));
+            written.for_each(|(change, _)| bells.seen(&change.key, &change.next));
+        }
+        Ok(outcomes)
     }
 
     fn max_bulk_size(&self) -> usize {
@@ -363,6 +409,14 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
 
     fn notifier(&self) -> WaiterNotifier {
         self.0.notifier.clone()
+    }
+
+    fn origin(&self) -> Option<String> {
+        (self.is_notified() || self.0.bells.get().is_some()).then(|| self.0.origin.clone())
+    }
+
+    fn expect_turn(&self, key: &LockKey, waiter: &HolderId, record: &Record) -> Option<Duration> {
+        self.0.bells.get()?.expect_turn(key, waiter, record)
     }
 
     async fn wait_for_change(
@@ -395,6 +449,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
 
     async fn close(&self) -> Result<()> {
         self.0.tasks.lock().expect("nothing panics while it is locked").abort_all();
+        self.0.bells.get().into_iter().for_each(|bells| bells.close());
         self.0.connections.close().await;
         Ok(())
     }

@@ -31,7 +31,7 @@ async fn errors_in_a_url_are_explained() {
         ("postgres://h1,h2/d", "one host"),
         ("mysql://h/d?table=a;b", "not a valid table name"),
         ("mysql://h/d?pool=1", "2 to 1000"),
-        ("mysql://h/d?pooler=true", "only for PostgreSQL"),
+        ("mysql://h/d?pooler=maybe", "pooler"),
         ("postgres://h/d?tls=maybe", "verify-full"),
         ("postgres://h/d?tabel=x", "tabel"),
         ("postgres://h/d?purge_after=5m", "1h or more"),
