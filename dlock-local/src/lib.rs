@@ -1,13 +1,16 @@
 #![doc = include_str!("../README.md")]
 
+mod busy;
 mod config;
 mod db_thread;
+mod doorbell;
 mod error;
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod filesystem;
 mod links;
 mod liveness;
 mod lock_owner;
+mod rows;
 mod schema;
 mod store;
 

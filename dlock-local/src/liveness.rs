@@ -10,12 +10,15 @@
 //! Each process takes an exclusive lock on its own file. To check whether a process is alive, other processes try to get a shared
 //! lock on its file. Several processes can run this check at the same time.
 
-use dlock_core::{Error, ErrorKind, HolderId, Result};
+use dlock_core::{Clock, Error, ErrorKind, HolderId, Moment, Result, locked};
+use std::collections::HashMap;
 use std::fs::{DirEntry, File, Permissions, TryLockError};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 use uuid::Uuid;
 
 /// The liveness file of this process, which stays locked until this value is dropped.
@@ -27,7 +30,11 @@ pub(crate) struct LivenessFile {
     origin_text: String,
     /// The number of the next command. The name of the command's liveness file ends with this number, as in `<name>.0`.
     commands: AtomicU32,
+    /// What is known about other processes, and until when.
+    recent: Mutex<(Moment, HashMap<String, Liveness>)>,
 }
+
+const REMEMBER: Duration = Duration::from_millis(100);
 
 /// Identifies the process that wrote an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,11 +89,54 @@ impl LivenessFile {
         let inode = file.metadata().map_err(failed)?.ino();
         let origin = Origin { clock: clock_name(&name), file: name, inode };
         let origin_text = format!("{} {} {}", origin.clock, origin.file, origin.inode);
-        Ok(Self { folder, file, origin, origin_text, commands: AtomicU32::new(0) })
+        Ok(Self {
+            folder,
+            file,
+            origin,
+            origin_text,
+            commands: AtomicU32::new(0),
+            recent: Mutex::new((Moment::MIN, HashMap::new())),
+        })
     }
 
     pub(crate) fn origin(&self) -> &str {
         &self.origin_text
+    }
+
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.origin.file
+    }
+
+    /// The name of the liveness file of an entry's process, unless that is this process.
+    pub(crate) fn other_process(&self, origin: Option<&str>) -> Option<String> {
+        origin.and_then(Origin::parse).map(|other| other.file).filter(|name| name != self.name())
+    }
+
+    /// Tells other processes that this one rings their doorbells. The files of older clients are empty.
+    pub(crate) fn announce_ringing(&self) {
+        let _ = self.file.set_len(1);
+    }
+
+    /// Whether the process of an entry wakes the waiters to which it grants the lock. A parked lock has no process to wait for.
+    pub(crate) fn rings(&self, origin: Option<&str>) -> bool {
+        let is_announced = |name| std::fs::metadata(self.folder.join(name)).is_ok_and(|file| file.len() > 0);
+        self.other_process(origin).is_none_or(is_announced)
+    }
+
+    /// Like [`liveness`](Self::liveness), but a death may go unnoticed for [`REMEMBER`]. It saves opening a file for each waiter at each read.
+    pub(crate) fn recent_liveness(&self, origin: Option<&str>) -> Liveness {
+        let Some(text) = origin else { return Liveness::Alive };
+        let (until, known) = &mut *locked(&self.recent);
+        let now = Clock::system().now();
+        if now >= *until {
+            *until = now + REMEMBER;
+            known.clear();
+        }
+        known.get(text).copied().unwrap_or_else(|| *known.entry(text.to_owned()).or_insert(self.liveness(origin)))
     }
 
     /// Returns a file descriptor for a command to inherit. The file stays locked until every copy of the descriptor is closed.
@@ -181,12 +231,20 @@ fn create_locked(folder: &Path, name: &str) -> io::Result<File> {
     }
 }
 
-/// Removes the liveness files of dead processes, unless a lock record still refers to them.
+/// Removes the liveness files of dead processes, unless a lock record still refers to them. Also removes their doorbells.
 fn remove_unused(folder: &Path, is_named: impl Fn(&str) -> Result<bool>) -> Result<()> {
     let Ok(files) = std::fs::read_dir(folder) else { return Ok(()) };
     for found in files.flatten() {
-        let Ok(file) = File::open(found.path()) else { continue };
         let name = found.file_name().to_string_lossy().into_owned();
+        if let Some(process) = name.strip_prefix(crate::doorbell::PREFIX) {
+            let is_gone = match File::open(folder.join(process)) {
+                Ok(file) => file.try_lock_shared().is_ok(),
+                Err(error) => error.kind() == io::ErrorKind::NotFound,
+            };
+            let _ = is_gone.then(|| std::fs::remove_file(found.path()));
+            continue;
+        }
+        let Ok(file) = File::open(found.path()) else { continue };
         let process = name.split('.').next().unwrap_or_default();
         if file.try_lock_shared().is_ok() && !is_named(process)? {
             let _ = std::fs::remove_file(found.path());

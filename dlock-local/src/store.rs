@@ -1,12 +1,15 @@
 //! [`LocalStore`]: stores lock records in a SQLite file.
 
+use crate::busy;
 use crate::db_thread::DbThread;
+use crate::doorbell::{Doorbell, Hearing};
 use crate::error::{JobError, JobResult};
 use crate::liveness::{Liveness, LivenessFile};
+use crate::rows::{read_row, try_write, write, write_front, write_queue};
 use crate::schema;
 use async_trait::async_trait;
 use dlock_core::record::{
-    Change, ClockReading, Connect, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Connect, HandOver, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::{
     Capabilities, Clock, Error, ErrorKind, HolderId, InspectFields, LockKey, Moment, Result, StoreUrl, TokenSurvives,
@@ -14,7 +17,7 @@ use dlock_core::{
 };
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
-use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
+use rusqlite::Connection;
 use std::collections::HashMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -24,6 +27,7 @@ use std::time::Duration;
 /// Locks for processes on a single machine, stored in a SQLite file.
 pub type LocalBackend = RecordBackend<LocalStore>;
 
+/// The poll interval of waiters behind an older client, which wakes nobody.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often a waiter checks whether the holder's process has ended.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,6 +48,8 @@ struct StoreInner {
     identity: (u64, u64),
     db: DbThread,
     liveness: LivenessFile,
+    /// `None` if this process may not use sockets.
+    doorbell: Option<Doorbell>,
     notifier: WaiterNotifier,
     clock: Clock,
     /// SQLite's `data_version`, and when it was read.
@@ -60,7 +66,7 @@ impl LocalStore {
         shared: true,
         permits: true,
         fifo: true,
-        wake: Wake::Poll(POLL_INTERVAL),
+        wake: Wake::Event,
         ttl: TtlRange { min: Duration::from_millis(50), step: Duration::from_millis(1), max: Ttl::MAX_DURATION },
         lateness: Duration::from_millis(50),
         death_seen_within: Some(Duration::from_millis(250)),
@@ -126,7 +132,7 @@ impl LocalStore {
         let inherited = open.values().filter_map(Weak::upgrade).filter(|shared| !shared.db.is_in_this_process());
         inherited.collect::<Vec<_>>().iter().try_for_each(|shared| shared.db.close_after_fork())?;
         open.retain(|_, shared| shared.upgrade().is_some_and(|shared| shared.db.is_in_this_process()));
-        let connection = schema::open(path, full_sync)?;
+        let mut connection = schema::open(path, full_sync)?;
         #[cfg(any(target_os = "linux", target_os = "android"))]
         crate::filesystem::check_file(path)?;
         let identity = identity(path)?;
@@ -141,11 +147,14 @@ impl LocalStore {
             let named = "SELECT EXISTS (SELECT 1 FROM locks WHERE instr(record, ?1))";
             connection.query_row(named, [name], |row| row.get(0)).map_err(|error| JobError::from(error).describe(path))
         })?;
+        connection.busy_handler(Some(busy::handler))?;
+        let doorbell = Doorbell::new(liveness.folder(), liveness.name()).ok().inspect(|_| liveness.announce_ringing());
         let shared = Arc::new(StoreInner {
             path: path.to_owned(),
             identity,
             db: DbThread::start(connection)?,
             liveness,
+            doorbell,
             notifier: WaiterNotifier::default(),
             clock: Clock::system(),
             data_version: Mutex::new((Moment::MIN, 0)),
@@ -166,7 +175,7 @@ impl LocalStore {
                 let message = format!("{file} was deleted or replaced while it was in use; restart this program");
                 return Err(Error::new(ErrorKind::Unexpected, message).into());
             }
-            connection.busy_timeout(answer_by.since(shared.clock.now()))?;
+            busy::wait_until(answer_by);
             job(&shared, connection)
         };
         self.0.db.run(&self.0.clock, answer_by, checked).await.map_err(|error| error.describe(&self.0.path))
@@ -226,17 +235,33 @@ impl StoreInner {
         }
         self.extend_for_commands(&mut snapshot.record);
         let now = ClockReading::of_this_machine(&self.clock).at;
-        for (entry, end) in snapshot.record.entries() {
+        let in_front = snapshot.record.holders.len() + 1;
+        for (index, (entry, end)) in snapshot.record.entries().enumerate() {
             // A reboot resets the clock to zero, so expiry times from before the reboot may appear to be far in the future.
             // If an entry expires more than two TTLs from now, it was written before the reboot.
             let is_from_earlier_boot = end > now + entry.ttl() * 2;
-            match self.liveness.liveness(entry.origin.as_deref()) {
+            let origin = entry.origin.as_deref();
+            match if index < in_front { self.liveness.liveness(origin) } else { self.liveness.recent_liveness(origin) }
+            {
                 Liveness::Alive if !is_from_earlier_boot => {}
                 Liveness::Alive | Liveness::Dead => snapshot.dead.push(entry.id.clone()),
                 Liveness::OtherClock => snapshot.other_clock.push(entry.id.clone()),
             }
         }
         Ok(snapshot)
+    }
+
+    /// Wakes the waiters of other processes to which a change has granted the lock.
+    fn wake_granted(&self, change: &Change<i64>) {
+        let Some(doorbell) = &self.doorbell else { return };
+        let mut processes = HashMap::new();
+        for holder in change.granted.iter().filter_map(|id| change.next.holder(id)) {
+            if let Some(name) = self.liveness.other_process(holder.entry.origin.as_deref()) {
+                // A socket has room for only a few messages, so each process gets one.
+                processes.entry(name).and_modify(|waiter| *waiter = None).or_insert(Some(&holder.entry.id));
+            }
+        }
+        processes.iter().for_each(|(name, waiter)| doorbell.ring(name, *waiter));
     }
 
     /// Keeps a lease valid as long as its command is running, even if the `dlock run` process was killed or paused.
@@ -255,69 +280,6 @@ impl StoreInner {
         }
         is_extended
     }
-}
-
-fn read_row(connection: &Connection, key: &LockKey) -> rusqlite::Result<Option<(i64, String)>> {
-    connection
-        .prepare_cached("SELECT version, record FROM locks WHERE key = ?1")
-        .and_then(|mut statement| statement.query_row([key.as_str()], |row| Ok((row.get(0)?, row.get(1)?))).optional())
-}
-
-/// Returns `None` if the record's version does not match `expected`.
-fn write(
-    connection: &mut Connection,
-    key: &LockKey,
-    expected: Option<i64>,
-    next: &Record,
-) -> JobResult<Option<SwapOutcome<i64>>> {
-    match try_write(connection, key, expected, next) {
-        Err(error) if error.is_disk_full() => {
-            // After a checkpoint, SQLite reuses the space in its log file.
-            let _ = connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |_| Ok(()));
-            try_write(connection, key, expected, next)
-        }
-        written => written,
-    }
-}
-
-/// Holds SQLite's write lock only for one or two statements. A process that is paused while it holds this lock blocks all other
-/// processes.
-fn try_write(
-    connection: &mut Connection,
-    key: &LockKey,
-    expected: Option<i64>,
-    next: &Record,
-) -> JobResult<Option<SwapOutcome<i64>>> {
-    let last_token = i64::try_from(next.last_token).unwrap_or(i64::MAX);
-    if next.is_idle() {
-        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-        let removed = transaction
-            .prepare_cached("DELETE FROM locks WHERE key = ?1 AND version = ?2")
-            .and_then(|mut statement| statement.execute(params![key.as_str(), expected]))?;
-        if removed == 0 && (expected.is_some() || read_row(&transaction, key)?.is_some()) {
-            return Ok(None);
-        }
-        transaction
-            .prepare_cached("UPDATE removed SET last_token = max(last_token, ?1)")
-            .and_then(|mut statement| statement.execute([last_token]))?;
-        transaction.commit()?;
-        return Ok(Some(SwapOutcome::Written { version: None, reading: None }));
-    }
-    let version = dlock_core::backend::random_id().cast_signed();
-    let first_token = i64::try_from(next.first_token()).unwrap_or(i64::MAX);
-    let record = next.encode();
-    let rows = match expected {
-        Some(expected) => connection
-            .prepare_cached("UPDATE locks SET version = ?3, record = ?4 WHERE key = ?1 AND version = ?2")?
-            .execute(params![key.as_str(), expected, version, record])?,
-        None => connection
-            .prepare_cached(
-                "INSERT INTO locks (key, version, record)
-                 SELECT ?1, ?2, ?3 WHERE ?4 > (SELECT last_token FROM removed) ON CONFLICT DO NOTHING",
-            )?
-            .execute(params![key.as_str(), version, record, first_token])?,
-    };
-    Ok((rows > 0).then_some(SwapOutcome::Written { version: Some(version), reading: None }))
 }
 
 #[async_trait]
@@ -366,11 +328,14 @@ impl RecordStore for LocalStore {
             if expected.is_none() {
                 // The lock is probably free, so try to create its record without reading first. If another connection is writing to the
                 // database, don't wait for it yet, because the read below may show that no write is needed.
-                connection.busy_timeout(Duration::ZERO)?;
+                busy::wait_until(Moment::MIN);
                 if let Ok(Some(written)) = try_write(connection, key, None, next) {
                     return Ok(written);
                 }
-                connection.busy_timeout(answer_by.since(shared.clock.now()))?;
+                busy::wait_until(answer_by);
+            }
+            if let Some(version) = write_queue(connection, &change)? {
+                return Ok(SwapOutcome::Written { version: Some(version), reading: None });
             }
             let mut present = Snapshot::decode(read_row(connection, key)?, None)?;
             if present.version == *expected {
@@ -378,6 +343,7 @@ impl RecordStore for LocalStore {
                 if shared.extend_for_commands(&mut present.record) {
                     write(connection, key, *expected, &present.record)?;
                 } else if let Some(written) = write(connection, key, *expected, next)? {
+                    shared.wake_granted(&change);
                     return Ok(written);
                 }
             }
@@ -386,8 +352,42 @@ impl RecordStore for LocalStore {
         self.run(answer_by, swap).await
     }
 
+    fn can_hand_over(&self) -> bool {
+        true
+    }
+
+    async fn hand_over(&self, change: &Change<i64>, front: &HandOver) -> Result<Option<Snapshot<i64>>> {
+        let answer_by = change.answer_by;
+        let (change, front) = (change.clone(), front.clone());
+        let hand_over = move |shared: &StoreInner, connection: &mut Connection| {
+            if !write_front(connection, &change.key, &front)? {
+                return Ok(None);
+            }
+            shared.wake_granted(&change);
+            shared.read(connection, &change.key).map(Some)
+        };
+        self.run(answer_by, hand_over).await
+    }
+
     fn notifier(&self) -> WaiterNotifier {
         self.0.notifier.clone()
+    }
+
+    fn expect_turn(&self, _: &LockKey, waiter: &HolderId, record: &Record) -> Option<Duration> {
+        let shared = &self.0;
+        let mut may_grant = record.holders.iter().map(|holder| &holder.entry).chain(record.in_front_of(waiter));
+        if !may_grant.all(|entry| shared.liveness.rings(entry.origin.as_deref())) {
+            return None;
+        }
+        match shared.doorbell.as_ref()?.listen(&shared.notifier) {
+            Hearing::Yes => Some(LIVENESS_INTERVAL),
+            Hearing::FromNow => Some(Duration::ZERO),
+            Hearing::No => None,
+        }
+    }
+
+    fn poll_interval(&self) -> Option<Duration> {
+        Some(POLL_INTERVAL)
     }
 
     async fn wait_for_change(&self, key: &LockKey, _: &HolderId, since: Option<&i64>, at_most: Duration) -> Result<()> {
