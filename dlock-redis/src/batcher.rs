@@ -14,6 +14,8 @@ use tokio::sync::oneshot;
 
 /// The maximum number of calls in one request. The server handles 100 calls in under a millisecond.
 const MOST_CALLS: usize = 100;
+/// Fewer calls are not worth a request of their own.
+const FEWEST_IN_A_HALF: usize = 8;
 /// `WAIT` may take this share of `op_timeout`. A call may wait for an earlier `WAIT`, for its own, and for one more before its undo.
 const WAIT_SHARE: u32 = 5;
 
@@ -46,28 +48,37 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
     let others = batcher.in_flight.fetch_add(1, Ordering::Relaxed);
     let _in_flight = InFlight(&batcher.in_flight);
     if others == 0 && context.wait_replicas == 0 && form != Form::Asking {
-        let command = command(link, form, std::iter::once(&**call));
-        match link.connection().send_packed_command(&command).await?.extract_error() {
+        // Boxed to keep the futures of all other calls small.
+        match Box::pin(send_alone(link, call, form)).await {
             Err(error) if is_unknown_script(&error) => Box::pin(load_script(link)).await?,
             reply => return reply,
         }
     }
     let (reply, answer) = oneshot::channel();
-    let is_first = {
+    let count = {
         let mut waiting = locked(&batcher.waiting);
         waiting.push(Waiting { call: call.clone(), form, answer_by, reply });
-        waiting.len() == 1
+        waiting.len()
     };
-    if is_first {
+    // If all calls went in one request, the client and the server would wait for each other in turn. With two halves, both work.
+    let is_half = count >= FEWEST_IN_A_HALF && count == others.div_ceil(2) && context.wait_replicas == 0;
+    if count == 1 || is_half {
         // A caller's runtime might stop before the server replies.
-        context.runtime.spawn(flush(link.clone()));
+        context.runtime.spawn(flush(link.clone(), !is_half));
     }
     answer.await.unwrap_or_else(|_| Err(runtime_ended()))
 }
 
-/// Gives ready tasks a chance to add their calls, and then sends all calls.
-async fn flush(link: Arc<Link>) {
-    yield_to_all().await;
+async fn send_alone(link: &Link, call: &Call, form: Form) -> RedisResult<Value> {
+    let command = command(link, form, std::iter::once(call));
+    link.connection().send_packed_command(&command).await?.extract_error()
+}
+
+/// Sends all waiting calls. If `gathers` is `true`, ready tasks first get a chance to add theirs.
+async fn flush(link: Arc<Link>, gathers: bool) {
+    if gathers {
+        yield_to_all().await;
+    }
     let Link { batcher, context, .. } = &*link;
     let _turn = if context.wait_replicas > 0 { Some(batcher.wait_in_flight.lock().await) } else { None };
     let waiting = std::mem::take(&mut *locked(&batcher.waiting));

@@ -291,8 +291,8 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
   return reply
 end
 
--- The next three functions are faster versions of `run` for the usual case: an exclusive lock without waiters. In all other cases,
--- they change nothing and return nil. `run` creates many functions and tables, which costs more than the commands do.
+-- The next functions are faster versions of `run` for the usual cases: an exclusive lock without waiters, and its hand-over. In all other
+-- cases, they change nothing and return nil. `run` creates many functions and tables, which costs more than the commands do.
 
 -- The server's time in microseconds, as text. Nil until a call needs it.
 local now
@@ -313,13 +313,35 @@ local function acquire_usual(key, fence_key, id, ttl, label)
   return now
 end
 
-local function release_usual(key, fence_key, id)
+-- Gives the lock to the first waiter, if it is alive and exclusive. All earlier tokens must be in the past.
+local function hand_over_usual(key, fence_key, queue, waiters, withdrawn)
+  local first = try('LINDEX', queue, '0')
+  local is_json, waiter = pcall(cjson.decode, type(first) == 'string' and try('HGET', waiters, first))
+  if not is_json or type(waiter) ~= 'table' or waiter.mode ~= 'exclusive' then return nil end
+  local expiry, ttl, tokens = tonumber(waiter.expiry), tonumber(waiter.ttl), tonumber(waiter.tokens)
+  if not (expiry and ttl and tokens and type(waiter.label) == 'string' and type(waiter.channel) == 'string') then return nil end
+  local left = math.min(expiry - string.sub(now, 1, -4), ttl)
+  if left <= 0 then return nil end
+  local last = tokens == 1 and now or string.format('%.0f', now + math.min(tokens, MOST_TOKENS) - 1)
+  -- Begin with a deletion, which lets the script go on without free memory.
+  if try('LPOP', queue) ~= first then return nil end
+  try('HDEL', waiters, first)
+  try('SET', key, first .. '|' .. now .. '|' .. last .. '|' .. waiter.label, 'PX', string.format('%d', left))
+  local duration = math.max(try('PTTL', fence_key), KEEP_TOKEN + USUAL_LEAD + (left < KEEP_TOKEN + USUAL_LEAD and left or 0))
+  try('SET', fence_key, try('EXISTS', queue, withdrawn) > 0 and last .. '|' or last, 'PX', string.format('%d', duration))
+  try('PUBLISH', waiter.channel, first)
+  return true
+end
+
+local function release_usual(key, fence_key, queue, waiters, withdrawn, id)
   local value = try('GET', key)
   local last = type(value) == 'string' and find(value, id, 1, true) == 1 and match(value, '^|%d+|(%d+)|', #id + 1)
   if not last then return nil end
   if not now then read_clock() end
   if #last ~= #now then return nil end
   local fence = try('GET', fence_key)
+  local marked = type(fence) == 'string' and #fence == #last + 1 and match(fence, '^(%d+)|$')
+  if marked then return marked <= last and last < now and hand_over_usual(key, fence_key, queue, waiters, withdrawn) or nil end
   if fence and (#fence ~= #last or fence > last) or try('DEL', key) ~= 1 then return nil end
   try('SET', fence_key, last, 'PX', last > now and math.ceil((last - now) / 1000) + KEEP_TOKEN or KEEP_TOKEN)
   return true
@@ -346,7 +368,7 @@ end
 local parsed, name, ttl, options, usual_label
 for i = 1, #args / 2 do
   local key, fence_key, id, operation = keys[5 * i - 4], keys[5 * i - 3], args[2 * i - 1], args[2 * i]
-  local reply = operation == 'remove|0' and release_usual(key, fence_key, id)
+  local reply = operation == 'remove|0' and release_usual(key, fence_key, keys[5 * i - 2], keys[5 * i - 1], keys[5 * i], id)
   if not reply and operation ~= parsed then
     parsed = operation
     name, ttl, options = match(operation, '^(%a+)|(%d+)|?(.*)$')
