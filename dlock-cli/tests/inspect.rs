@@ -92,15 +92,20 @@ fn check_runs_the_suite_on_a_live_store() {
 fn bench_measures_and_leaves_no_lock() {
     let store = TestStore::local();
     let shown = stdout(&store, &["bench", "--quick"]);
-    for workload in
-        ["1 task × 1 key", "64 tasks × 64 keys", "64 tasks × 1 key", "4 clients × 1 key", "without the store"]
-    {
+    for workload in [
+        "1 task × 1 key",
+        "64 tasks × 64 keys",
+        "64 tasks × 1 key",
+        "4 clients × 1 key",
+        "idle between",
+        "without the store",
+    ] {
         assert!(shown.contains(workload), "{shown}");
     }
     assert_eq!(stdout(&store, &["ls"]), "no lock has a holder or a waiter\n");
     let json: serde_json::Value = serde_json::from_str(&stdout(&store, &["bench", "--quick", "--json"])).unwrap();
     let rows = json["rows"].as_array().unwrap();
-    assert_eq!(rows.len(), 7);
+    assert_eq!(rows.len(), 8);
     assert!(rows.iter().all(|row| row["subject"] == "dlock" && row["contender"] == "dlock"), "{json}");
     let rate = |workload: &str| rows.iter().find(|row| row["workload"] == workload).unwrap()["rate"].as_f64().unwrap();
     assert_eq!(rate("lone pair"), rate("1 task × 1 key"));

@@ -22,6 +22,9 @@ const KEY: &str = "dlock-bench";
 /// The number of clients in the workload that sends every hand-over through the store.
 const CLIENTS: u32 = 4;
 
+/// The workload whose times say how long the lock is idle between two holders.
+const LONG_HOLDS: &str = "2 clients × 100 ms";
+
 pub(crate) async fn bench(store: &StoreArgs, quick: bool, json: bool) -> Result<ExitCode, Failure> {
     let locks = store::connect(store, Some("dlock bench".to_owned())).await?;
     let Some(alone) = locks.lock(KEY).try_acquire().await? else {
@@ -74,13 +77,15 @@ async fn measure_store(store: &StoreArgs, quick: bool) -> Result<Report, Failure
     let options = MeasureOptions { store: "store".to_owned(), rounds, round, key_prefix: format!("{KEY}-") };
     let none = Duration::ZERO;
     let between_clients = Workload { name: clients_workload(), ..Workload::crowd(CLIENTS, none) };
+    let long_holds = Workload { name: LONG_HOLDS.to_owned(), tasks: 2, processes: 1, ..Workload::long_holds() };
     let workloads = [
         (Workload::lone(), one_client.clone()),
         (Workload::spread(64), one_client.clone()),
         (Workload::crowd(2, none), one_client.clone()),
         (Workload::crowd(16, none), one_client.clone()),
         (Workload::crowd(64, none), one_client),
-        (between_clients, Arc::new(ClientPerTask::new(Arc::new(dlock), CLIENTS))),
+        (between_clients, Arc::new(ClientPerTask::new(Arc::new(dlock.clone()), CLIENTS))),
+        (long_holds, Arc::new(ClientPerTask::new(Arc::new(dlock), 2))),
     ];
     let bar = ProgressBar::new(workloads.len() as u64);
     bar.set_style(ProgressStyle::with_template("[{bar:30}] {msg}").unwrap_or_else(|_| ProgressStyle::default_bar()));
@@ -115,10 +120,12 @@ fn as_json(report: &Report) -> serde_json::Result<String> {
 }
 
 fn shown(report: &Report) -> String {
-    let (in_memory, in_store): (Vec<_>, Vec<_>) =
-        report.rows.iter().partition(|row| row.contended && row.workload != clients_workload());
+    let (in_memory, in_store): (Vec<_>, Vec<_>) = report
+        .rows
+        .iter()
+        .partition(|row| row.contended && row.workload != clients_workload() && row.workload != LONG_HOLDS);
     format!(
-        "Through the store (a pair is one acquisition and its release):\n{}\nBetween the tasks of one client, mostly without the store:\n{}",
+        "Through the store (a pair is an acquisition and its release; a hand-over gives the lock to a waiting client):\n{}\nBetween the tasks of one client, mostly without the store:\n{}",
         shown_rows(&in_store),
         shown_rows(&in_memory)
     )
@@ -129,6 +136,7 @@ fn shown_rows(rows: &[&Row]) -> String {
     for row in rows {
         let (what, times) = if row.contended { ("hand-overs/s", "wait") } else { ("pairs/s", "pair") };
         let time = |quantile| time_text(row.time_at(quantile));
+        let times = if row.workload == LONG_HOLDS { "idle between two holders" } else { times };
         // Writing to a `String` can't fail.
         let _ = writeln!(
             text,

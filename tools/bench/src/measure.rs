@@ -25,7 +25,8 @@ pub struct MeasureOptions {
 
 impl MeasureOptions {
     fn round_length(&self, workload: &Workload) -> Duration {
-        self.round * (workload.tasks * workload.processes / 64).max(1)
+        let ten_holds = Duration::from_micros(workload.work_us) * 10;
+        (self.round * (workload.tasks * workload.processes / 64).max(1)).max(ten_holds)
     }
 }
 

@@ -34,7 +34,8 @@ pub struct Row {
     pub workload: String,
     /// The number of tasks in all processes.
     pub tasks: u32,
-    /// Whether the tasks compete for the same lock. If so, `rate` is the hand-over rate, and `times` contains the waiting times.
+    /// Whether the tasks compete for the same lock. If so, `rate` is the hand-over rate, and `times` contains the waiting times,
+    /// or the idle times: see [`Workload::measures_idle_time`](crate::Workload::measures_idle_time).
     pub contended: bool,
     /// The name of the lock implementation.
     pub subject: String,

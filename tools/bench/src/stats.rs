@@ -11,7 +11,8 @@ use std::time::Duration;
 pub struct RoundStats {
     /// The number of acquire-release pairs per second. Under contention, the number of hand-overs per second.
     pub rate: f64,
-    /// The duration of each acquire-release pair, in nanoseconds. Under contention, these are the waiting times instead.
+    /// The duration of each acquire-release pair, in nanoseconds. Under contention, these are the waiting times instead, or the idle
+    /// times: see [`Workload::measures_idle_time`].
     pub times: Histogram<u64>,
     /// The minimum and maximum number of acquisitions per task.
     pub served: (u64, u64),
@@ -36,9 +37,13 @@ impl RoundStats {
         let mut times = Histogram::new(3).expect("3 significant digits are valid");
         let mut served_by_task: HashMap<u32, u64> = HashMap::new();
         let mut served_by_process = vec![0; workload.processes as usize];
+        let mut last_release = None;
         for sample in samples.iter() {
             let end = if contended { sample.acquired } else { sample.released };
-            times.record(end.saturating_sub(sample.requested).max(1)).expect("the histogram resizes itself");
+            let after_release = last_release.replace(sample.release_started);
+            if let Some(start) = if workload.measures_idle_time() { after_release } else { Some(sample.requested) } {
+                times.record(end.saturating_sub(start).max(1)).expect("the histogram resizes itself");
+            }
             // Don't count an acquisition if the task was still waiting when the round ended.
             let served = u64::from(sample.acquired <= until);
             *served_by_task.entry(sample.task).or_default() += served;
@@ -150,6 +155,13 @@ mod tests {
         ];
         let stats = RoundStats::new(&workload, &mut samples, 0, 100);
         assert_eq!((stats.served_by_process, stats.crossed), (vec![3, 2], 0.5));
+    }
+
+    #[test]
+    fn long_holds_measure_the_time_between_two_holders() {
+        let mut samples = [sample(0, 0, 10, 110), sample(1, 0, 113, 213), sample(0, 115, 220, 320)];
+        let stats = RoundStats::new(&Workload::long_holds(), &mut samples, 0, 1_000);
+        assert_eq!((stats.times.len(), stats.times.min(), stats.times.max()), (2, 3, 7));
     }
 
     #[test]

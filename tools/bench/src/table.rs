@@ -3,8 +3,10 @@
 use crate::report::{Report, Row};
 use crate::spec::Role;
 use crate::stats::{rate_text, time_text};
+use crate::workload::Workload;
 use comfy_table::{CellAlignment, Table, presets};
 use std::fmt::Write;
+use std::time::Duration;
 
 /// The columns for uncontended workloads.
 const PAIR_COLUMNS: &[&str] =
@@ -51,42 +53,44 @@ pub fn markdown(report: &Report) -> String {
     text
 }
 
-/// Compares dlock with the fastest other lock library in the most important workloads.
+/// Compares dlock with the baseline and the best other lock in the most important workloads.
 fn summary(report: &Report) -> String {
-    /// Each workload's name, and the heading of its column.
-    const WORKLOADS: [(&str, &str); 5] = [
-        ("1 task × 1 key", "1 task"),
-        ("64 tasks × 64 keys", "64 keys"),
-        ("16 × 1 task × 1 key", "16 processes"),
-        ("16 tasks × 1 key, 2 ms each", "2 ms of work"),
-        ("64 tasks × 1 key", "inside one process"),
+    let no_work = Duration::ZERO;
+    let columns = [
+        (Workload::lone(), "1 task, pairs/s"),
+        (Workload::spread(64), "64 keys, pairs/s"),
+        (Workload::crowd(1, no_work).in_processes(16), "16 processes, hand-overs/s"),
+        (Workload::long_holds(), "idle between two holders of 100 ms"),
+        (Workload::crowd(64, no_work), "inside one process, hand-overs/s"),
     ];
-    let is_measured = |(workload, _): &(&str, &str)| report.rows.iter().any(|row| row.workload == *workload);
-    let (measured, headings): (Vec<_>, Vec<_>) = WORKLOADS.into_iter().filter(is_measured).unzip();
+    let is_measured = |(workload, _): &(Workload, &str)| report.rows.iter().any(|row| row.workload == workload.name);
+    let (measured, headings): (Vec<_>, Vec<_>) = columns.into_iter().filter(is_measured).unzip();
     if measured.is_empty() {
         return String::new();
     }
     let mut text = format!(
-        "\n| dlock's ratio to the baseline (best other lock) | {} |\n|---|{}\n",
+        "\n| **dlock** (ratio to the baseline), and the best other lock | {} |\n|---|{}\n",
         headings.join(" | "),
         "---:|".repeat(measured.len())
     );
     for store in report.stores() {
-        let cells = measured.iter().map(|workload| {
-            let rows = rows(report, store, workload);
-            let best = |role| {
-                let ratios = rows.iter().filter(|row| row.role == role).filter_map(|row| Some(row.ratio?.0));
-                ratios.max_by(f64::total_cmp).map(ratio_text)
-            };
-            match (best(Role::Dlock), best(Role::Peer)) {
-                (Some(dlock), Some(peer)) => format!("**{dlock}** ({peer})"),
-                (Some(dlock), None) => format!("**{dlock}**"),
-                (None, _) => "-".to_owned(),
-            }
-        });
+        let cells = measured.iter().map(|workload| summary_cell(workload, rows(report, store, &workload.name)));
         let _ = writeln!(text, "| {store} | {} |", cells.collect::<Vec<_>>().join(" | "));
     }
     text
+}
+
+fn summary_cell(workload: &Workload, mut rows: Vec<&Row>) -> String {
+    let is_idle_time = workload.measures_idle_time();
+    if is_idle_time {
+        rows.sort_by_key(|row| row.time_at(0.5));
+    }
+    let figure = |row: &Row| if is_idle_time { time_text(row.time_at(0.5)) } else { rate_text(row.rate) };
+    let best = |role| rows.iter().find(|row| row.role == role);
+    let Some(dlock) = best(Role::Dlock) else { return "-".to_owned() };
+    let ratio = dlock.ratio.filter(|_| !is_idle_time).map(|(ratio, ..)| format!(" ({})", ratio_text(ratio)));
+    let peer = best(Role::Peer).map(|peer| format!("; {}: {}", peer.subject, figure(peer)));
+    format!("**{}**{}{}", figure(dlock), ratio.unwrap_or_default(), peer.unwrap_or_default())
 }
 
 /// Formats a report for a terminal.
@@ -162,7 +166,9 @@ fn rows<'a>(report: &'a Report, store: &str, workload: &str) -> Vec<&'a Row> {
 fn columns(rows: &[&Row]) -> Vec<&'static str> {
     let columns = if rows.first().is_some_and(|row| row.contended) { HAND_OVER_COLUMNS } else { PAIR_COLUMNS };
     let more = if rows.iter().any(|row| row.processes.is_some()) { PROCESS_COLUMNS } else { &[] };
-    [columns, more].concat()
+    let is_idle_time = rows.first().is_some_and(|row| row.workload == Workload::long_holds().name);
+    let heading = |column: &&'static str| if is_idle_time && *column == "wait p50" { "idle p50" } else { *column };
+    columns.iter().chain(more).map(heading).collect()
 }
 
 fn cells(row: &Row) -> Vec<String> {

@@ -37,6 +37,8 @@ pub enum Keys {
 /// locks. Each of the other groups is a set of workloads.
 pub const GROUPS: [&str; 6] = ["lone", "spread", "crowd", "processes", "crash", "held"];
 
+const LONG_HOLD: Duration = Duration::from_millis(100);
+
 impl Workload {
     fn new(name: impl Into<String>, tasks: u32, keys: Keys) -> Self {
         Self { name: name.into(), tasks, keys, work_us: 0, processes: 1 }
@@ -58,6 +60,16 @@ impl Workload {
         let work_us = u64::try_from(work.as_micros()).unwrap_or(u64::MAX);
         let plural = if tasks == 1 { "" } else { "s" };
         Self { work_us, ..Self::new(format!("{tasks} task{plural} × 1 key{duration}"), tasks, Keys::One) }
+    }
+
+    /// Two tasks hold one key in turn for 100 ms. The result is not their waiting time, but how long the lock is idle between them.
+    pub fn long_holds() -> Self {
+        Self::crowd(1, LONG_HOLD).in_processes(2)
+    }
+
+    /// Whether the measured times are those from a release to the next acquisition: see [`long_holds`](Self::long_holds).
+    pub fn measures_idle_time(&self) -> bool {
+        self.is_contended() && Duration::from_micros(self.work_us) >= LONG_HOLD
     }
 
     /// Adapts the workload to run in several processes. Each process runs all tasks.
@@ -110,6 +122,7 @@ pub fn workloads(quick: bool) -> Vec<Workload> {
             Workload::crowd(16, work),
             Workload::crowd(16, no_work).in_processes(4),
             Workload::crowd(1, no_work).in_processes(16),
+            Workload::long_holds(),
         ];
     }
     let mut all = vec![Workload::lone()];
@@ -118,6 +131,7 @@ pub fn workloads(quick: bool) -> Vec<Workload> {
     all.extend([2, 16, 256].map(|tasks| Workload::crowd(tasks, work)));
     all.push(Workload::crowd(16, no_work).in_processes(4));
     all.push(Workload::crowd(1, no_work).in_processes(16));
+    all.push(Workload::long_holds());
     all
 }
 

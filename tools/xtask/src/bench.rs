@@ -7,6 +7,7 @@ use dlock_fixtures::{KubeServer, MariaDbServer, PostgresServer, Store, TestServe
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 /// The stores, and the cargo feature for each store.
 const STORES: &[(&str, &str)] = &[
@@ -21,7 +22,14 @@ const STORES: &[(&str, &str)] = &[
     ("kubernetes", "kube"),
     ("local", "local"),
     ("memory", ""),
+    ("redis+1ms", "redis"),
+    ("etcd+1ms", "etcd"),
+    ("postgres+1ms", "sql"),
+    ("mariadb+1ms", "sql"),
 ];
+/// The end of the names of stores that are measured through a proxy, and the round trip that the proxy adds.
+const FAR: (&str, Duration) = ("+1ms", Duration::from_millis(1));
+
 /// The number of connections to a database. Some locks need a connection for each waiting task.
 const MAX_CONNECTIONS: u32 = 400;
 
@@ -45,6 +53,11 @@ pub(crate) struct Bench {
     /// Measure only dlock, and compare it with another checkout of dlock, such as a git worktree of an older commit
     #[arg(long, value_name = "PATH")]
     against: Option<PathBuf>,
+}
+
+/// The name of a store without [`FAR`].
+fn near(name: &str) -> &str {
+    name.trim_end_matches(FAR.0)
 }
 
 /// Returns the row of a store in the table of test servers, unless the store has no server.
@@ -78,7 +91,7 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
     std::fs::create_dir_all(&folder).map_err(at(&folder))?;
     let all = || STORES.iter().map(|(store, _)| (*store).to_owned()).collect();
     let stores: Vec<String> = if options.stores.is_empty() { all() } else { options.stores.clone() };
-    let servers = stores.iter().filter_map(|store| row(store)).flat_map(|row| row.programs).copied();
+    let servers = stores.iter().filter_map(|store| row(near(store))).flat_map(|row| row.programs).copied();
     provide_all(&servers.chain((!options.no_peers).then_some("go")).collect::<Vec<_>>())?;
     let program = folder.join("release/dlock-bench-compare");
     let other_program = folder.join("dlock-of-other-checkout");
@@ -91,12 +104,17 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
     let with_peers = !options.no_peers && options.against.is_none();
     let peers = if with_peers { Some(build_peers(&folder.join("peers"), &stores)?) } else { None };
     let mut report = Report { notes: environment(options), ..Report::default() };
-    for store in &stores {
+    for name in &stores {
+        let store = near(name);
         let kube = (store == "kubernetes").then(KubeServer::start);
-        let (_server, url) = kube.as_ref().map_or_else(|| start(store), |kube| (None, kube.url()));
-        let json = folder.join(format!("{store}.json"));
+        let (server, mut url) = kube.as_ref().map_or_else(|| start(store), |kube| (None, kube.url()));
+        if let Some(port) = server.as_ref().filter(|_| store != name).map(|server| server.port()) {
+            let far = crate::slow_link::start(port, FAR.1).map_err(|error| format!("can't start a proxy: {error}"))?;
+            url = url.replace(&format!(":{port}"), &format!(":{far}"));
+        }
+        let json = folder.join(format!("{name}.json"));
         let mut compare = Command::new(&program);
-        compare.args(["compare", store, &url]).arg("--json").arg(&json);
+        compare.args(["compare", store, &url, "--name", name]).arg("--json").arg(&json);
         compare.envs(kube.iter().flat_map(KubeServer::environment));
         match &peers {
             Some(folder) => compare.arg("--peers").arg(folder),
@@ -115,7 +133,7 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
         match run(&mut compare) {
             Ok(()) => report.extend(read_report(&json)?),
             // The results of the other stores are still useful.
-            Err(why) => report.not_run.push(NotRun { store: store.clone(), what: "all workloads".to_owned(), why }),
+            Err(why) => report.not_run.push(NotRun { store: name.clone(), what: "all workloads".to_owned(), why }),
         }
     }
     write_report(&report, &folder)
@@ -125,7 +143,7 @@ fn build(checkout: &Path, stores: &[String]) -> TaskResult {
     let manifest = checkout.join("tools/bench/compare/Cargo.toml");
     let selected = STORES.iter().filter(|(store, _)| stores.iter().any(|selected| selected == store));
     let features: Vec<&str> = selected.map(|(_, feature)| *feature).collect();
-    let mut build = cargo(&["build", "--release", "--no-default-features", "--target-dir", "target/bench"]);
+    let mut build = cargo(&["build", "--release", "--locked", "--no-default-features", "--target-dir", "target/bench"]);
     run(build.args(["--features", &features.join(",")]).arg("--manifest-path").arg(manifest))
 }
 
@@ -152,7 +170,7 @@ fn environment(options: &Bench) -> Vec<String> {
         text.lines().next().unwrap_or("unknown").trim().to_owned()
     };
     let cores = std::thread::available_parallelism().map_or(0, std::num::NonZero::get);
-    let (rounds, length) = if options.quick { (3, "0.3 s") } else { (7, "0.8 s") };
+    let (rounds, length) = if options.quick { (3, "0.3 s") } else { (7, "2 s") };
     let rounds = options.rounds.unwrap_or(rounds);
     vec![
         format!("dlock at commit {}", first_line("git", &["describe", "--always", "--dirty"])),
@@ -177,7 +195,7 @@ fn build_peers(folder: &Path, stores: &[String]) -> TaskResult<PathBuf> {
     let sources = root().join("tools/bench/compare/peers");
     let text = |path: PathBuf| path.display().to_string();
     let build_for = |stores_of_program: &[&str], build: &dyn Fn() -> PeerProgram| {
-        let is_needed = stores.iter().any(|store| stores_of_program.contains(&store.as_str()));
+        let is_needed = stores.iter().any(|store| stores_of_program.contains(&near(store)));
         if is_needed { build() } else { Err("its store is not measured".to_owned()) }
     };
     let python = build_for(&["redis", "zookeeper"], &|| {
@@ -199,7 +217,7 @@ fn build_peers(folder: &Path, stores: &[String]) -> TaskResult<PathBuf> {
     let rust = build_for(&["postgres"], &|| {
         let target = folder.join("distributed-lock");
         let manifest = text(sources.join("distributed-lock/Cargo.toml"));
-        run(cargo(&["build", "--release", "--manifest-path", &manifest]).arg("--target-dir").arg(&target))?;
+        run(cargo(&["build", "--release", "--locked", "--manifest-path", &manifest]).arg("--target-dir").arg(&target))?;
         Ok(vec![text(target.join("release/distributed-lock-peer"))])
     });
     // `argument` is the name of the lock, for programs that can measure several locks.

@@ -49,6 +49,12 @@ enum Command {
         /// The number of rounds for each lock [default: 7, or 3 with --quick]
         #[arg(long)]
         rounds: Option<u32>,
+        /// The length of a round in milliseconds [default: 2000, or 300 with --quick]
+        #[arg(long)]
+        millis: Option<u64>,
+        /// The store's name in the report
+        #[arg(long)]
+        name: Option<String>,
     },
     /// Acquire and release locks in a loop, for a profiler
     Loop {
@@ -77,7 +83,7 @@ async fn main() -> Result<(), BoxError> {
         Command::Loop { store, url, subject, tasks, acquisitions, one_key } => {
             run_loop(&Setup::new(&store, &url, None)?, &subject, tasks, acquisitions, one_key).await
         }
-        Command::Compare { store, url, quick, json, peers, only, no_peers, against, rounds } => {
+        Command::Compare { store, url, quick, json, peers, only, no_peers, against, rounds, millis, name } => {
             let mut setup = Setup::new(&store, &url, peers.as_deref())?;
             if let Some(program) = &against {
                 setup.compare_with(program);
@@ -86,9 +92,9 @@ async fn main() -> Result<(), BoxError> {
                 setup.specs.retain(|spec| spec.role != Role::Peer);
             }
             let options = MeasureOptions {
-                store,
+                store: name.unwrap_or(store),
                 rounds: rounds.unwrap_or(if quick { 3 } else { 7 }),
-                round: Duration::from_millis(if quick { 300 } else { 800 }),
+                round: Duration::from_millis(millis.unwrap_or(if quick { 300 } else { 2_000 })),
                 key_prefix: format!("bench-{:08x}-", std::process::id()),
             };
             let report = compare(&setup, &options, quick, &only).await;
@@ -110,7 +116,8 @@ async fn compare(setup: &Setup, options: &MeasureOptions, quick: bool, only: &[S
     let style = ProgressStyle::with_template("{prefix} [{bar:30}] {pos}/{len} {elapsed} {wide_msg}");
     bar.set_style(style.expect("the template is valid"));
     bar.set_prefix(options.store.clone());
-    let mut report = Report { not_run: setup.not_run.clone(), ..Report::default() };
+    let not_run = setup.not_run.iter().map(|not_run| NotRun { store: options.store.clone(), ..not_run.clone() });
+    let mut report = Report { not_run: not_run.collect(), ..Report::default() };
     for workload in &workloads {
         let on_progress = |step: &str| bar.set_message(step.to_owned());
         report.extend(measure(&setup.specs, workload, options, setup.request_counter.as_deref(), &on_progress).await);

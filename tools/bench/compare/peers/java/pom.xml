@@ -34,6 +34,7 @@
             <goals><goal>shade</goal></goals>
             <configuration>
               <outputFile>${out}/java-peer.jar</outputFile>
+              <createDependencyReducedPom>false</createDependencyReducedPom>
               <transformers>
                 <transformer implementation="org.apache.maven.plugins.shade.resource.ManifestResourceTransformer">
                   <mainClass>Peer</mainClass>
