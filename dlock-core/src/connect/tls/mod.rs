@@ -31,6 +31,7 @@ pub struct TlsOptions {
     identity: Option<Arc<Identity>>,
     files: Files,
     domain: Option<String>,
+    trusts_any_server: bool,
 }
 
 struct Identity {
@@ -128,6 +129,37 @@ impl TlsOptions {
         self.domain = Some(domain.to_owned());
         self.server_name(domain)?;
         Ok(self)
+    }
+
+    /// Accepts any certificate from the server, so that anybody on the network can pose as the server. Use this only for another
+    /// program's configuration that asks for it, such as a kubeconfig. It affects only [`client_config`](Self::client_config).
+    #[must_use]
+    pub fn trusting_any_server(mut self) -> Self {
+        self.trusts_any_server = true;
+        self
+    }
+
+    /// Takes the client's certificate and its key from other options.
+    #[must_use]
+    pub fn with_identity_of(mut self, other: &Self) -> Self {
+        self.identity = other.identity.clone();
+        self.files.identity = other.files.identity.clone();
+        self
+    }
+
+    /// These options with what their files contain now. If a file can't be used, for example because it is half written, its earlier
+    /// content stays.
+    #[must_use]
+    pub fn current(&self) -> Self {
+        let mut current = self.clone();
+        if let Some(read) = self.files.ca.as_deref().and_then(|ca| Self::from_files(Some(ca), None, None).ok()) {
+            (current.ca, current.revocations) = (read.ca, read.revocations);
+        }
+        let files = self.files.identity.as_ref();
+        if let Some(read) = files.and_then(|(cert, key)| Self::from_files(None, Some(cert), Some(key)).ok()) {
+            current.identity = read.identity;
+        }
+        current
     }
 
     /// The name that the server's certificate must have, if it differs from the host's name.

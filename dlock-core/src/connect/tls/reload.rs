@@ -4,6 +4,7 @@ use super::TlsOptions;
 use super::verifier::Verifier;
 use rustls::client::ResolvesClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, SignatureScheme};
@@ -27,20 +28,22 @@ pub(super) fn lasting(path: &str) -> Option<String> {
 #[derive(Debug)]
 pub(super) struct Reloading {
     first: TlsOptions,
-    verifier: Verifier,
+    /// `None` if the client trusts any server.
+    verifier: Option<Verifier>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Reloading {
     pub(super) fn new(options: &TlsOptions) -> crate::Result<Self> {
-        Ok(Self { first: options.clone(), verifier: Verifier::new(options)? })
+        let verifier = (!options.trusts_any_server).then(|| Verifier::new(options)).transpose()?;
+        let algorithms = ring::default_provider().signature_verification_algorithms;
+        Ok(Self { first: options.clone(), verifier, algorithms })
     }
 }
 
 impl ResolvesClientCert for Reloading {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        let files = self.first.files.identity.as_ref();
-        let current = files.and_then(|(cert, key)| TlsOptions::from_files(None, Some(cert), Some(key)).ok());
-        Some(current.as_ref().unwrap_or(&self.first).identity.as_ref()?.certified.clone())
+        Some(self.first.current().identity?.certified.clone())
     }
 
     fn has_certs(&self) -> bool {
@@ -57,9 +60,10 @@ impl ServerCertVerifier for Reloading {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let Some(first) = &self.verifier else { return Ok(ServerCertVerified::assertion()) };
         let read = |ca| Verifier::new(&TlsOptions::from_files(Some(ca), None, None).ok()?).ok();
         let current = self.first.files.ca.as_deref().and_then(read);
-        current.as_ref().unwrap_or(&self.verifier).verify(certificate, intermediates, name, ocsp_response, now)
+        current.as_ref().unwrap_or(first).verify(certificate, intermediates, name, ocsp_response, now)
     }
 
     fn verify_tls12_signature(
@@ -68,7 +72,7 @@ impl ServerCertVerifier for Reloading {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verifier.standard.verify_tls12_signature(message, certificate, signature)
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -77,10 +81,10 @@ impl ServerCertVerifier for Reloading {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verifier.standard.verify_tls13_signature(message, certificate, signature)
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.verifier.standard.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
 }

@@ -9,13 +9,13 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, RootCertStore};
 use std::sync::Arc;
 
-/// The standard checks, with one exception: a server may present the very certificate that the user gave as the authority. `openssl req
-/// -x509` marks its certificates as authorities, and rustls refuses such a certificate from a server.
+/// The standard checks, with one exception: a server may present the very certificate that the user gave as the authority. rustls refuses
+/// such a certificate if it is marked as an authority, as `openssl req -x509` does, or if another authority has signed it.
 ///
-/// The exception trusts nobody new. The server must prove that it has the authority's key, with which it could sign any certificate.
+/// The exception trusts nobody new. The server must prove that it has the given certificate's key, with which it could sign any other.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    pub(super) standard: Arc<WebPkiServerVerifier>,
+    standard: Arc<WebPkiServerVerifier>,
     given: Vec<CertificateDer<'static>>,
 }
 
@@ -39,9 +39,11 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let verified = self.standard.verify_server_cert(certificate, intermediates, name, ocsp_response, now);
-        // The standard checks report this error only for a certificate that is valid at this time.
-        let is_authority = verified.as_ref().is_err_and(|error| error.to_string().contains("CaUsedAsEndEntity"));
-        if !is_authority || !self.given.iter().any(|given| given == certificate) {
+        // The standard checks report these errors only for a certificate that is valid at this time.
+        let lacks_only_an_issuer = verified.as_ref().is_err_and(|error| {
+            *error == CertificateError::UnknownIssuer.into() || error.to_string().contains("CaUsedAsEndEntity")
+        });
+        if !lacks_only_an_issuer || !self.given.iter().any(|given| given == certificate) {
             return verified;
         }
         match verify_server_name(&ParsedCertificate::try_from(certificate)?, name) {
