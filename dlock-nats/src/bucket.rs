@@ -2,38 +2,42 @@
 
 use crate::config::Settings;
 use crate::connection::Connection;
-use crate::error::{ApiError, jetstream_off, too_old};
-use crate::reply::{StreamConfig, StreamInfo, parse};
+use crate::error::{ApiError, jetstream_off, no_domain, too_old};
+use crate::reply::{StreamInfo, parse};
 use async_nats::HeaderMap;
-use dlock_core::{Error, ErrorKind, Moment, Result};
+use dlock_core::{ErrorKind, Moment, Result};
 use serde_json::json;
 
 /// The default number of replicas for a new bucket in a cluster.
 const REPLICAS_IN_CLUSTER: usize = 3;
 
 /// Checks that the bucket exists, and that its settings never cause NATS to delete locks. Returns whether the bucket was created.
-pub(crate) async fn prepare(connection: &Connection, settings: &Settings) -> Result<bool> {
-    let start = connection.clock.now();
-    let answer_by = start + settings.op_timeout;
+pub(crate) async fn prepare(connection: &Connection, settings: &Settings, answer_by: Moment) -> Result<bool> {
     let version = connection.server_version();
-    if !is_supported(&version) {
+    // A leaf node only passes the requests for another domain on.
+    if settings.subjects.domain.is_none() && !is_supported(&version) {
         return Err(too_old(&format!("with version {version}")));
     }
     let bucket = &settings.subjects.bucket;
-    let mut info = match stream_info(connection, settings, start + settings.op_timeout / 5).await {
+    let soon = answer_by.min(connection.clock.now() + settings.op_timeout / 5);
+    let mut info = match request(connection, settings, "INFO", String::new(), soon).await {
         // The cluster may not reply while another client is creating the bucket, so ask again.
-        Err(error) if error.kind() == ErrorKind::Unavailable => stream_info(connection, settings, answer_by).await?,
+        Err(error) if error.kind() == ErrorKind::Unavailable => {
+            request(connection, settings, "INFO", String::new(), answer_by).await?
+        }
         info => info?,
     };
     let is_new = settings.create && info.as_ref().is_err_and(ApiError::is_no_stream);
     if is_new {
         info = create(connection, settings, answer_by).await?;
     }
-    let config = info.map_err(|error| error.explain(bucket))?.config;
-    if let Some(problem) = problem(&config) {
-        let message = format!("the bucket {bucket} {problem}; locks need a bucket that keeps every key");
-        return Err(Error::new(ErrorKind::InvalidConfig, message));
-    }
+    let config = match (info, connection.domain()) {
+        (Err(error), Some(domain)) if error.is_no_stream() && settings.subjects.domain.is_none() => {
+            return Err(error.explain_in_domain(bucket, &domain));
+        }
+        (info, _) => info.map_err(|error| error.explain(bucket))?.config,
+    };
+    config.check(&settings.subjects)?;
     if !config.metadata.contains_key("_nats.ver") {
         // The bucket may be stored on an older server than the one the client is connected to.
         return Err(too_old("that stores the bucket"));
@@ -48,27 +52,17 @@ fn is_supported(version: &str) -> bool {
     (numbers.next(), numbers.next()) >= (Some(2), Some(11))
 }
 
-/// If a bucket setting could cause held locks to be deleted, returns a description of that setting.
-fn problem(config: &StreamConfig) -> Option<&'static str> {
-    if config.storage == "memory" {
-        Some("is stored in memory, so a restart can delete its keys")
-    } else if config.max_age > 0 {
-        Some("deletes its keys after some time")
-    } else if config.discard == "old" && (config.max_msgs > 0 || config.max_bytes > 0) {
-        Some("deletes old keys when it is full")
-    } else {
-        None
-    }
-}
-
-async fn stream_info(
+/// Sends a request to JetStream's API, whose reply describes the stream.
+async fn request(
     connection: &Connection,
     settings: &Settings,
+    operation: &str,
+    body: String,
     answer_by: Moment,
 ) -> Result<Result<StreamInfo, ApiError>> {
-    let subject = format!("$JS.API.STREAM.INFO.{}", settings.subjects.stream());
-    let reply = connection.request(&subject, HeaderMap::new(), Vec::new(), answer_by).await?;
-    parse(&reply.ok_or_else(jetstream_off)?)
+    let subjects = &settings.subjects;
+    let reply = connection.request(&subjects.api(operation), HeaderMap::new(), body.into_bytes(), answer_by).await?;
+    parse(&reply.ok_or_else(|| subjects.domain.as_deref().map_or_else(jetstream_off, no_domain))?)
 }
 
 /// Creates the bucket in the same way as `nats kv add`. This also succeeds if another client has just created the bucket with the
@@ -81,9 +75,10 @@ async fn create(
     settings: &Settings,
     answer_by: Moment,
 ) -> Result<Result<StreamInfo, ApiError>> {
-    let default = if connection.is_clustered() { REPLICAS_IN_CLUSTER } else { 1 };
     let subjects = &settings.subjects;
-    let config = json!({
+    let may_be_cluster = connection.is_clustered() || subjects.domain.is_some();
+    let default = if may_be_cluster { REPLICAS_IN_CLUSTER } else { 1 };
+    let mut config = json!({
         "name": subjects.stream(),
         "description": "locks of dlock",
         "subjects": [subjects.all()],
@@ -92,16 +87,20 @@ async fn create(
         "num_replicas": settings.replicas.unwrap_or(default),
         "max_msgs_per_subject": 1,
         "max_msgs": -1,
-        "max_bytes": -1,
+        "max_bytes": settings.max_bytes.unwrap_or(-1),
         "max_consumers": -1,
         "discard": "new",
         "allow_rollup_hdrs": true,
         "allow_direct": true,
         "deny_delete": true,
     });
-    let subject = format!("$JS.API.STREAM.CREATE.{}", subjects.stream());
-    let reply = connection.request(&subject, HeaderMap::new(), config.to_string().into_bytes(), answer_by).await?;
-    parse(&reply.ok_or_else(jetstream_off)?)
+    let created = request(connection, settings, "CREATE", config.to_string(), answer_by).await?;
+    // The client can't see whether the servers that store the bucket are a cluster, for example in another domain.
+    if settings.replicas.is_some() || !created.as_ref().is_err_and(ApiError::is_not_clustered) {
+        return Ok(created);
+    }
+    config["num_replicas"] = 1.into();
+    request(connection, settings, "CREATE", config.to_string(), answer_by).await
 }
 
 #[cfg(test)]

@@ -1,16 +1,15 @@
 //! [`Settings`]: the settings in a URL.
 
+use crate::login::login;
 use crate::subjects::Subjects;
 use crate::{NatsBackend, NatsStore};
-use async_nats::{Auth, AuthError, ConnectOptions, ServerAddr};
-use dlock_core::input::{TlsOptions, describe, read_file};
+use async_nats::{ConnectOptions, ServerAddr};
+use dlock_core::input::TlsOptions;
 use dlock_core::{
     Capabilities, Config, Driver, Error, Host, InspectFields, Lifetime, LockBackend, Result, StoreUrl, TokenSurvives,
     Ttl, TtlRange, Wake,
 };
 use futures_util::FutureExt;
-use nkeys::KeyPair;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,12 +26,27 @@ const PARAMETERS: &[&str] = &[
     "key",
     "domain",
     "tls_first",
+    "js_domain",
+    "max_bytes",
+];
+
+/// Other names for the parameters. With `tls://`, `domain` is the name in the server's certificate.
+const ALIASES: &[(&str, &str)] = &[
+    ("auth_token", "token"),
+    ("token_file", "password_file"),
+    ("credentials", "creds"),
+    ("handshake_first", "tls_first"),
+    ("jetstream_domain", "js_domain"),
+    ("domain", "js_domain"),
+    ("max_bucket_size", "max_bytes"),
 ];
 
 const PORT: u16 = 4222;
 const BUCKET: &str = "dlock";
 const INBOX: &str = "_INBOX";
 const MAX_REPLICAS: usize = 5;
+/// A smaller bucket can't hold a record with a long queue.
+const MIN_BYTES: i64 = 64 << 10;
 /// The default `clock_margin`: the maximum clock skew between servers (rule C4).
 const CLOCK_MARGIN: Duration = Duration::from_millis(200);
 /// How long an expired lease may still block other clients, in addition to the clock margin.
@@ -66,7 +80,8 @@ pub fn driver() -> Driver {
     })
     .with_init(|url| async move { NatsStore::init(&url).await }.boxed())
     .with_login()
-    .with_aliases(&[("auth_token", "token"), ("credentials", "creds"), ("handshake_first", "tls_first")])
+    .with_aliases(ALIASES)
+    .with_registry_only(&["js_domain"])
     .with_tls("nats", "tls", PORT)
 }
 
@@ -77,6 +92,8 @@ pub(crate) struct Settings {
     pub(crate) create: bool,
     /// The number of replicas for a new bucket. `None` means three replicas in a cluster, and one replica otherwise.
     pub(crate) replicas: Option<usize>,
+    /// The size limit of a new bucket.
+    pub(crate) max_bytes: Option<i64>,
     pub(crate) clock_margin: Duration,
     pub(crate) op_timeout: Duration,
     /// The prefix of the subjects on which the client receives replies.
@@ -119,11 +136,18 @@ impl Settings {
                 "the parameter inbox can't be {inbox:?}; use a subject without wildcards, spaces and empty parts"
             )));
         }
+        let domain = url.param("js_domain");
+        if let Some(domain) = domain.filter(|name| name.is_empty() || name.contains(|c| is_wrong(c) || c == '.')) {
+            return Err(Error::invalid_config(format!(
+                "the parameter js_domain can't be {domain:?}; use the domain from the jetstream section of the hub's configuration"
+            )));
+        }
         let settings = Self {
             servers: url.hosts().iter().map(server).collect::<Result<_>>()?,
-            subjects: Subjects { bucket: bucket.to_owned() },
+            subjects: Subjects { bucket: bucket.to_owned(), domain: domain.map(str::to_owned) },
             create: url.flag("create")?,
             replicas,
+            max_bytes: url.param("max_bytes").map(read_size).transpose()?,
             clock_margin: url.duration("clock_margin")?.unwrap_or(CLOCK_MARGIN),
             op_timeout: Config::op_timeout_of(url)?,
             inbox: inbox.to_owned(),
@@ -142,72 +166,25 @@ impl Settings {
     }
 }
 
-/// Returns connection options with credentials. These come from the URL or from a file named in it.
-fn login(url: &StoreUrl) -> Result<ConnectOptions> {
-    let password = url.secret()?;
-    let has_userinfo = url.username().is_some() || password.is_some();
-    match (has_userinfo, url.param("token"), url.param("nkey"), url.param("creds")) {
-        (false, None, None, None) => Ok(ConnectOptions::new()),
-        (true, None, None, None) => {
-            let user = url.username().map(str::to_owned);
-            // As in other NATS clients, a user or a password on its own is a token.
-            Ok(for_each_connection(move |_| {
-                let mut auth = Auth::new();
-                match (user.clone(), password.as_ref().map(|password| password.read()).transpose()?) {
-                    (Some(user), Some(password)) => (auth.username, auth.password) = (Some(user), Some(password)),
-                    (user, password) => auth.token = user.or(password),
-                }
-                Ok(auth)
-            }))
-        }
-        (false, Some(token), None, None) => Ok(ConnectOptions::with_token(token.to_owned())),
-        (false, None, Some(file), None) => Ok(ConnectOptions::with_nkey(read_seed(file)?)),
-        (false, None, None, Some(file)) => {
-            let file = PathBuf::from(file);
-            authenticate(&file, &[])?;
-            Ok(for_each_connection(move |nonce| authenticate(&file, nonce)))
-        }
-        _ => Err(Error::invalid_config(
-            "a NATS URL has several logins; give a user and a password, or one of token, nkey and creds",
-        )),
-    }
-}
-
-/// Asks for the credentials again for each connection, because they can expire and be replaced. The argument is the server's nonce.
-fn for_each_connection(login: impl Fn(&[u8]) -> Result<Auth> + Send + Sync + 'static) -> ConnectOptions {
-    ConnectOptions::with_auth_callback(move |nonce| std::future::ready(login(&nonce).map_err(AuthError::new)))
-}
-
-fn read_seed(file: &str) -> Result<String> {
-    let what = "the nkey file";
-    let text = read_file(what, file)?;
-    // `nk -gen user -pubout` also prints the public key, and `nsc` adds a frame.
-    let seed = text.split_whitespace().find(|word| KeyPair::from_seed(word).is_ok());
-    seed.map(str::to_owned).ok_or_else(|| {
-        Error::invalid_config(format!(
-            "{} has no seed; use a file with a line that begins with SU",
-            describe(what, file)
-        ))
+/// Reads a size such as `64MiB`. As in a server's configuration, `MB` means the same, and `M` is a million bytes.
+fn read_size(text: &str) -> Result<i64> {
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let factor = match unit.trim().to_lowercase().as_str() {
+        "" | "b" => 1,
+        "k" => 1_000,
+        "m" => 1_000_000,
+        "g" => 1_000_000_000,
+        "kb" | "ki" | "kib" => 1 << 10,
+        "mb" | "mi" | "mib" => 1 << 20,
+        "gb" | "gi" | "gib" => 1 << 30,
+        _ => 0,
+    };
+    let size = number.parse::<i64>().ok().and_then(|number| number.checked_mul(factor));
+    size.filter(|size| *size >= MIN_BYTES).ok_or_else(|| {
+        Error::invalid_config(
+            "the parameter max_bytes is not a size of at least 64KiB; write for example max_bytes=64MiB",
+        )
     })
-}
-
-/// Signs the server's nonce with the key in a credentials file.
-fn authenticate(file: &Path, nonce: &[u8]) -> Result<Auth> {
-    let what = "the creds file";
-    let credentials = read_file(what, file)?.replace("\\n", "\n");
-    let section = |name: &str| {
-        let (_, section) = credentials.split_once(&format!("BEGIN {name}-----"))?;
-        section.split_whitespace().next()
-    };
-    // The errors of `nkeys` are left out, because they may contain a part of the seed.
-    let signature = section("USER NKEY SEED").and_then(|seed| KeyPair::from_seed(seed).ok()?.sign(nonce).ok());
-    let Some((jwt, signature)) = section("NATS USER JWT").zip(signature) else {
-        let file = describe(what, file);
-        return Err(Error::invalid_config(format!("{file} has no NATS credentials; use a file with a JWT and a seed")));
-    };
-    let mut auth = Auth::new();
-    (auth.jwt, auth.signature) = (Some(jwt.to_owned()), Some(signature));
-    Ok(auth)
 }
 
 fn with_tls(mut options: ConnectOptions, url: &StoreUrl) -> Result<ConnectOptions> {
@@ -246,27 +223,12 @@ mod tests {
         assert_eq!(servers, [("h1".to_owned(), 4222), ("h2".to_owned(), 4223), ("::1".to_owned(), 4222)]);
         assert_eq!((settings.subjects.bucket.as_str(), settings.replicas), ("locks", Some(3)));
         assert_eq!(settings.capabilities().lateness, Duration::from_millis(1_100));
+        for (size, bytes) in [("64MiB", 64 << 20), ("1%20gb", 1 << 30), ("2M", 2_000_000), ("70000", 70_000)] {
+            assert_eq!(read(&format!("nats://h?max_bytes={size}")).unwrap().max_bytes, Some(bytes));
+        }
         let settings = read("tls://h").unwrap();
         assert_eq!(settings.subjects.bucket, "dlock");
         assert_eq!(settings.capabilities(), NATS_CAPABILITIES);
-    }
-
-    #[test]
-    fn nkey_and_creds_files_are_read_as_people_save_them() {
-        let user = KeyPair::new_user();
-        let seed = user.seed().unwrap();
-        let file = tempfile::NamedTempFile::new().unwrap();
-        for form in dlock_fixtures::saved_forms(&format!("{seed}\n{}\n", user.public_key())) {
-            std::fs::write(file.path(), form).unwrap();
-            assert_eq!(read_seed(file.path().to_str().unwrap()).unwrap(), seed);
-        }
-        let frame = |name, text| format!("-----BEGIN {name}-----\n{text}\n------END {name}------\n\n");
-        for form in dlock_fixtures::saved_forms(&(frame("NATS USER JWT", "a.b.c") + &frame("USER NKEY SEED", &seed))) {
-            std::fs::write(file.path(), form).unwrap();
-            let auth = authenticate(file.path(), b"nonce").unwrap();
-            assert_eq!(auth.jwt.as_deref(), Some("a.b.c"));
-            user.verify(b"nonce", &auth.signature.unwrap()).unwrap();
-        }
     }
 
     #[test]
@@ -276,6 +238,11 @@ mod tests {
             ("nats://h/a/b", "not a valid bucket name"),
             ("nats://h/a.b", "not a valid bucket name"),
             ("nats://h?replicas=6", "1 to 5"),
+            ("nats://h?max_bytes=64", "at least 64KiB"),
+            ("nats://h?max_bytes=-1", "at least 64KiB"),
+            ("nats://h?max_bytes=1TBs", "at least 64KiB"),
+            ("nats://h?max_bytes=99999999999GB", "at least 64KiB"),
+            ("nats://h?js_domain=hub", "dlocks::connect"),
             ("nats://h?inbox=", "parameter inbox"),
             ("nats://h?inbox=a..b", "parameter inbox"),
             ("nats://h?inbox=_INBOX.", "parameter inbox"),

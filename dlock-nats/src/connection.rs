@@ -1,7 +1,7 @@
 //! [`Connection`]: sends requests to the servers.
 
 use crate::config::Settings;
-use crate::error::{closed, denied, no_answer, not_connected, not_sent};
+use crate::error::{closed, denied, no_answer, no_greeting, not_connected, not_sent};
 use async_nats::connection::State;
 use async_nats::{
     Client, ConnectOptions, Event, HeaderMap, Message, Request, RequestErrorKind, ServerError, Subscriber,
@@ -61,7 +61,12 @@ const CONNECTED_CHECK: Duration = Duration::from_millis(10);
 
 impl Connection {
     /// Connects to one of the servers. After each reconnection, all waiters are woken, because notifications may have been lost.
-    pub(crate) async fn open(settings: &Settings, options: ConnectOptions, notifier: WaiterNotifier) -> Result<Self> {
+    pub(crate) async fn open(
+        settings: &Settings,
+        options: ConnectOptions,
+        notifier: WaiterNotifier,
+        answer_by: Moment,
+    ) -> Result<Self> {
         let reported = watch::Sender::new(Problems::default());
         let problems = reported.subscribe();
         let inbox_denied = format!("Permissions Violation for Subscription to \"{}.", settings.inbox);
@@ -94,9 +99,8 @@ impl Connection {
         });
         let clock = Clock::system();
         // The driver's timeout applies to each server separately, so limit the total time here.
-        let limit = clock.now() + settings.op_timeout;
-        let client = clock.timeout_at(limit, options.connect(settings.servers.clone())).await;
-        let client = client.ok_or_else(|| not_connected(""))?.map_err(crate::error::from_connect)?;
+        let client = clock.timeout_at(answer_by, options.connect(settings.servers.clone())).await;
+        let client = client.ok_or_else(no_greeting)?.map_err(crate::error::from_connect)?;
         let inbox = format!("{}.>", settings.inbox);
         Ok(Self { client, clock, op_timeout: settings.op_timeout, inbox, problems, is_closed })
     }
@@ -106,7 +110,14 @@ impl Connection {
     }
 
     pub(crate) fn is_clustered(&self) -> bool {
-        self.client.server_info().cluster.is_some()
+        // A single leaf node reports its own name as a cluster.
+        let server = self.client.server_info();
+        server.cluster.is_some_and(|cluster| cluster != server.server_name)
+    }
+
+    /// The JetStream domain of the server to which the client is connected.
+    pub(crate) fn domain(&self) -> Option<String> {
+        self.client.server_info().domain
     }
 
     /// Waits until the client is connected, or fails at `answer_by`. Returns an id that changes whenever the client reconnects or the
@@ -153,7 +164,9 @@ impl Connection {
         let Problems { disconnects, errors, .. } = *problems.borrow_and_update();
         let request = Request::new().headers(headers).payload(payload.into()).timeout(None);
         let reply = self.client.send_request(subject.to_owned(), request);
-        let quoted = format!("\"{subject}\"");
+        // A server removes its own domain from a subject before it checks the permissions.
+        let in_domain = subject.strip_prefix("$JS.").and_then(|rest| rest.split_once(".API."));
+        let quoted = in_domain.map_or_else(|| format!("\"{subject}\""), |(_, end)| format!("{end}\""));
         // If the user lacks a permission, the server sends an asynchronous error instead of a reply. The error contains the
         // subject in quotes.
         let is_denied = |problems: &Problems| {

@@ -1,4 +1,4 @@
-//! Reads the bucket's settings for `dlock doctor`. The client refuses the worst settings when it connects.
+//! Reads the bucket's settings for `dlock doctor`. The client refuses unsafe settings when it connects.
 
 use crate::config::Settings;
 use crate::connection::Connection;
@@ -10,11 +10,18 @@ use serde_json::Value;
 
 pub(crate) async fn diagnose(connection: &Connection, settings: &Settings) -> Result<Diagnosis> {
     let bucket = &settings.subjects.bucket;
-    let subject = format!("$JS.API.STREAM.INFO.{}", settings.subjects.stream());
+    let subject = settings.subjects.api("INFO");
     let reply = connection.request(&subject, HeaderMap::new(), Vec::new(), Moment::MAX).await?;
     let info: Value = parse(&reply.ok_or_else(jetstream_off)?)?.map_err(|error| error.explain(bucket))?;
     let config = &info["config"];
     let mut diagnosis = Diagnosis::new(format!("NATS {}", connection.server_version()));
+
+    if let Some(domain) = settings.subjects.domain.clone().or_else(|| connection.domain()) {
+        diagnosis.ok(
+            "domain",
+            format!("the bucket is in the JetStream domain {domain:?}; other domains have their own locks"),
+        );
+    }
 
     // The bucket keeps one message for each key that was ever locked.
     let limit = |name: &str| config[name].as_i64().filter(|limit| *limit > 0);
@@ -33,13 +40,7 @@ pub(crate) async fn diagnose(connection: &Connection, settings: &Settings) -> Re
     }
 
     match config["num_replicas"].as_i64().unwrap_or(1) {
-        _ if config["persist_mode"] == "async" => {
-            diagnosis.warn(
-                "persistence",
-                "the bucket confirms writes before it stores them; use a bucket without persist_mode",
-            );
-        }
-        1 if connection.is_clustered() => {
+        1 if settings.subjects.domain.is_none() && connection.is_clustered() => {
             let message =
                 format!("the bucket is on only one server of the cluster; run: nats kv edit {bucket} --replicas 3");
             diagnosis.warn("replica", message);

@@ -5,8 +5,10 @@ mod config;
 mod connection;
 mod diagnosis;
 mod error;
+mod login;
 mod reply;
 mod store;
+mod stream_config;
 mod subjects;
 
 pub use config::{NATS_CAPABILITIES, driver};

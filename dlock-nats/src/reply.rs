@@ -1,6 +1,7 @@
 //! The replies of JetStream.
 
 use crate::error::{ApiError, unreadable};
+use crate::stream_config::StreamConfig;
 use async_nats::Message;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -59,22 +60,6 @@ pub(crate) struct StreamInfo {
     /// The total number of subjects. If the stream has many subjects, one reply contains only some of them.
     #[serde(default)]
     pub(crate) total: usize,
-}
-
-#[derive(Debug, Deserialize)]
-pub(crate) struct StreamConfig {
-    /// `file` or `memory`.
-    pub(crate) storage: String,
-    /// How long messages are kept, in nanoseconds. Zero means forever.
-    pub(crate) max_age: u64,
-    /// Whether the stream deletes old messages (`old`) or refuses new ones (`new`) when it is full.
-    pub(crate) discard: String,
-    /// The maximum number of messages in the stream. A negative number means that there is no limit.
-    pub(crate) max_msgs: i64,
-    pub(crate) max_bytes: i64,
-    /// The key `_nats.ver` is the version of the server that stores the stream. Servers before version 2.11 do not send it.
-    #[serde(default)]
-    pub(crate) metadata: HashMap<String, String>,
 }
 
 #[derive(Debug, Deserialize)]

@@ -5,10 +5,11 @@
 use crate::bucket::prepare;
 use crate::config::Settings;
 use crate::connection::Connection;
-use crate::error::{ApiError, denied, no_responder, too_old};
+use crate::error::{ApiError, denied, has_too_many_clients, no_responder, too_old};
 use crate::reply::{MessageReply, Published, StoredMessage, StreamInfo, parse};
 use async_nats::{HeaderMap, Subscriber};
 use async_trait::async_trait;
+use dlock_core::backend::retry_connect;
 use dlock_core::record::{
     Change, ClockReading, Connect, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
@@ -94,7 +95,10 @@ impl NatsStore {
     pub async fn init(url: &StoreUrl) -> Result<String> {
         let (store, is_new) = Self::open(url, true).await?;
         let done = if is_new { "created" } else { "found" };
-        Ok(format!("{done} the bucket {}; it is ready", store.0.settings.subjects.bucket))
+        let StoreInner { connection, settings, .. } = &*store.0;
+        let domain = settings.subjects.domain.clone().or_else(|| connection.domain());
+        let place = domain.map(|domain| format!(" in the JetStream domain {domain:?}")).unwrap_or_default();
+        Ok(format!("{done} the bucket {}{place}; it is ready", settings.subjects.bucket))
     }
 
     /// Returns the store, and whether the bucket is new.
@@ -102,8 +106,11 @@ impl NatsStore {
         let (mut settings, options) = Settings::read(url)?;
         settings.create |= create;
         let notifier = WaiterNotifier::default();
-        let connection = Connection::open(&settings, options, notifier.clone()).await?;
-        let is_new = prepare(&connection, &settings).await?;
+        let clock = Clock::system();
+        let answer_by = clock.now() + settings.op_timeout;
+        let open = || Connection::open(&settings, options.clone(), notifier.clone(), answer_by);
+        let connection = retry_connect(&clock, answer_by, has_too_many_clients, open).await?;
+        let is_new = retry_connect(&clock, answer_by, |_| true, || prepare(&connection, &settings, answer_by)).await?;
         let client = format!("{:016x}", dlock_core::backend::random_id());
         let shared = StoreInner { connection, settings, client, notifier, tasks: Mutex::default() };
         let grants = shared.subscribe_to_grants().await?;
@@ -143,7 +150,7 @@ impl StoreInner {
         request: &serde_json::Value,
         answer_by: Moment,
     ) -> Result<Result<T, ApiError>> {
-        let subject = format!("$JS.API.STREAM.{operation}.{}", self.settings.subjects.stream());
+        let subject = self.settings.subjects.api(operation);
         let reply = self.connection.request(&subject, HeaderMap::new(), request.to_string().into(), answer_by).await?;
         parse(&reply.ok_or_else(|| no_responder(&self.settings.subjects.bucket))?)
     }
@@ -164,6 +171,8 @@ impl StoreInner {
         let sent = self.connection.clock.now();
         let info: Result<StreamInfo, _> = self.api("INFO", request, answer_by).await?;
         let info = info.map_err(|error| error.explain(&self.settings.subjects.bucket))?;
+        // An administrator can change most settings of a bucket that is in use.
+        info.config.check(&self.settings.subjects)?;
         let reading = info.reading(sent, self.connection.clock.now());
         Ok((info, reading.ok_or_else(|| too_old("that stores the bucket"))?))
     }
@@ -229,7 +238,7 @@ impl StoreInner {
         let expected = change.expected.as_ref().map_or(0, |revision| revision.sequence);
         let mut headers = HeaderMap::new();
         headers.insert(EXPECTED_SEQUENCE, expected.to_string());
-        let subject = self.settings.subjects.record(&change.key);
+        let subject = self.settings.subjects.write(&change.key);
         let clock = &self.connection.clock;
         let payload = change.next.encode().into_bytes();
         loop {

@@ -6,12 +6,41 @@ use dlock_core::LockKey;
 #[derive(Clone, Debug)]
 pub(crate) struct Subjects {
     pub(crate) bucket: String,
+    /// The JetStream domain that stores the bucket. `None` means that of the server.
+    pub(crate) domain: Option<String>,
 }
 
 impl Subjects {
     /// The name of the stream that stores the bucket.
     pub(crate) fn stream(&self) -> String {
         format!("KV_{}", self.bucket)
+    }
+
+    /// The subject of a request about the stream, such as `INFO`.
+    pub(crate) fn api(&self, operation: &str) -> String {
+        match &self.domain {
+            Some(domain) => format!("$JS.{domain}.API.STREAM.{operation}.{}", self.stream()),
+            None => format!("$JS.API.STREAM.{operation}.{}", self.stream()),
+        }
+    }
+
+    /// The subject to which the client publishes a lock's record. `$KV.>` does not leave a domain.
+    pub(crate) fn write(&self, key: &LockKey) -> String {
+        match &self.domain {
+            Some(domain) => format!("$JS.{domain}.API.{}", self.record(key)),
+            None => self.record(key),
+        }
+    }
+
+    /// Whether a stream with this subject pattern receives the records of all locks. A record's subject has three parts.
+    pub(crate) fn are_matched_by(&self, pattern: &str) -> bool {
+        let is = |part: &str, wanted: &str| part == wanted || part == "*";
+        match pattern.split('.').collect::<Vec<_>>()[..] {
+            [">"] => true,
+            [first, ">"] => is(first, "$KV"),
+            [first, bucket, "*" | ">"] => is(first, "$KV") && is(bucket, &self.bucket),
+            _ => false,
+        }
     }
 
     /// A pattern that matches the subjects of all keys.
@@ -42,7 +71,7 @@ mod tests {
 
     #[test]
     fn each_key_has_its_own_valid_subject() {
-        let subjects = Subjects { bucket: "locks".into() };
+        let subjects = Subjects { bucket: "locks".into(), domain: None };
         for (key, subject) in [
             ("invoices/42", "$KV.locks.invoices/42"),
             ("a.b", "$KV.locks.a=2eb"),
@@ -58,7 +87,7 @@ mod tests {
 
     #[test]
     fn subject_of_something_else_has_no_key() {
-        let subjects = Subjects { bucket: "locks".into() };
+        let subjects = Subjects { bucket: "locks".into(), domain: None };
         for subject in
             ["$KV.other.a", "$KV.locks2.a", "$KV.locks.", "$KV.locks.a.b", "$KV.locks.a=2", "$KV.locks.a=61", "locks"]
         {

@@ -1,9 +1,10 @@
-//! Tests that several clients can create the bucket at the same time.
+//! Tests that clients can create and find the bucket: at the same time, within an account's limits, and through leaf nodes.
 #![allow(clippy::unwrap_used)]
 
-use dlock_core::StoreUrl;
-use dlock_fixtures::{NatsServer, Peer};
+use dlock_core::{ErrorKind, Locks, Registry, Result, StoreUrl};
+use dlock_fixtures::{Certificate, NatsOptions, NatsServer, Peer, free_port};
 use dlock_nats::NatsStore;
+use std::time::Duration;
 use tokio::task::JoinSet;
 
 async fn create_at_the_same_time(servers: &[NatsServer]) {
@@ -25,4 +26,86 @@ async fn clients_of_one_server_can_create_the_same_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_a_cluster_can_create_the_same_bucket() {
     create_at_the_same_time(&NatsServer::start_cluster(&[Peer::free(), Peer::free(), Peer::free()])).await;
+}
+
+async fn connect(server: &NatsServer, parameters: &str) -> Result<Locks> {
+    Registry::new().with(dlock_nats::driver()).connect(&format!("{}?{parameters}", server.url())).await
+}
+
+fn start_hub(port: u16) -> NatsServer {
+    let configuration = format!("leafnodes {{ listen: \"127.0.0.1:{port}\" }}");
+    NatsServer::start_with(&NatsOptions { configuration, domain: Some("hub"), ..NatsOptions::default() })
+}
+
+/// Without a domain, the leaf node has no JetStream.
+fn start_leaf(hub_port: u16, domain: Option<&'static str>) -> NatsServer {
+    let configuration = format!("leafnodes {{ remotes: [{{ url: \"nats://127.0.0.1:{hub_port}\" }}] }}");
+    NatsServer::start_with(&NatsOptions {
+        configuration,
+        domain,
+        without_jetstream: domain.is_none(),
+        certificate: None,
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_of_leaf_nodes_share_the_locks_of_the_hub() {
+    let port = free_port();
+    let plain_leaf = start_leaf(port, None);
+    let leaf = start_leaf(port, Some("edge"));
+    let error = connect(&plain_leaf, "js_domain=hub&op_timeout=1s").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
+    // The client waits until its leaf node has reached the hub.
+    let hub = tokio::task::spawn_blocking(move || start_hub(port));
+    let first = connect(&plain_leaf, "js_domain=hub&create=true&op_timeout=60s").await.unwrap();
+    let hub = hub.await.unwrap();
+    let guard = first.lock("k").acquire().await.unwrap();
+    for (server, parameters) in [(&hub, ""), (&hub, "js_domain=hub"), (&leaf, "domain=hub&op_timeout=60s")] {
+        let locks = connect(server, parameters).await.unwrap();
+        assert!(locks.lock("k").try_acquire().await.unwrap().is_none(), "{parameters}");
+    }
+    let waiting = tokio::spawn(connect(&leaf, "js_domain=hub").await.unwrap().lock("k").acquire());
+    while first.inspect("k").await.unwrap().waiters.unwrap().is_empty() {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let token = guard.token();
+    guard.release().await.unwrap();
+    assert!(waiting.await.unwrap().unwrap().token() > token);
+
+    for server in [&plain_leaf, &leaf] {
+        let error = connect(server, "").await.unwrap_err();
+        assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("js_domain="), "{error}");
+    }
+    let created = NatsStore::init(&leaf.url().parse().unwrap()).await.unwrap();
+    assert_eq!(created, "created the bucket dlock in the JetStream domain \"edge\"; it is ready");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn errors_name_the_limits_of_the_account() {
+    let configuration = "no_auth_user: app\naccounts { APP { users: [{ user: app }], jetstream: { max_bytes_required: true, \
+                         max_streams: 1, max_file: 8MB, disk_max_stream_bytes: 4MB } } }";
+    let server = NatsServer::start_with(&NatsOptions { configuration: configuration.into(), ..NatsOptions::default() });
+    let init = async |rest: &str| NatsStore::init(&format!("{}/{rest}", server.url()).parse().unwrap()).await;
+    let refused = async |rest: &str, advice: &str| {
+        let error = init(rest).await.unwrap_err();
+        assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains(advice), "{}", error.chain());
+    };
+    refused("dlock", "add max_bytes=").await;
+    refused("dlock?max_bytes=5MB", "lower max_bytes").await;
+    refused("dlock?max_bytes=1MB&replicas=3", "remove replicas").await;
+    init("dlock?max_bytes=1MB").await.unwrap();
+    refused("other?max_bytes=1MB", "max_streams").await;
+    connect(&server, "").await.unwrap().lock("k").acquire().await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_may_demand_the_handshake_first() {
+    let folder = tempfile::tempdir().unwrap();
+    let Certificate { certificate, key } = Certificate::make(folder.path());
+    let configuration = format!("tls {{ cert_file: {certificate:?}, key_file: {key:?}, handshake_first: true }}");
+    let server = NatsServer::start_with(&NatsOptions { configuration, ..NatsOptions::default() });
+    let url = format!("{}?ca={}", server.url().replace("nats:", "tls:"), certificate.display());
+    NatsStore::init(&format!("{url}&tls_first=true").parse().unwrap()).await.unwrap();
+    let error = NatsStore::connect(&format!("{url}&op_timeout=1s").parse().unwrap()).await.unwrap_err();
+    assert!(error.to_string().contains("tls_first=true"), "{}", error.chain());
 }

@@ -70,3 +70,23 @@ async fn replaced_credentials_file_is_read_before_the_old_credentials_expire() {
     assert!(guard.is_valid(), "the client did not log in with the new credentials");
     guard.release().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_nkey_and_token_files_are_read_for_the_next_connection() {
+    let nkey = || {
+        let user = KeyPair::new_user();
+        (user.seed().unwrap(), format!("authorization {{ users: [{{ nkey: {} }}] }}", user.public_key()))
+    };
+    let token = |token: &str| (token.to_owned(), format!("authorization {{ token: {token} }}"));
+    for (parameter, old, new) in [("nkey", nkey(), nkey()), ("token_file", token("old"), token("new"))] {
+        let mut server = NatsServer::start_with(&NatsOptions { configuration: old.1, ..NatsOptions::default() });
+        let file = NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), old.0).unwrap();
+        let url = format!("{}?create=true&{parameter}={}", server.url(), file.path().display());
+        let locks = Locks::new(NatsBackend::connect(&url.parse().unwrap()).await.unwrap()).unwrap();
+        let guard = locks.lock("k").ttl(Duration::from_secs(600)).acquire().await.unwrap();
+        std::fs::write(file.path(), new.0).unwrap();
+        server.configure(&new.1);
+        guard.release().await.unwrap();
+    }
+}

@@ -129,13 +129,68 @@ async fn bucket_that_can_lose_keys_is_refused() {
         ("a", r#""max_age":60000000000"#, "after some time"),
         ("b", r#""max_msgs":10,"discard":"old""#, "when it is full"),
         ("c", r#""storage":"memory""#, "stored in memory"),
+        ("d", r#""retention":"interest""#, "(retention)"),
+        ("e", r#""retention":"workqueue""#, "(retention)"),
+        ("f", r#""max_bytes":100000"#, "when it is full"),
+        ("g", r#""persist_mode":"async""#, "(persist_mode)"),
+        ("h", r#""subjects":[],"mirror":{"name":"KV_a"}"#, "(mirror)"),
+        ("i", r#""sources":[{"name":"KV_a"}]"#, "(sources)"),
+        ("j", r#""subject_transform":{"src":"$KV.j.>","dest":"other.>"}"#, "(subject_transform)"),
+        ("k", r#""no_ack":true"#, "(no_ack)"),
+        ("l", r#""allow_msg_counter":true"#, "(allow_msg_counter)"),
+        (
+            "m",
+            r#""discard":"new","discard_new_per_subject":true,"max_msgs_per_subject":1"#,
+            "(discard_new_per_subject)",
+        ),
+        ("n", r#""subjects":["$KV.n.job"]"#, "(subjects)"),
     ] {
-        let stream = format!(r#"{{"name":"KV_{name}","subjects":["$KV.{name}.>"],{setting}}}"#);
-        api(&client, &format!("STREAM.CREATE.KV_{name}"), &stream).await;
+        create_stream(&client, name, setting).await;
         let error = connect_error(&format!("{}/{name}", server.url())).await;
         assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{}", error.chain());
         assert!(error.to_string().contains(word), "{error}");
     }
+}
+
+/// Creates the stream of a bucket. `settings` are fields of a JSON object.
+async fn create_stream(client: &async_nats::Client, bucket: &str, settings: &str) {
+    let mut stream: serde_json::Value = serde_json::from_str(&format!("{{{settings}}}")).unwrap();
+    stream["name"] = format!("KV_{bucket}").into();
+    if stream["subjects"].is_null() {
+        stream["subjects"] = [format!("$KV.{bucket}.>")].into();
+    }
+    let reply = api(client, &format!("STREAM.CREATE.KV_{bucket}"), &stream.to_string()).await;
+    assert!(!reply.contains("\"error\""), "{reply}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn harmless_settings_are_accepted_until_somebody_changes_them() {
+    let server = NatsServer::start();
+    let client = raw_client(&server.url()).await;
+    let settings = r#""subjects":["$KV.*.*"],"max_msgs_per_subject":5,"allow_msg_ttl":true,"compression":"s2""#;
+    create_stream(&client, "dlock", settings).await;
+    let locks = Locks::new(connect(&server.url()).await.unwrap()).unwrap();
+    locks.lock("a").acquire().await.unwrap().release().await.unwrap();
+    for (change, word) in [(r#""max_age":60000000000"#, "(max_age)"), (r#""sealed":true"#, "(sealed)")] {
+        api(&client, "STREAM.UPDATE.KV_dlock", &format!(r#"{{"name":"KV_dlock",{settings},{change}}}"#)).await;
+        let error = locks.inspect("a").await.unwrap_err();
+        assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains(word), "{}", error.chain());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn error_says_that_the_bucket_is_full() {
+    let server = NatsServer::start();
+    create_stream(
+        &raw_client(&server.url()).await,
+        "dlock",
+        r#""max_msgs":1,"max_msgs_per_subject":1,"discard":"new""#,
+    )
+    .await;
+    let locks = Locks::new(connect(&format!("{}?op_timeout=2s", server.url())).await.unwrap()).unwrap();
+    locks.lock("a").acquire().await.unwrap().release().await.unwrap();
+    let error = locks.lock("b").try_acquire().await.unwrap_err();
+    assert!(error.to_string().contains("bucket dlock is full"), "{}", error.chain());
 }
 
 /// The permissions that README.md lists.
