@@ -1,10 +1,10 @@
 //! [`Settings`]: the settings that a URL contains.
 
 use crate::EtcdBackend;
-use dlock_core::input::TlsOptions;
+use crate::login::Login;
 use dlock_core::session::EntryNames;
 use dlock_core::{Config, Driver, Error, LockBackend, Result, StoreUrl};
-use etcd_client::{Certificate, ConnectOptions, Identity};
+use etcd_client::ConnectOptions;
 use futures_util::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,9 @@ pub fn driver() -> Driver {
 
 pub(crate) struct Settings {
     pub(crate) endpoints: Vec<String>,
+    /// The driver's options, without the credentials.
     pub(crate) options: ConnectOptions,
+    pub(crate) login: Arc<Login>,
     pub(crate) names: EntryNames,
     pub(crate) op_timeout: Duration,
 }
@@ -55,41 +57,20 @@ impl Settings {
             ));
         }
         let op_timeout = Config::op_timeout_of(url)?;
-        let mut options = ConnectOptions::new()
+        let options = ConnectOptions::new()
             .with_connect_timeout(op_timeout)
             .with_tcp_keepalive(PING)
             .with_keep_alive(PING, PONG)
             // With this option, a server that is cut off from its cluster replies with an error.
             .with_require_leader(true);
-        match (url.username(), url.secret()?) {
-            (Some(user), Some(password)) => {
-                options = options.with_user(user, password.read()?).with_auto_token_refresh(true)
-            }
-            (None, None) => {}
-            _ => return Err(Error::invalid_config("an etcd URL needs both a user and a password, or neither")),
-        }
-        if tls {
-            options = options.with_tls(tls_options(url)?);
-        }
         Ok(Self {
             endpoints: url.hosts().iter().map(endpoint).collect(),
             options,
+            login: Arc::new(Login::of(url)?),
             names: EntryNames::new(if prefix.is_empty() { PREFIX.to_owned() } else { format!("{prefix}/") }),
             op_timeout,
         })
     }
-}
-
-fn tls_options(url: &StoreUrl) -> Result<etcd_client::TlsOptions> {
-    let options = TlsOptions::from_url(url)?;
-    let mut tls = etcd_client::TlsOptions::new().ca_certificate(Certificate::from_pem(options.authorities_pem()?));
-    if let Some(domain) = options.domain() {
-        tls = tls.domain_name(domain);
-    }
-    if let Some((cert, key)) = options.identity_pem()? {
-        tls = tls.identity(Identity::from_pem(cert, key));
-    }
-    Ok(tls)
 }
 
 #[cfg(test)]

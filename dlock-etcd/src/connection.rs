@@ -1,7 +1,10 @@
-//! [`Connection`]: the etcd client, which is replaced when the server stops replying.
+//! [`Connection`]: the etcd client, which is replaced when the server stops replying or the credentials change.
 
-use dlock_core::{Clock, Moment, locked};
-use etcd_client::{Client, ConnectOptions, Error as EtcdError};
+use crate::error::from_etcd;
+use crate::login::{Credentials, Login};
+use dlock_core::{Clock, Moment, Result, locked};
+use etcd_client::{Client, ConnectOptions};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -12,6 +15,10 @@ use tokio::sync::watch;
 pub(crate) struct Connection {
     endpoints: Vec<String>,
     options: ConnectOptions,
+    login: Arc<Login>,
+    credentials: Mutex<Tried>,
+    /// Whether the host is an `etcd grpc-proxy`. The first watch shows this.
+    pub(crate) is_proxied: AtomicBool,
     clock: Clock,
     runtime: Handle,
     /// How long a connection attempt may take.
@@ -24,6 +31,13 @@ pub(crate) struct Connection {
 pub(crate) struct ClientHandle {
     pub(crate) client: Client,
     created: Moment,
+}
+
+struct Tried {
+    /// The credentials of the current client.
+    in_use: Credentials,
+    /// Newer credentials that the server has refused.
+    refused: Option<Credentials>,
 }
 
 /// Records when the server stopped replying.
@@ -42,15 +56,21 @@ impl Connection {
     pub(crate) async fn open(
         endpoints: Vec<String>,
         options: ConnectOptions,
+        login: Arc<Login>,
         op_timeout: Duration,
-    ) -> Result<Arc<Self>, EtcdError> {
+    ) -> Result<Arc<Self>> {
         let clock = Clock::system();
         let created = clock.now();
-        let client = Client::connect(&endpoints, Some(options.clone())).await?;
+        let credentials = login.read()?;
+        let client =
+            Client::connect(&endpoints, Some(login.add(&credentials, options.clone())?)).await.map_err(from_etcd)?;
         let silence = Silence { last_answer: created, first_given_up: Moment::MAX, is_being_replaced: false };
         Ok(Arc::new(Self {
             endpoints,
             options,
+            login,
+            credentials: Mutex::new(Tried { in_use: credentials, refused: None }),
+            is_proxied: AtomicBool::new(false),
             clock,
             runtime: Handle::current(),
             op_timeout,
@@ -89,21 +109,46 @@ impl Connection {
         answer
     }
 
+    /// Call this when a request has failed. If the files of the password or the certificates have changed, replaces the client. Returns
+    /// whether a retry may use other credentials than a request that was sent at `sent`.
+    pub(crate) fn reload(self: &Arc<Self>, sent: Moment) -> bool {
+        let Ok(latest) = self.login.read() else { return false };
+        let (has_changed, was_refused) = {
+            let tried = locked(&self.credentials);
+            (tried.in_use != latest, tried.refused.as_ref() == Some(&latest))
+        };
+        // Try refused credentials again, because the server may get the new password later than the file.
+        if has_changed && !std::mem::replace(&mut locked(&self.silence).is_being_replaced, true) {
+            self.replace();
+        }
+        (has_changed && !was_refused) || self.current.borrow().created > sent
+    }
+
     fn replace(self: &Arc<Self>) {
-        tracing::debug!("the server does not reply; connecting again");
+        tracing::debug!("connecting again");
         let this = self.clone();
         self.runtime.spawn(async move {
-            let connected = Client::connect(&this.endpoints, Some(this.options.clone()));
-            match this.clock.timeout_at(this.clock.now() + this.op_timeout, connected).await {
-                Some(Ok(client)) => {
-                    locked(&this.silence).first_given_up = Moment::MAX;
-                    this.current.send_replace(ClientHandle { client, created: this.clock.now() });
-                }
-                Some(Err(error)) => tracing::debug!(%error, "could not connect again"),
+            match this.clock.timeout_at(this.clock.now() + this.op_timeout, this.connect_again()).await {
+                Some(Ok(())) => {}
+                Some(Err(error)) => tracing::debug!(error = %error.chain(), "could not connect again"),
                 None => tracing::debug!("could not connect again in time"),
             }
             locked(&this.silence).is_being_replaced = false;
         });
+    }
+
+    async fn connect_again(&self) -> Result<()> {
+        let credentials = self.login.read().unwrap_or_else(|_| locked(&self.credentials).in_use.clone());
+        let options = self.login.add(&credentials, self.options.clone())?;
+        let connected = Client::connect(&self.endpoints, Some(options)).await.map_err(from_etcd);
+        if connected.as_ref().is_err_and(|error| !error.is_retryable()) {
+            locked(&self.credentials).refused = Some(credentials.clone());
+        }
+        let client = connected?;
+        locked(&self.silence).first_given_up = Moment::MAX;
+        self.current.send_replace(ClientHandle { client, created: self.clock.now() });
+        *locked(&self.credentials) = Tried { in_use: credentials, refused: None };
+        Ok(())
     }
 }
 

@@ -41,6 +41,11 @@ pub(crate) fn is_full(error: &EtcdError) -> bool {
     matches!(error, EtcdError::GRpcStatus(status) if status.message().contains("database space exceeded"))
 }
 
+/// Whether a server has sent the error, for example because it has no leader.
+pub(crate) fn is_from_server(error: &Error) -> bool {
+    error.chain().contains("etcdserver: ")
+}
+
 const OLD_TOKEN: &str = "revision of auth store is old";
 pub(crate) const LEASE_GONE: &str = "lease not found";
 
@@ -132,7 +137,7 @@ pub(crate) fn from_etcd(error: EtcdError) -> Error {
     let message = match kind {
         ErrorKind::Unauthorized => {
             "the server refused the user or the password, or this user lacks a permission; a lock needs to read and write \
-             all keys under its prefix"
+             its own keys and those in .withdrawn/ under its prefix"
         }
         ErrorKind::InvalidConfig => {
             "the server does not accept the settings in the URL; check the hosts, the user and the TLS parameters"

@@ -4,6 +4,7 @@ mod config;
 mod connection;
 mod diagnosis;
 mod error;
+mod login;
 mod names;
 mod session;
 mod store;

@@ -2,17 +2,20 @@
 
 use crate::config::Settings;
 use crate::connection::Connection;
-use crate::error::{LEASE_GONE, from_etcd, is_full, is_lease_gone, is_token_old, is_too_long};
+use crate::error::{
+    LEASE_GONE, classify, from_etcd, is_from_server, is_full, is_lease_gone, is_token_old, is_too_long,
+};
 use crate::names::not_shared;
 use crate::session::EtcdSession;
 use crate::watches::Watches;
 use async_trait::async_trait;
+use dlock_core::backend::retry_connect;
 use dlock_core::session::{
     EntryMetadata, EntryMove, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue,
 };
 use dlock_core::{
-    Cancel, Capabilities, Clock, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Moment, Request, Result,
-    Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
+    Cancel, Capabilities, Clock, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Moment,
+    Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
 };
 use etcd_client::{
     Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions, LeaseTimeToLiveResponse,
@@ -51,21 +54,51 @@ pub(crate) const LONGEST: usize = 256 * 1024 * 1024;
 const MOST_SESSIONS: usize = 32;
 
 impl EtcdStore {
+    /// Each attempt reaches only one of the hosts, which may be down.
+    async fn connect_to_any(settings: &Settings) -> Result<Self> {
+        let hosts = settings.endpoints.len();
+        let mut tries = if hosts == 1 { 1 } else { 4 * hosts };
+        loop {
+            tries -= 1;
+            match Self::connect_once(settings).await {
+                Err(error) if error.is_retryable() && tries > 0 => {}
+                connected => return connected,
+            }
+        }
+    }
+
+    async fn connect_once(settings: &Settings) -> Result<Self> {
+        let Settings { endpoints, options, login, names, op_timeout } = settings;
+        let connection = Connection::open(endpoints.clone(), options.clone(), login.clone(), *op_timeout).await?;
+        let watches = Watches::new(connection.clone(), *op_timeout);
+        let store = Self { connection, watches, names: names.clone(), op_timeout: *op_timeout };
+        // A user who is limited to some of the locks may read this key too.
+        store.get(names.mark("connect"), GetOptions::new()).await?;
+        Ok(store)
+    }
+
     async fn answer<T>(&self, request: impl Future<Output = Result<T, EtcdError>>) -> Result<T, EtcdError> {
         self.answer_within(self.op_timeout * 3 / 4, request).await
     }
 
-    /// Waits for the reply to a request, and replaces an outdated auth token. A server that is silent for `max_silence` gets a new
+    /// Waits for the reply to a request, and replaces outdated credentials. A server that is silent for `max_silence` gets a new
     /// connection.
     async fn answer_within<T>(
         &self,
         max_silence: Duration,
         request: impl Future<Output = Result<T, EtcdError>>,
     ) -> Result<T, EtcdError> {
+        let sent = Clock::system().now();
         let answer = self.connection.answer(max_silence, request).await;
         if answer.as_ref().is_err_and(is_token_old) {
             // Get a new auth token for the next attempt.
             let _ = Box::pin(self.connection.client().refresh_token()).await;
+        }
+        if let Err(error) = &answer
+            && self.connection.reload(sent)
+            && classify(error).0 == ErrorKind::Unauthorized
+        {
+            return Err(EtcdError::EndpointError("the client is logging in with its new credentials".into()));
         }
         answer
     }
@@ -246,25 +279,14 @@ impl SessionStore for EtcdStore {
     };
 
     async fn connect(url: &StoreUrl) -> Result<Self> {
-        let Settings { endpoints, options, names, op_timeout } = Settings::read(url)?;
-        let hosts = endpoints.len();
-        let connection = Connection::open(endpoints, options, op_timeout).await.map_err(from_etcd)?;
-        let watches = Watches::new(connection.clone(), op_timeout);
-        let store = Self { connection, watches, names, op_timeout };
-        // Each attempt connects to only one of the hosts, which may be down.
-        let mut tries = if hosts == 1 { 1 } else { 4 * hosts };
-        loop {
-            tries -= 1;
-            let all = store.names.entry_prefix("").unwrap_or_default();
-            match store.get(all, GetOptions::new().with_prefix().with_keys_only().with_limit(1)).await {
-                Err(error) if error.is_retryable() && tries > 0 => {}
-                answer => return answer.map(|_| store),
-            }
-        }
+        let settings = Settings::read(url)?;
+        let clock = Clock::system();
+        let answer_by = clock.now() + settings.op_timeout;
+        retry_connect(&clock, answer_by, is_from_server, || Self::connect_to_any(&settings)).await
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
-        let key = self.names.entry_prefix("").unwrap_or_default();
+        let key = self.names.mark("connect");
         Box::pin(crate::diagnosis::diagnose(self.connection.client(), key)).await
     }
 
@@ -283,7 +305,8 @@ impl SessionStore for EtcdStore {
         let mut slot = session.stream.lock().await;
         // If this future is dropped, the stream must be dropped as well. Otherwise, a late reply would be mistaken for the reply
         // to the next keep-alive (rule V5).
-        let stream = slot.take();
+        // A proxy answers on an old stream only after its own next keep-alive, which is up to a third of the TTL later.
+        let stream = slot.take().filter(|_| !self.connection.is_proxied.load(Ordering::Relaxed));
         let mut client = self.connection.client().lease_client();
         let kept = async {
             // Open a new stream if the old one has broken since the last keep-alive.

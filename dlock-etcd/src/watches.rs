@@ -38,6 +38,9 @@ struct Watch {
     _changed: oneshot::Sender<()>,
 }
 
+/// The number of the first watch on a stream. Zero would let the server choose.
+const FIRST_NUMBER: i64 = 1;
+
 /// The reconnect backoff is reset if a stream has stayed open for longer than this.
 const WORKING: Duration = Duration::from_secs(1);
 
@@ -116,6 +119,7 @@ async fn run(connection: Arc<Connection>, op_timeout: Duration, mut commands: mp
         let opened = clock.now();
         if let Err(error) = serve(&connection, op_timeout, first, &mut commands).await {
             tracing::debug!(error = %from_etcd(error).chain(), "the stream of watches broke");
+            connection.reload(opened);
         }
         if clock.now().since(opened) > WORKING {
             pauses = dlock_core::backoff();
@@ -134,24 +138,38 @@ async fn serve(
     let current = connection.current();
     let serve = async {
         let mut client = current.client.watch_client().max_decoding_message_size(LONGEST);
-        let (key, options) = request(&first);
-        let watched = Mutex::new(HashMap::from([(first.id, first)]));
+        let (key, options) = request(&first, FIRST_NUMBER);
+        let open = async {
+            let mut stream = client.watch(key, Some(options)).await?;
+            let created = stream.message().await?;
+            Ok::<_, EtcdError>(created.map(|created| (stream, created)))
+        };
         let clock = Clock::system();
-        let opened = clock.timeout_at(clock.now() + op_timeout, client.watch(key, Some(options))).await;
-        let opened =
+        let opened = clock.timeout_at(clock.now() + op_timeout, open).await.transpose()?.flatten();
+        let (stream, created) =
             opened.ok_or_else(|| EtcdError::WatchError("the server did not open the stream in time".into()))?;
-        let (mut requests, mut responses) = opened?.split();
+        // A server takes a watch's number from the request, but `etcd grpc-proxy` counts the watches of a stream from zero. So the
+        // client counts on from the first number.
+        let mut last_number = created.watch_id();
+        let mut numbers = HashMap::from([(first.id, last_number)]);
+        let watched = Mutex::new(HashMap::from([(last_number, first)]));
+        on_response(&mut locked(&watched), &created)?;
+        connection.is_proxied.store(last_number != FIRST_NUMBER, Ordering::Relaxed);
+        let (mut requests, mut responses) = stream.split();
         let send = async {
             while let Some(command) = commands.recv().await {
                 match command {
                     Command::Start(watch) => {
-                        let (key, options) = request(&watch);
-                        locked(&watched).insert(watch.id, watch);
+                        last_number += 1;
+                        let (key, options) = request(&watch, last_number);
+                        numbers.insert(watch.id, last_number);
+                        locked(&watched).insert(last_number, watch);
                         requests.watch(key, Some(options)).await?;
                     }
                     Command::Stop(id) => {
-                        locked(&watched).remove(&id);
-                        requests.cancel(id).await?;
+                        let Some(number) = numbers.remove(&id) else { continue };
+                        locked(&watched).remove(&number);
+                        requests.cancel(number).await?;
                     }
                 }
             }
@@ -176,9 +194,9 @@ async fn serve(
 }
 
 /// Returns the smallest key range that includes every key in `watch.keys`.
-fn request(watch: &Watch) -> (String, WatchOptions) {
+fn request(watch: &Watch, number: i64) -> (String, WatchOptions) {
     let first = watch.keys.iter().min().cloned().unwrap_or_default();
-    let options = WatchOptions::new().with_watch_id(watch.id).with_filters([WatchFilterType::NoPut]);
+    let options = WatchOptions::new().with_watch_id(number).with_filters([WatchFilterType::NoPut]);
     match watch.keys.iter().max().filter(|last| **last != first) {
         Some(last) => (first, options.with_range(format!("{last}\0"))),
         None => (first, options),
@@ -214,7 +232,8 @@ mod tests {
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", server.local_addr().unwrap());
         let op_timeout = Duration::from_millis(300);
-        let connection = Connection::open(vec![endpoint], ConnectOptions::new(), op_timeout).await.unwrap();
+        let connection =
+            Connection::open(vec![endpoint], ConnectOptions::new(), Arc::default(), op_timeout).await.unwrap();
         let watches = Watches::new(connection, op_timeout);
         for _ in 0..100 {
             assert!(watches.watch(vec!["k".to_owned()]).now_or_never().is_none());
@@ -228,8 +247,10 @@ mod tests {
         let server = dlock_fixtures::EtcdServer::start();
         let endpoint = format!("http://127.0.0.1:{}", server.port());
         let limit = Duration::from_secs(10);
-        let watches =
-            Watches::new(Connection::open(vec![endpoint], ConnectOptions::new(), limit).await.unwrap(), limit);
+        let watches = Watches::new(
+            Connection::open(vec![endpoint], ConnectOptions::new(), Arc::default(), limit).await.unwrap(),
+            limit,
+        );
         server.ctl(&["put", "k", "v"]);
         let clock = Clock::manual();
         let mut gone = watches.poll_early(&["k".to_owned()], clock.clone()).boxed();

@@ -80,3 +80,19 @@ async fn wrong_password_is_unauthorized() {
     let error = patient.lock("nobody-has-it").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unauthorized, "{}", error.chain());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connecting_waits_for_a_leader() {
+    let mut cluster = EtcdServer::start_cluster(&[Peer::free(), Peer::free()]);
+    let url = cluster[0].url();
+    let connect =
+        async move |limit: &str| EtcdBackend::connect(&format!("{url}?op_timeout={limit}").parse().unwrap()).await;
+    cluster[1].kill();
+    while !connect("500ms").await.is_err_and(|error| error.chain().contains("no leader")) {}
+    let restarted = tokio::task::spawn_blocking(move || {
+        cluster[1].restart();
+        cluster
+    });
+    connect("120s").await.unwrap();
+    restarted.await.unwrap();
+}

@@ -1,8 +1,11 @@
-//! TLS and users. Errors say what is wrong, and never contain a password.
+//! TLS, users and proxies. Errors say what is wrong, and never contain a password.
 #![allow(clippy::unwrap_used)]
 
 use dlock_core::{Error, ErrorKind, Locks, Registry};
 use dlock_fixtures::{EtcdOptions, EtcdServer};
+use futures_util::TryStreamExt;
+use std::io::Write;
+use std::process::Stdio;
 
 async fn connect(url: &str) -> Result<Locks, Error> {
     Registry::new().with(dlock_etcd::driver()).connect(url).await
@@ -101,4 +104,107 @@ async fn idle_holder_keeps_its_lock_when_a_user_is_added() {
         assert!(guard.is_valid());
     }
     guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn user_may_be_limited_to_some_locks_or_to_reading() {
+    let server = EtcdServer::start();
+    for (name, rights) in
+        [("billing", &["readwrite dlock/billing%2F", "readwrite dlock/.withdrawn/"][..]), ("reader", &["read dlock/"])]
+    {
+        server.ctl(&["user", "add", &format!("{name}:x")]);
+        server.ctl(&["role", "add", name]);
+        server.ctl(&["user", "grant-role", name, name]);
+        for (right, prefix) in rights.iter().filter_map(|right| right.split_once(' ')) {
+            server.ctl(&["role", "grant-permission", "--prefix=true", name, right, prefix]);
+        }
+    }
+    enable_users(&server);
+    let url = |user: &str| server.url().replace("://", &format!("://{user}:x@"));
+    let billing = connect(&(url("billing") + "?prefix=billing")).await.unwrap();
+    let guard = billing.lock("k").acquire().await.unwrap();
+    let reader = connect(&url("reader")).await.unwrap();
+    for locks in [&billing, &reader] {
+        assert_eq!(locks.list("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
+    }
+    assert_eq!(reader.lock("k").try_acquire().await.unwrap_err().kind(), ErrorKind::Unauthorized);
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_password_file_is_read_again() {
+    let server = EtcdServer::start();
+    enable_users(&server);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "hunter2\n").unwrap();
+    let url = format!("{}?user=app&password_file={}", server.url(), file.path().display());
+    let locks = connect(&url).await.unwrap();
+    let guard = locks.lock("k").acquire().await.unwrap();
+    let change_password = |password: &str| {
+        let mut command = server.etcdctl();
+        command.args(["--user", "root:hunter1", "user", "passwd", "--interactive=false", "app"]);
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+        writeln!(child.stdin.take().unwrap(), "{password}").unwrap();
+        assert!(child.wait().unwrap().success());
+    };
+    change_password("hunter3");
+    std::fs::write(file.path(), "hunter3\n").unwrap();
+    locks.lock("other").acquire().await.unwrap().release().await.unwrap();
+    guard.release().await.unwrap();
+    change_password("hunter4");
+    std::fs::write(file.path(), "wrong\n").unwrap();
+    assert_eq!(locks.lock("k").acquire().await.unwrap_err().kind(), ErrorKind::Unauthorized);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replaced_authority_is_read_again() {
+    let mut server = EtcdServer::start_with(&EtcdOptions { tls: true, ..EtcdOptions::default() });
+    let locks = connect(&format!("{}?ca={}", server.url(), server.authority().display())).await.unwrap();
+    let guard = locks.lock("k").ttl(std::time::Duration::from_secs(600)).acquire().await.unwrap();
+    server.replace_certificates();
+    guard.release().await.unwrap();
+}
+
+/// The test runs itself in a separate process, in which the system's authorities are the server's.
+#[tokio::test(flavor = "multi_thread")]
+async fn authorities_of_the_system_are_the_default() {
+    if let Ok(url) = std::env::var("DLOCK_TEST_URL_IN_CHILD") {
+        return connect(&url).await.unwrap().lock("k").acquire().await.unwrap().release().await.unwrap();
+    }
+    let server = EtcdServer::start_with(&EtcdOptions { tls: true, ..EtcdOptions::default() });
+    let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+    test.args(["--exact", "authorities_of_the_system_are_the_default"]).env("DLOCK_TEST_URL_IN_CHILD", server.url());
+    assert!(test.env("SSL_CERT_FILE", server.authority()).status().unwrap().success());
+    assert!(server.messages(Some("Txn")) > 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_are_kept_and_handed_over_behind_a_grpc_proxy() {
+    let server = EtcdServer::start();
+    let (_proxy, url) = server.start_proxy();
+    let holder = connect(&url).await.unwrap();
+    let waiter = connect(&url).await.unwrap();
+    let mut guards = Vec::new();
+    let mut waiters = Vec::new();
+    // With such a TTL, only a watch can wake a waiter within the time limit below.
+    let long = std::time::Duration::from_secs(3_600);
+    let ttl = std::time::Duration::from_secs(5);
+    for key in ["a", "b", "c"] {
+        guards.push(holder.lock(key).ttl(ttl).acquire().await.unwrap());
+        waiters.push(tokio::spawn(waiter.lock(key).ttl(long).acquire()));
+    }
+    // A cancelled watch must not end another one.
+    guards[0].renewed(guards[0].valid_until()).await;
+    waiters.remove(1).abort();
+    let _kept = guards.remove(1);
+    guards[0].renewed(guards[0].valid_until()).await;
+    let reads = server.messages(Some("Range"));
+    guards[0].renewed(guards[0].valid_until()).await;
+    assert!(server.messages(Some("Range")) <= reads + 3, "the clients keep reading the queues");
+    for (guard, waiting) in guards.into_iter().zip(waiters) {
+        assert!(guard.is_valid() && !waiting.is_finished());
+        guard.release().await.unwrap();
+        let granted = tokio::time::timeout(std::time::Duration::from_secs(20), waiting).await;
+        granted.expect("the waiter is woken").unwrap().unwrap().release().await.unwrap();
+    }
 }
