@@ -14,12 +14,16 @@ pub fn driver() -> Driver {
         async move { Ok(Arc::new(ZkBackend::connect(&url).await?) as Arc<dyn LockBackend>) }.boxed()
     })
     .with_login()
+    .with_refused(&[("sasl", NO_SASL), ("sasl_mechanism", NO_SASL), ("jaas", NO_SASL), ("keytab", NO_SASL)])
     .with_tls("zk", "zks", PORT)
 }
 
+const NO_SASL: &str =
+    "dlock has no SASL or Kerberos login, so use a user and a password (digest), or a client certificate";
+
 /// The default folder for locks.
 const ROOT: &str = "/dlock";
-const PORT: u16 = 2181;
+pub(crate) const PORT: u16 = 2181;
 /// The bounds for [`connection_timeout`]. With a short TTL, the timeout may still be below the lower bound.
 const CONNECTION_TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(500)..=Duration::from_secs(10);
 
@@ -28,8 +32,10 @@ pub(crate) struct Settings {
     hosts: String,
     /// The path of the folder that contains all locks, without a trailing slash.
     pub(crate) root: String,
-    op_timeout: Duration,
+    pub(crate) op_timeout: Duration,
     acls: Acls<'static>,
+    #[cfg(feature = "tls")]
+    certificates: Option<crate::tls::Certificates>,
 }
 
 impl std::fmt::Debug for Settings {
@@ -71,14 +77,39 @@ impl Settings {
             }
             _ => return Err(Error::invalid_config("a ZooKeeper URL needs both a user and a password, or neither")),
         };
+        #[cfg(not(feature = "tls"))]
         if secure {
-            connector = with_tls(connector, url)?;
+            let message = "zks URLs need the cargo feature `tls` of dlock-zk; build with it";
+            return Err(Error::new(dlock_core::ErrorKind::Unsupported, message));
+        }
+        #[cfg(feature = "tls")]
+        let certificates = secure.then(|| crate::tls::Certificates::read(url)).transpose()?;
+        #[cfg(feature = "tls")]
+        if let Some(certificates) = &certificates {
+            connector = certificates.add_to(connector);
         }
         let op_timeout = Config::op_timeout_of(url)?;
-        Ok(Self { connector, hosts: hosts.join(","), root: root(url.path())?, op_timeout, acls })
+        Ok(Self {
+            connector,
+            hosts: hosts.join(","),
+            root: root(url.path())?,
+            op_timeout,
+            acls,
+            #[cfg(feature = "tls")]
+            certificates,
+        })
+    }
+
+    /// Reads the certificates again, so that the driver's next connection uses renewed ones.
+    pub(crate) fn reload(&self) {
+        #[cfg(feature = "tls")]
+        if let Some(certificates) = &self.certificates {
+            certificates.reload();
+        }
     }
 
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Client, zookeeper_client::Error> {
+        self.reload();
         let connector = self.connector.clone().with_session_timeout(timeout);
         connector.with_connection_timeout(connection_timeout(timeout, self.op_timeout)).connect(&self.hosts).await
     }
@@ -108,26 +139,6 @@ fn root(path: &str) -> Result<String> {
         ));
     }
     Ok(path.to_owned())
-}
-
-#[cfg(feature = "tls")]
-fn with_tls(connector: Connector, url: &StoreUrl) -> Result<Connector> {
-    // If a program links several crypto providers, rustls panics unless one is chosen.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let given = dlock_core::input::TlsOptions::from_url(url)?;
-    // The driver's errors may contain the text that it could not use.
-    let unusable = |_| Error::invalid_config("ZooKeeper's driver can't use the files of ca, cert and key; check them");
-    let mut options = zookeeper_client::TlsOptions::new().with_pem_ca(&given.authorities_pem()?).map_err(unusable)?;
-    if let Some((cert, key)) = given.identity_pem()? {
-        options = options.with_pem_identity(&cert, &key).map_err(unusable)?;
-    }
-    Ok(connector.with_tls(options))
-}
-
-#[cfg(not(feature = "tls"))]
-fn with_tls(_: Connector, _: &StoreUrl) -> Result<Connector> {
-    let message = "zks URLs need the cargo feature `tls` of dlock-zk; build with it";
-    Err(Error::new(dlock_core::ErrorKind::Unsupported, message))
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub(crate) fn from_zk(error: Zk) -> Error {
     let (kind, effect) = classify(&error);
     let message = match (kind, &error) {
         (ErrorKind::Unauthorized, _) => {
-            "the server refused the user; check the user and password in the URL, and the ACL of the nodes"
+            "the server refused the user; check the user and password in the URL, and the ACL of the nodes (dlock has no SASL login)"
         }
         (ErrorKind::Unavailable, Zk::NoHosts) => "no server accepts a connection; check the hosts in the URL",
         (ErrorKind::Unavailable, Zk::Timeout) => "the server did not answer in time",

@@ -2,9 +2,12 @@
 
 mod config;
 mod counter;
+mod election;
 mod error;
 mod names;
 mod store;
+#[cfg(feature = "tls")]
+mod tls;
 
 pub use config::driver;
 pub use store::{ZkBackend, ZkSession, ZkStore};

@@ -2,13 +2,14 @@
 
 use crate::config::Settings;
 use crate::counter::restart_counter;
+use crate::election::{is_any_electing, is_no_leader, no_leader};
 use crate::error::{from_zk, not_a_folder};
 use crate::names::{entry, folder, is_past_the_counter, prefix, queue};
 use async_trait::async_trait;
-use dlock_core::backend::Process;
+use dlock_core::backend::{Process, retry_connect};
 use dlock_core::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
 use dlock_core::{
-    Capabilities, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Request,
+    Capabilities, Clock, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Request,
     Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
 };
 use futures_core::future::BoxFuture;
@@ -280,11 +281,19 @@ impl SessionStore for ZkStore {
                            connect only after the fork";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        // The server caps this TTL at its maximum session timeout.
-        let client = settings.connect(Ttl::MAX_DURATION).await.map_err(from_zk)?;
-        // Check that the server supports `list_ephemerals`, which was added in ZooKeeper 3.6.
-        client.list_ephemerals(&settings.root).await.map_err(from_zk)?;
-        Ok(Self { settings, longest: client.session_timeout(), reader: tokio::sync::Mutex::default() })
+        let attempt = || async {
+            // The server caps this TTL at its maximum session timeout.
+            let client = match settings.connect(Ttl::MAX_DURATION).await {
+                Err(Zk::NoHosts) if is_any_electing(url).await => return Err(no_leader()),
+                client => client.map_err(from_zk)?,
+            };
+            // Check that the server supports `list_ephemerals`, which was added in ZooKeeper 3.6.
+            client.list_ephemerals(&settings.root).await.map_err(from_zk)?;
+            Ok(client.session_timeout())
+        };
+        let clock = Clock::system();
+        let longest = retry_connect(&clock, clock.now() + settings.op_timeout, is_no_leader, attempt).await?;
+        Ok(Self { settings, longest, reader: tokio::sync::Mutex::default() })
     }
 
     async fn open(&self, ttl: Duration) -> Result<(ZkSession, Duration)> {
@@ -305,6 +314,7 @@ impl SessionStore for ZkStore {
     /// Sends a `sync`, which only the leader answers. A read is not enough, because a partitioned server may still answer reads after the
     /// session has ended.
     async fn keep_alive(&self, session: &ZkSession) -> Result<()> {
+        self.settings.reload();
         session.client()?.sync(&self.settings.root).await.map_err(from_zk)
     }
 

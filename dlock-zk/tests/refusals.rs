@@ -6,6 +6,7 @@ mod support;
 use dlock_conformance::assert_never_contended;
 use dlock_core::{ErrorKind, Locks};
 use dlock_fixtures::{Peer, ZooKeeperPeer, ZooKeeperServer};
+use dlock_zk::ZkBackend;
 use std::sync::Arc;
 use std::time::Duration;
 use support::backend;
@@ -35,4 +36,18 @@ async fn ensemble_without_a_quorum_is_unavailable() {
     ensemble[2].kill();
     let error = assert_never_contended(&locks, "no quorum").await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
+
+    // A new client names the cause, and waits for the election.
+    let url = ensemble[0].url();
+    let connect =
+        async move |limit: &str| ZkBackend::connect(&format!("{url}?op_timeout={limit}").parse().unwrap()).await;
+    let has_no_leader =
+        async { while !connect("1s").await.is_err_and(|error| error.to_string().contains("no leader")) {} };
+    tokio::time::timeout(Duration::from_secs(60), has_no_leader).await.expect("the error names the cause");
+    let restarted = tokio::task::spawn_blocking(move || {
+        ensemble[1].restart();
+        ensemble
+    });
+    connect("120s").await.unwrap();
+    restarted.await.unwrap();
 }

@@ -1,0 +1,38 @@
+//! Finds out whether the servers refuse connections only because they have no leader. The driver reports this like a wrong address.
+
+use crate::config::PORT;
+use dlock_core::{Clock, Effect, Error, ErrorKind, Host, StoreUrl};
+use futures_util::future::join_all;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+const NO_LEADER: &str =
+    "the ZooKeeper servers have no leader; check that most of them are running and can reach each other";
+/// How long a server may take to report its state.
+const LIMIT: Duration = Duration::from_millis(500);
+
+pub(crate) fn no_leader() -> Error {
+    Error::new(ErrorKind::Unavailable, NO_LEADER).with_effect(Effect::NotApplied)
+}
+
+pub(crate) fn is_no_leader(error: &Error) -> bool {
+    error.to_string().contains(NO_LEADER)
+}
+
+/// Whether a server is up, but does not serve clients yet. A port with TLS does not answer this question.
+pub(crate) async fn is_any_electing(url: &StoreUrl) -> bool {
+    let clock = Clock::system();
+    let answer_by = clock.now() + LIMIT;
+    let states = join_all(url.hosts().iter().map(|host| clock.timeout_at(answer_by, state(host)))).await;
+    states.into_iter().flatten().flatten().any(|state| state.contains("not currently serving"))
+}
+
+/// `srvr` is the only four-letter command that servers allow by default.
+async fn state(host: &Host) -> Option<String> {
+    let mut stream = TcpStream::connect((host.name.as_str(), host.port.unwrap_or(PORT))).await.ok()?;
+    stream.write_all(b"srvr").await.ok()?;
+    let mut state = String::new();
+    stream.take(4_096).read_to_string(&mut state).await.ok()?;
+    Some(state)
+}
