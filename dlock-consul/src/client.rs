@@ -1,15 +1,17 @@
 //! [`ConsulClient`]: sends requests to Consul's HTTP API.
 
 use crate::config::Settings;
-use crate::error::{Scope, from_reply};
+use crate::error::{Scope, from_reply, not_from_consul};
 use crate::txn::{KeyValue, Operation, Refusal, TxnReply};
-use dlock_core::{Clock, Diagnosis, Effect, Error, ErrorKind, Moment, Result};
+use dlock_core::{Clock, Diagnosis, Effect, Error, ErrorKind, Moment, Result, locked};
+use dlock_http::http::header::AUTHORIZATION;
 use dlock_http::http::{HeaderValue, Method, Request, StatusCode, Uri};
-use dlock_http::{Bytes, HttpClient, Reply};
+use dlock_http::{Bytes, HttpClient, Proxy, Reply};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
@@ -22,11 +24,17 @@ pub(crate) struct ConsulClient {
     current: watch::Sender<usize>,
     /// Limits the number of requests in flight to [`MOST_REQUESTS`]. Does not apply to blocking queries and session renewals.
     requests: Semaphore,
-    token: Option<HeaderValue>,
-    /// The file that is read for each request. If it can't be read, `token` applies.
+    /// The latest ACL token. It applies while `token_file` can't be read.
+    token: Mutex<Option<HeaderValue>>,
+    /// The file that is read for each request.
     token_file: Option<dlock_core::input::Secret>,
-    /// The query parameter for the datacenter, such as `dc=east`. Empty if the URL does not specify a datacenter.
-    datacenter: String,
+    basic_auth: Option<HeaderValue>,
+    /// The query parameters that select the locks, such as `dc=east&ns=shop`.
+    place: String,
+    namespace: Option<String>,
+    pub(crate) partition: Option<String>,
+    /// Warnings about variables that have no effect.
+    ignored: Vec<String>,
     pub(crate) scope: Scope,
 }
 
@@ -42,21 +50,27 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'
 
 impl ConsulClient {
     pub(crate) fn new(settings: &Settings) -> Result<Self> {
-        let datacenter = settings.datacenter.as_ref();
+        let place = [("dc", &settings.datacenter), ("ns", &settings.namespace), ("partition", &settings.partition)];
+        let place = place
+            .iter()
+            .filter_map(|(key, name)| Some(format!("{key}={}", utf8_percent_encode(name.as_ref()?, ESCAPED))));
         Ok(Self {
-            http: HttpClient::with_options(settings.tls.as_ref())?,
+            http: HttpClient::with_options(settings.tls.as_ref())?.with_proxy(Proxy::from_env_except_loopback()),
             clock: Clock::system(),
             servers: settings.servers.clone(),
             current: watch::Sender::new(0),
             requests: Semaphore::new(MOST_REQUESTS),
-            token: settings.token.clone(),
+            token: Mutex::new(settings.token.clone()),
+            basic_auth: settings.basic_auth.clone(),
             token_file: settings.token_file.clone(),
             scope: Scope {
                 datacenter: settings.datacenter.clone(),
                 prefix: settings.names.entry_prefix("").unwrap_or_default(),
             },
-            datacenter: datacenter
-                .map_or_else(String::new, |name| format!("dc={}", utf8_percent_encode(name, ESCAPED))),
+            place: place.collect::<Vec<_>>().join("&"),
+            namespace: settings.namespace.clone(),
+            partition: settings.partition.clone(),
+            ignored: settings.ignored.clone(),
         })
     }
 
@@ -79,7 +93,7 @@ impl ConsulClient {
         Ok(reply)
     }
 
-    /// `query` contains all query parameters except the datacenter.
+    /// `query` contains all query parameters except those in `place`.
     async fn send_to(
         &self,
         server: usize,
@@ -92,16 +106,62 @@ impl ConsulClient {
         let address = &self.servers[server % self.servers.len()];
         let mut request = Request::new(Bytes::from(body));
         *request.method_mut() = method;
-        *request.uri_mut() =
-            format!("{address}{path}?{}&{query}", self.datacenter).parse::<Uri>().map_err(|error| {
-                Error::new(ErrorKind::InvalidConfig, "a host in the URL is not valid; write consul://host:8500")
-                    .with_source(error)
-            })?;
-        let current = self.token_file.as_ref().and_then(|file| file.read().and_then(crate::config::read_token).ok());
-        if let Some(token) = current.or_else(|| self.token.clone()) {
+        *request.uri_mut() = format!("{address}{path}?{}&{query}", self.place).parse::<Uri>().map_err(|error| {
+            Error::new(ErrorKind::InvalidConfig, "a host in the URL is not valid; write consul://host:8500")
+                .with_source(error)
+        })?;
+        if let Some(token) = self.token() {
             request.headers_mut().insert("x-consul-token", token);
         }
+        request.headers_mut().extend(self.basic_auth.clone().map(|login| (AUTHORIZATION, login)));
         self.http.send(request, answer_by).await
+    }
+
+    fn token(&self) -> Option<HeaderValue> {
+        let current = self.token_file.as_ref().and_then(|file| file.read().and_then(crate::config::read_token).ok());
+        let mut token = locked(&self.token);
+        *token = current.or_else(|| token.take());
+        token.clone()
+    }
+
+    /// Checks that the cluster has a leader, and that the token may read `key`. If one server fails, tries the others.
+    pub(crate) async fn check(&self, key: &str, answer_by: Moment) -> Result<()> {
+        let mut other_servers = self.servers.len() - 1;
+        let mut advised = Duration::ZERO;
+        loop {
+            // Leave enough time for the other servers, because this one may never answer.
+            let share = answer_by.since(self.clock.now()) / u32::try_from(other_servers + 1).unwrap_or(u32::MAX);
+            let path = key_path(key);
+            let reply = self
+                .clock
+                .timeout_at(self.clock.now() + share, self.send(Method::GET, &path, "consistent", Vec::new()));
+            let no_answer =
+                || Err(Error::new(ErrorKind::Unavailable, "no server answered in time; check the hosts in the URL"));
+            let checked = reply.await.unwrap_or_else(no_answer).and_then(|reply| {
+                let seconds = reply.header("retry-after").and_then(|seconds| seconds.parse().ok());
+                advised = advised.max(Duration::from_secs(seconds.unwrap_or_default()));
+                self.read_keys::<Vec<KeyValue>>(&reply).map(drop)
+            });
+            match checked {
+                // After such an error, the client uses the next server.
+                Err(error) if error.is_retryable() && other_servers > 0 => other_servers -= 1,
+                Err(error) if error.is_retryable() => {
+                    self.clock.sleep(advised.min(answer_by.since(self.clock.now()) / 20 * 19)).await;
+                    return Err(error);
+                }
+                checked => return checked,
+            }
+        }
+    }
+
+    /// Decodes the reply to a read of keys. A proxy also answers with 404, but without an index, and the keys may well exist.
+    fn read_keys<T: DeserializeOwned + Default>(&self, reply: &Reply) -> Result<T> {
+        match reply.status.as_u16() {
+            200 => read_json(reply),
+            404 if reply.header("x-consul-index").is_some() => Ok(T::default()),
+            404 => Err(not_from_consul()),
+            status => Err(from_reply(status, &text(reply), &self.scope)),
+        }
     }
 
     /// Sends a request. Fails if the reply has an error status.
@@ -124,13 +184,14 @@ impl ConsulClient {
     pub(crate) async fn diagnose(&self) -> Result<Diagnosis> {
         let reply = self.send(Method::GET, "/v1/agent/self", "", Vec::new()).await?;
         let agent: serde_json::Value = read_json(&reply).unwrap_or_default();
-        let Some(version) = agent["Config"]["Version"].as_str() else {
-            let mut diagnosis = Diagnosis::default();
+        let version = agent["Config"]["Version"].as_str();
+        let mut diagnosis = version.map(|version| Diagnosis::new(format!("Consul {version}"))).unwrap_or_default();
+        for warning in &self.ignored {
+            diagnosis.warn("environment", warning);
+        }
+        if version.is_none() {
             diagnosis.unknown("settings", "this token may not read the agent's settings; that needs agent:read");
-            return Ok(diagnosis);
-        };
-        let mut diagnosis = Diagnosis::new(format!("Consul {version}"));
-        if agent["DebugConfig"]["DevMode"] == true {
+        } else if agent["DebugConfig"]["DevMode"] == true {
             diagnosis.warn(
                 "persistence",
                 "the agent runs with -dev, so a restart loses all locks; use servers with a data_dir",
@@ -147,14 +208,21 @@ impl ConsulClient {
         let reply = self.send_now(Method::PUT, &format!("/v1/session/renew/{session}"), "", Vec::new()).await?;
         match reply.status.as_u16() {
             200 => Ok(true),
-            404 => Ok(false),
+            404 if text(&reply).to_lowercase().contains("session id") => Ok(false),
+            404 => Err(not_from_consul()),
             status => Err(from_reply(status, &text(&reply), &self.scope)),
         }
     }
 
     /// Runs a transaction. If an operation fails, the server changes nothing. `Ok(Err(_))` contains the failed operations.
     pub(crate) async fn txn(&self, operations: &[Operation<'_>]) -> Result<Result<Vec<KeyValue>, Vec<Refusal>>> {
-        let body = serde_json::to_vec(operations).map_err(|error| unreadable(error).with_effect(Effect::NotApplied))?;
+        // A transaction ignores the namespace and the partition in the query.
+        let operations: Vec<_> = operations
+            .iter()
+            .map(|operation| operation.placed(self.namespace.as_deref(), self.partition.as_deref()))
+            .collect();
+        let body =
+            serde_json::to_vec(&operations).map_err(|error| unreadable(error).with_effect(Effect::NotApplied))?;
         // The `consistent` parameter keeps a read-only transaction from returning stale data.
         let reply = self.send(Method::PUT, "/v1/txn", "consistent", body).await?;
         let status = reply.status.as_u16();
@@ -172,11 +240,7 @@ impl ConsulClient {
     /// returns keys and values, and `keys` returns only key names.
     async fn list<T: DeserializeOwned + Default>(&self, prefix: &str, what: &str) -> Result<(u64, T)> {
         let reply = self.send(Method::GET, &key_path(prefix), &format!("{what}&consistent"), Vec::new()).await?;
-        match reply.status.as_u16() {
-            200 => Ok((index(&reply), read_json(&reply)?)),
-            404 => Ok((index(&reply), T::default())),
-            status => Err(from_reply(status, &text(&reply), &self.scope)),
-        }
+        Ok((index(&reply), self.read_keys(&reply)?))
     }
 
     /// Reads all keys that begin with `prefix`. Also returns the index from Consul's reply. A blocking query with this index waits for the
@@ -224,6 +288,7 @@ impl ConsulClient {
             }
         };
         match reply.status.as_u16() {
+            404 if reply.header("x-consul-index").is_none() => Err(not_from_consul()),
             200 | 404 => Ok(reply),
             status => Err(from_reply(status, &text(&reply), &self.scope)),
         }

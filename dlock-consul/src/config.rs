@@ -1,9 +1,10 @@
 //! [`Settings`]: the settings in a URL.
 
 use crate::ConsulBackend;
+use crate::variables::Variables;
 use dlock_core::input::{Secret, TlsOptions};
 use dlock_core::session::EntryNames;
-use dlock_core::{Driver, Error, Host, LockBackend, Result, StoreUrl, Ttl};
+use dlock_core::{Driver, Error, LockBackend, Result, StoreUrl, Ttl};
 use dlock_http::http::HeaderValue;
 use futures_util::FutureExt;
 use std::fmt;
@@ -12,12 +13,13 @@ use std::time::Duration;
 
 /// The driver for `consul:` and `consuls:` URLs.
 pub fn driver() -> Driver {
-    let parameters = &["ca", "cert", "consul_lock", "dc", "domain", "key", "session_ttl_min"];
+    let parameters = &["ca", "cert", "consul_lock", "dc", "domain", "key", "ns", "partition", "session_ttl_min"];
     Driver::new("consul", &["consul", "consuls"], parameters, |url| {
         async move { Ok(Arc::new(ConsulBackend::connect(&url).await?) as Arc<dyn LockBackend>) }.boxed()
     })
     .with_login()
-    .with_aliases(&[("token", "password"), ("token_file", "password_file")])
+    .with_aliases(&[("token", "password"), ("token_file", "password_file"), ("namespace", "ns")])
+    .with_registry_only(&["ns", "partition"])
     .with_tls("consul", "consuls", 8501)
 }
 
@@ -28,7 +30,13 @@ pub(crate) struct Settings {
     pub(crate) token: Option<HeaderValue>,
     /// Where a token that can change comes from.
     pub(crate) token_file: Option<Secret>,
+    /// The `Authorization` header for a proxy in front of Consul.
+    pub(crate) basic_auth: Option<HeaderValue>,
     pub(crate) datacenter: Option<String>,
+    pub(crate) namespace: Option<String>,
+    pub(crate) partition: Option<String>,
+    /// One warning for each variable that is set, but has no effect.
+    pub(crate) ignored: Vec<String>,
     pub(crate) names: EntryNames,
     /// The servers refuse sessions with a shorter TTL.
     pub(crate) shortest_ttl: Duration,
@@ -41,57 +49,53 @@ const PREFIX: &str = "dlock/";
 pub(crate) const SHORTEST_TTL: Duration = Duration::from_secs(10);
 
 impl Settings {
-    /// Parses a URL, and reads the files that it refers to. The variables of HashiCorp's own tools supply the ACL token and the TLS
-    /// files that the URL lacks.
+    /// Parses a URL, and reads the files that it refers to. The variables of HashiCorp's own tools supply what the URL lacks.
     pub(crate) fn read(url: &StoreUrl) -> Result<Self> {
         Self::read_with(url, |name| std::env::var(name).ok())
     }
 
     fn read_with(url: &StoreUrl, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let url = &driver().translate(url)?;
-        let variable =
-            |name: &str| variable(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty());
-        let uses_tls = url.scheme() == "consuls";
-        if url.hosts().is_empty() {
-            return Err(Error::invalid_config(
-                "a Consul URL needs a host; write consul://host:8500 or consul://h1:8500,h2:8500/prefix",
-            ));
-        }
+        let variables = Variables(variable);
         if url.username().is_some() {
             return Err(Error::invalid_config(
                 "Consul has no users; write the ACL token as the password, as in consul://:TOKEN@host:8500",
             ));
         }
-        if !uses_tls && variable("CONSUL_HTTP_SSL").is_some_and(|on| ["true", "t", "1"].contains(&&*on.to_lowercase()))
-        {
-            return Err(Error::invalid_config(
-                "CONSUL_HTTP_SSL demands TLS; write consuls:// instead of consul://, or unset it",
-            ));
-        }
-        let secret = match (url.secret()?, variable("CONSUL_HTTP_TOKEN"), variable("CONSUL_HTTP_TOKEN_FILE")) {
-            (Some(secret), ..) => Some(secret),
-            (None, Some(token), _) => Some(Secret::new(token)),
-            (None, None, file) => {
-                file.map(|file| Secret::in_file("the file of CONSUL_HTTP_TOKEN_FILE", file)).transpose()?
-            }
-        };
+        let servers = variables.servers(url)?;
+        let uses_tls = servers.iter().any(|server| server.starts_with("https:"));
+        let secret = url.secret()?.map_or_else(|| variables.token(), |secret| Ok(Some(secret)))?;
         let token = secret.as_ref().map(Secret::read).transpose()?.filter(|token| !token.is_empty());
-        let address = |host: &Host| match uses_tls {
-            true => format!("https://{}", Host { port: Some(host.port.unwrap_or(8501)), ..host.clone() }),
-            false => format!("http://{}", Host { port: Some(host.port.unwrap_or(8500)), ..host.clone() }),
-        };
         let shortest_ttl = url.duration("session_ttl_min")?.unwrap_or(SHORTEST_TTL);
         if !(Duration::from_secs(1)..=Ttl::MAX_DURATION).contains(&shortest_ttl) {
             return Err(Error::invalid_config(
                 "the parameter session_ttl_min of the Consul URL must be from 1s to 24h",
             ));
         }
+        let mut ignored = Vec::new();
+        let mut place = |parameter, variable| match (url.param(parameter), variables.get(variable)) {
+            (Some(name), _) => Some(name.to_owned()).filter(|name| !name.is_empty()),
+            (None, name) if url.hosts().is_empty() => name,
+            (None, name) => {
+                // Older clients with the same URL ignore the variable, and must use the same locks.
+                ignored.extend(name.map(|_| {
+                    format!(
+                        "{variable} is ignored, because the URL has a host; add {parameter}= to the URL of every client"
+                    )
+                }));
+                None
+            }
+        };
         Ok(Self {
-            servers: url.hosts().iter().map(address).collect(),
-            tls: if uses_tls { Some(read_tls(url, variable)?) } else { None },
+            servers,
+            tls: uses_tls.then(|| variables.tls(url)).transpose()?,
             token: token.map(read_token).transpose()?,
             token_file: secret.filter(Secret::can_change),
+            basic_auth: variables.basic_auth(),
             datacenter: url.param("dc").map(str::to_owned),
+            namespace: place("ns", "CONSUL_NAMESPACE"),
+            partition: place("partition", "CONSUL_PARTITION"),
+            ignored: ignored.into_iter().chain(variables.unverified().filter(|_| uses_tls)).collect(),
             // Some versions of Consul refuse keys that contain percent signs.
             names: EntryNames::without_percent_signs(read_prefix(url.path())?),
             shortest_ttl,
@@ -122,18 +126,6 @@ pub(crate) fn read_token(token: String) -> Result<HeaderValue> {
     // `Debug` does not show the value of a sensitive header.
     token.set_sensitive(true);
     Ok(token)
-}
-
-fn read_tls(url: &StoreUrl, variable: impl Fn(&str) -> Option<String>) -> Result<TlsOptions> {
-    let setting = |name, in_environment| url.param(name).map(str::to_owned).or_else(|| variable(in_environment));
-    let ca = setting("ca", "CONSUL_CACERT");
-    let cert = setting("cert", "CONSUL_CLIENT_CERT");
-    let key = setting("key", "CONSUL_CLIENT_KEY");
-    let options = TlsOptions::from_files(ca.as_deref(), cert.as_deref(), key.as_deref())?;
-    match setting("domain", "CONSUL_TLS_SERVER_NAME") {
-        Some(domain) => options.with_domain(&domain),
-        None => Ok(options),
-    }
 }
 
 impl fmt::Debug for Settings {
@@ -179,6 +171,65 @@ mod tests {
             assert!(!format!("{settings:?} {:?}", settings.token).contains("hunter"));
         }
         assert!(read("consul://h").unwrap().token.is_none());
+    }
+
+    fn read_in(url: &str, variables: &[(&str, &str)]) -> Result<Settings> {
+        let variable = |name: &str| Some(variables.iter().find(|(known, _)| *known == name)?.1.to_owned());
+        Settings::read_with(&url.parse().unwrap(), variable)
+    }
+
+    #[test]
+    fn url_without_a_host_takes_the_address_from_the_environment() {
+        for (url, address, ssl, expected) in [
+            ("consul://", "h:18500", "", "http://h:18500"),
+            ("consul:///locks", "h:8501", "TRUE", "https://h:8501"),
+            ("consul:", " https://h/consul/\n", "false", "https://h/consul"),
+            ("consul://", "http://[::1]:8500", "1", "https://[::1]:8500"),
+            ("consuls://", "h:8501", "", "https://h:8501"),
+            ("consul://other", "h:18500", "", "http://other:8500"),
+        ] {
+            let settings = read_in(url, &[("CONSUL_HTTP_ADDR", address), ("CONSUL_HTTP_SSL", ssl)]).unwrap();
+            assert_eq!(
+                (settings.tls.is_some(), settings.servers),
+                (expected.starts_with("https"), vec![expected.to_owned()])
+            );
+        }
+        for address in ["unix:///run/consul.sock", "ftp://h", "http://me:hunter2@h", "a b", "http://h?x", "http://"] {
+            let error = read_in("consul://", &[("CONSUL_HTTP_ADDR", address)]).unwrap_err();
+            assert!(error.to_string().contains("CONSUL_HTTP_ADDR") && !error.chain().contains("hunter2"), "{error}");
+        }
+    }
+
+    #[test]
+    fn variables_never_move_the_locks_of_a_url_with_a_host() {
+        let variables = [("CONSUL_HTTP_ADDR", "h:8500"), ("CONSUL_NAMESPACE", "shop"), ("CONSUL_PARTITION", "eu")];
+        let settings = read_in("consul://", &variables).unwrap();
+        assert_eq!((settings.namespace.as_deref(), settings.partition.as_deref()), (Some("shop"), Some("eu")));
+        assert!(settings.ignored.is_empty());
+        let settings = read_in("consul://h", &variables).unwrap();
+        assert_eq!((settings.namespace, settings.partition), (None, None));
+        assert!(settings.ignored[0].contains("add ns=") && settings.ignored[1].contains("add partition="));
+    }
+
+    #[test]
+    fn token_file_of_the_environment_takes_precedence_unless_it_is_unusable() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let variables = [("CONSUL_HTTP_TOKEN", "variable"), ("CONSUL_HTTP_TOKEN_FILE", file.path().to_str().unwrap())];
+        assert_eq!(read_in("consul://h", &variables).unwrap().token.unwrap(), "variable");
+        assert!(read_in("consul://h", &variables[1..]).unwrap_err().to_string().contains("CONSUL_HTTP_TOKEN_FILE"));
+        std::fs::write(file.path(), "file\n").unwrap();
+        assert_eq!(read_in("consul://h", &variables).unwrap().token.unwrap(), "file");
+    }
+
+    #[test]
+    fn authorities_are_read_from_a_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let variables = [("CONSUL_CAPATH", folder.path().to_str().unwrap())];
+        assert!(read_in("consuls://h", &variables).unwrap_err().to_string().contains("CONSUL_CAPATH"));
+        std::fs::create_dir(folder.path().join("inner")).unwrap();
+        let files = dlock_fixtures::Certificate::make(&folder.path().join("inner"));
+        let tls = read_in("consuls://h", &variables).unwrap().tls.unwrap();
+        assert_eq!(tls.ca_pem(), std::fs::read_to_string(files.certificate).ok());
     }
 
     #[test]

@@ -29,6 +29,18 @@ pub(crate) fn is_session_gone(text: &str) -> bool {
     text.contains("invalid session")
 }
 
+/// Whether the error is a reply of a server, or of a proxy in front of it.
+pub(crate) fn is_from_server(error: &Error) -> bool {
+    std::error::Error::source(error).is_some_and(|source| source.is::<ServerError>())
+}
+
+/// The error for a status 404 that Consul did not send. A proxy may send it while Consul restarts.
+pub(crate) fn not_from_consul() -> Error {
+    let message =
+        "the reply is not from a Consul server; check the host and the port in the URL, and the proxy if there is one";
+    Error::new(ErrorKind::Unavailable, message).with_effect(Effect::Unknown)
+}
+
 /// Creates the error for an HTTP status and text. The status of a refused transaction is 409.
 pub(crate) fn from_reply(status: u16, text: &str, scope: &Scope) -> Error {
     let (kind, effect, message) = classify(status, text, scope);
@@ -45,10 +57,25 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
             Effect::NotApplied,
             "the servers refused the credentials; check the ACL token in the URL or in CONSUL_HTTP_TOKEN".to_owned(),
         ),
-        401 | 403 | 409 | 500 if status < 409 || is("Permission denied") => (
+        401 => (
             ErrorKind::Unauthorized,
             Effect::NotApplied,
-            "the ACL token lacks a permission; give it the rules in the README of dlock-consul".to_owned(),
+            "the server, or a proxy in front of it, refused the login; check CONSUL_HTTP_AUTH and the ACL token".to_owned(),
+        ),
+        _ if is("Enterprise feature") => (
+            ErrorKind::InvalidConfig,
+            Effect::NotApplied,
+            "only Consul Enterprise has namespaces and partitions; remove ns and partition from the URL, or unset CONSUL_NAMESPACE and \
+             CONSUL_PARTITION"
+                .to_owned(),
+        ),
+        403 | 409 | 500 if status == 403 || is("Permission denied") => (
+            ErrorKind::Unauthorized,
+            Effect::NotApplied,
+            format!(
+                "the ACL token lacks a permission; give it the rules in the README of dlock-consul: write for key_prefix {prefix:?}, \
+                 session \"dlock\" and node \"dlock\""
+            ),
         ),
         _ if is("Invalid Session TTL") => (
             ErrorKind::InvalidConfig,

@@ -9,6 +9,7 @@ mod queues;
 mod session;
 mod store;
 mod txn;
+mod variables;
 
 pub use config::driver;
 pub use session::ConsulSession;

@@ -2,11 +2,11 @@
 
 use crate::config::{SHORTEST_TTL, Settings};
 use crate::consul_lock;
-use crate::error::from_reply;
+use crate::error::{from_reply, is_from_server};
 use crate::queues::Queues;
 use crate::session::ConsulSession;
-use crate::txn::Operation;
 use async_trait::async_trait;
+use dlock_core::backend::retry_connect;
 use dlock_core::session::{EntryMove, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
 use dlock_core::{
     Capabilities, Clock, Config, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey,
@@ -160,26 +160,13 @@ impl SessionStore for ConsulStore {
         }
         let clock = Clock::system();
         let answer_by = clock.now() + Config::op_timeout_of(url)?;
-        let mark = queues.names.mark("connect");
-        let mut other_servers = settings.servers.len() - 1;
-        loop {
-            // This transaction changes nothing. It fails if the cluster has no leader, or if the ACL token lacks write
-            // permission.
-            let operations = [Operation::check_unmodified(&mark, 0)];
-            // Leave enough time for the other servers, because this one may never answer.
-            let share = answer_by.since(clock.now()) / u32::try_from(other_servers + 1).unwrap_or(u32::MAX);
-            let answer = clock.timeout_at(clock.now() + share, queues.client.txn(&operations)).await;
-            let no_answer =
-                || Err(Error::new(ErrorKind::Unavailable, "no server answered in time; check the hosts in the URL"));
-            match answer.unwrap_or_else(no_answer) {
-                // After such an error, the client uses the next server.
-                Err(error) if error.is_retryable() && other_servers > 0 => other_servers -= 1,
-                answer => {
-                    let _ = answer?;
-                    return Ok(Self { queues, capabilities, blocking_queries: Arc::new(Semaphore::new(MOST_QUERIES)) });
-                }
-            }
+        for warning in &settings.ignored {
+            tracing::warn!(error = warning, "check the environment");
         }
+        // A token that may only read, or that is limited to some of the locks, may read this key too.
+        let mark = queues.names.mark("connect");
+        retry_connect(&clock, answer_by, is_from_server, || queues.client.check(&mark, answer_by)).await?;
+        Ok(Self { queues, capabilities, blocking_queries: Arc::new(Semaphore::new(MOST_QUERIES)) })
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
@@ -195,8 +182,11 @@ impl SessionStore for ConsulStore {
         });
         // By default, the session would belong to the node of the agent that creates it. Consul removes a node and its sessions when
         // the agent leaves the cluster. It also removes a failed server's node after a while.
-        let node = serde_json::json!({ "Node": NODE, "Address": "127.0.0.1" });
+        let mut node = serde_json::json!({ "Node": NODE, "Address": "127.0.0.1" });
         let client = &self.queues.client;
+        if let Some(partition) = &client.partition {
+            node["Partition"] = partition.as_str().into();
+        }
         let _: bool = client.put("/v1/catalog/register", &node).await?;
         let created: Created = client.put("/v1/session/create", &order).await?;
         Ok((Arc::new(ConsulSession::new(created.id)), ttl))
@@ -335,6 +325,7 @@ impl fmt::Debug for ConsulStore {
 mod tests {
     use super::*;
     use crate::queues::MOST_OPERATIONS;
+    use crate::txn::Operation;
     use dlock_core::Mode;
     use dlock_fixtures::ConsulServer;
     use std::num::NonZeroU32;

@@ -24,6 +24,10 @@ struct Action<'a> {
     index: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     session: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    namespace: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<&'a str>,
 }
 
 impl<'a> Operation<'a> {
@@ -49,6 +53,11 @@ impl<'a> Operation<'a> {
     pub(crate) fn with_flags(mut self, flags: u64) -> Self {
         self.kv.flags = Some(flags);
         self
+    }
+
+    /// This operation in a namespace and a partition of Consul Enterprise.
+    pub(crate) fn placed(&self, namespace: Option<&'a str>, partition: Option<&'a str>) -> Self {
+        Self { kv: Action { namespace, partition, ..self.kv.clone() } }
     }
 
     /// Deletes a key. Also succeeds if the key does not exist.
