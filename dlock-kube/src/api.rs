@@ -1,10 +1,10 @@
 //! [`Api`]: reads and writes the Leases in a namespace.
 
 use crate::cluster::Cluster;
-use crate::credentials::Credentials;
-use crate::error::{refusal, unexpected_reply};
-use dlock_core::record::retry_throttled;
-use dlock_core::{Clock, Error, ErrorKind, Moment, Result, locked};
+use crate::credentials::Login;
+use crate::error::{lacks_only_a_role, refusal, unexpected_reply};
+use dlock_core::input::TlsOptions;
+use dlock_core::{Clock, Error, ErrorKind, Moment, Result, backoff, locked};
 use dlock_http::http::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
 use dlock_http::http::{Method, Request, StatusCode};
 use dlock_http::{Bytes, HttpClient, Reply};
@@ -12,14 +12,14 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::HashMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 #[derive(Debug)]
 pub(crate) struct Api {
-    http: HttpClient,
+    pub(crate) cluster: Cluster,
+    connections: Mutex<Option<Connections>>,
     pub(crate) clock: Clock,
-    credentials: Credentials,
     /// The URL of the `coordination.k8s.io/v1` API, which serves the Leases.
     address: String,
     namespace: String,
@@ -27,31 +27,39 @@ pub(crate) struct Api {
     last_writes: Mutex<HashMap<String, Moment>>,
 }
 
+/// The connections that were opened with one client certificate.
+#[derive(Debug)]
+struct Connections {
+    identity: Option<Arc<TlsOptions>>,
+    http: Arc<HttpClient>,
+}
+
 /// The `User-Agent` header, which the API server writes to its logs.
 const CLIENT: &str = concat!("dlock/", env!("CARGO_PKG_VERSION"));
 /// How long "access denied" errors for a Lease count as temporary after a successful write to it. After a
 /// restart, an API server with many roles needs a few minutes to load them.
 const ACCESS_EXPECTED: Duration = Duration::from_secs(300);
-/// How long a watch may take to get its token. If the old token is about to expire, the watch spends up to a quarter of this time
-/// waiting for a new one. After that, it falls back to the old token.
+/// How long a watch waits for credentials if the client has none.
 const WATCH_TOKEN_TIMEOUT: Duration = Duration::from_secs(4);
 
 impl Api {
     /// Uses the Leases in `namespace`, or in `cluster.namespace` if `namespace` is `None`.
-    pub(crate) fn new(cluster: Cluster, namespace: Option<String>) -> Result<Self> {
-        Ok(Self {
-            http: HttpClient::new(cluster.tls.as_ref())?,
+    pub(crate) fn new(cluster: Cluster, namespace: Option<String>) -> Self {
+        Self {
+            connections: Mutex::default(),
             clock: Clock::system(),
-            credentials: cluster.credentials,
             address: format!("{}/apis/coordination.k8s.io/v1", cluster.address),
-            namespace: namespace.unwrap_or(cluster.namespace),
+            namespace: namespace.unwrap_or_else(|| cluster.namespace.clone()),
             last_writes: Mutex::default(),
-        })
+            cluster,
+        }
     }
 
     /// Checks that the API server supports Leases and accepts the credentials. Does not check the client's permissions.
     pub(crate) async fn check(&self, answer_by: Moment) -> Result<()> {
-        self.read::<Value>("", &self.send(Method::GET, &self.address, None, answer_by).await?).map(drop)
+        let reply = self.send(Method::GET, &self.address, None, answer_by).await?;
+        // Some clusters take the role `system:discovery` away from their users.
+        if lacks_only_a_role(&reply) { Ok(()) } else { self.read::<Value>("", &reply).map(drop) }
     }
 
     /// Sends a request about one Lease, or about all Leases if `name` is empty. Throttled requests are retried until `answer_by`.
@@ -89,7 +97,8 @@ impl Api {
         let query = format!("fieldSelector=metadata.name%3D{name}&labelSelector={selector}&resourceVersion={since}");
         let address = format!("{}?watch=true&{query}", self.leases());
         let token_by = self.clock.now() + WATCH_TOKEN_TIMEOUT;
-        let request = self.request(Method::GET, &address, None, token_by).await?;
+        let login = self.cluster.credentials.get(&self.clock, token_by).await?;
+        let request = self.request(&Method::GET, &address, None, &login)?;
         let mut has_changed = false;
         let is_last = |event: &[u8]| {
             // The first event ends the watch. All events except `ERROR` report a change. If the server refuses the watch, the
@@ -98,7 +107,7 @@ impl Api {
             has_changed = event["type"].as_str().is_some_and(|kind| kind != "ERROR");
             true
         };
-        self.http.read_lines(request, limit, is_last).await?;
+        self.http(&login)?.read_lines(request, limit, is_last).await?;
         Ok(has_changed)
     }
 
@@ -117,36 +126,68 @@ impl Api {
         format!("{}/namespaces/{}/leases", self.address, self.namespace)
     }
 
+    /// Sends a request again while the server throttles it. The last quarter of the time stays free, so that the caller gets the server's
+    /// error instead of a timeout.
     async fn send(&self, method: Method, address: &str, body: Option<&Value>, answer_by: Moment) -> Result<Reply> {
-        let send = || async {
-            let request = self.request(method.clone(), address, body, answer_by).await?;
-            let header = request.headers().get(AUTHORIZATION).cloned();
-            let mut reply = self.http.send(request, answer_by).await?;
-            let is_rejected = reply.status == StatusCode::UNAUTHORIZED;
-            if is_rejected && header.is_some_and(|header| self.credentials.remove(&header)) {
-                // Try once more with a new token.
-                let request = self.request(method.clone(), address, body, answer_by).await?;
-                reply = self.http.send(request, answer_by).await?;
+        let last_try = self.clock.now() + answer_by.since(self.clock.now()) / 4 * 3;
+        let mut pauses = backoff();
+        loop {
+            let reply = self.send_with_login(&method, address, body, answer_by).await?;
+            // The header contains the number of seconds after which the client may try again.
+            let advised = reply.header("retry-after").and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
+            // After another error, the server may have carried out a write.
+            let may_repeat = reply.status == StatusCode::TOO_MANY_REQUESTS
+                || (reply.status.is_server_error() && method == Method::GET && advised.is_some());
+            if !may_repeat {
+                return Ok(reply);
             }
-            if is_throttled(&reply) {
-                // The header contains the number of seconds after which the client may try again.
-                let pause = reply.header("retry-after").and_then(|seconds| seconds.parse().ok());
-                let time_left = answer_by.since(self.clock.now());
-                self.clock.sleep(Duration::from_secs(pause.unwrap_or_default()).min(time_left / 4)).await;
+            let pause = pauses.next().max(advised).unwrap_or_default();
+            if pause >= last_try.since(self.clock.now()) {
+                // The caller would ask again at once, so use up the time.
+                self.clock.sleep(pause.min(answer_by.since(self.clock.now()) / 20 * 19)).await;
+                return Ok(reply);
             }
-            Ok(reply)
-        };
-        let is_throttled = |reply: &Result<Reply>| reply.as_ref().is_ok_and(is_throttled);
-        retry_throttled(&self.clock, answer_by, is_throttled, send).await
+            tracing::warn!("the store throttles requests; sending the request again");
+            self.clock.sleep(pause).await;
+        }
     }
 
-    async fn request(
+    /// If the server rejects the credentials, tries once more with the latest ones.
+    async fn send_with_login(
         &self,
-        method: Method,
+        method: &Method,
         address: &str,
         body: Option<&Value>,
         answer_by: Moment,
-    ) -> Result<Request<Bytes>> {
+    ) -> Result<Reply> {
+        let mut is_repeated = false;
+        loop {
+            let login = self.cluster.credentials.get(&self.clock, answer_by).await?;
+            let http = self.http(&login)?;
+            let reply = http.send(self.request(method, address, body, &login)?, answer_by).await?;
+            if reply.status != StatusCode::UNAUTHORIZED || std::mem::replace(&mut is_repeated, true) {
+                return Ok(reply);
+            }
+            self.cluster.credentials.remove(&login);
+            // A connection keeps the certificate with which it was opened.
+            http.reconnect();
+        }
+    }
+
+    /// The client whose connections present the certificate of this login.
+    fn http(&self, login: &Login) -> Result<Arc<HttpClient>> {
+        let mut connections = locked(&self.connections);
+        let is_same =
+            |open: &&Connections| open.identity.as_ref().map(Arc::as_ptr) == login.identity.as_ref().map(Arc::as_ptr);
+        if let Some(open) = connections.as_ref().filter(is_same) {
+            return Ok(open.http.clone());
+        }
+        let http = Arc::new(self.cluster.client(login.identity.as_deref())?);
+        *connections = Some(Connections { identity: login.identity.clone(), http: http.clone() });
+        Ok(http)
+    }
+
+    fn request(&self, method: &Method, address: &str, body: Option<&Value>, login: &Login) -> Result<Request<Bytes>> {
         let mut request = Request::builder()
             .method(method)
             .uri(address)
@@ -156,21 +197,17 @@ impl Api {
             .map_err(|error| {
                 Error::new(ErrorKind::InvalidConfig, "the address of the API server is not valid").with_source(error)
             })?;
-        if let Some(header) = self.credentials.header(&self.clock, answer_by).await? {
-            request.headers_mut().insert(AUTHORIZATION, header);
-        }
+        request.headers_mut().extend(self.cluster.impersonation.clone());
+        request.headers_mut().extend(login.header.clone().map(|header| (AUTHORIZATION, header)));
         Ok(request)
     }
-}
-
-fn is_throttled(reply: &Reply) -> bool {
-    reply.status == StatusCode::TOO_MANY_REQUESTS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::credentials::tests::plugin;
+    use crate::credentials::Credentials;
+    use crate::renewal::tests::plugin;
     use dlock_fixtures::HttpProxy;
     use serde_json::json;
     use std::net::TcpListener;
@@ -189,9 +226,7 @@ mod tests {
         let proxy = HttpProxy::start(server.local_addr().unwrap().port());
         proxy.refuse(move |request| Some((status(request), "{}".to_owned())));
         let address = format!("http://{}", proxy.address());
-        let namespace = "jobs".to_owned();
-        let cluster = Cluster { address, tls: None, credentials, namespace };
-        Client { api: Api::new(cluster, None).unwrap(), proxy, _server: server }
+        Client { api: Api::new(Cluster::new(address, None, credentials), None), proxy, _server: server }
     }
 
     fn soon(api: &Api) -> Moment {
@@ -241,9 +276,7 @@ mod tests {
         api.watch("k", "", "", Duration::from_secs(20)).await.unwrap();
         // The client replaces the token before it expires.
         api.clock.advance(Duration::from_secs(400));
-        let pass_time = async { api.clock.advance(WATCH_TOKEN_TIMEOUT / 4) };
-        let (watched, ()) = futures_util::join!(api.watch("k", "", "", Duration::from_secs(20)), pass_time);
-        watched.unwrap();
+        api.watch("k", "", "", Duration::from_secs(20)).await.unwrap();
         assert_eq!(has_first_token.try_iter().collect::<Vec<_>>(), [true, true]);
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::lease::is_name;
 use crate::{KubeBackend, KubeStore};
+use dlock_core::input::TlsOptions;
 use dlock_core::record::Polling;
 use dlock_core::{Capabilities, Config, Driver, Error, LockBackend, Result, StoreUrl};
 use futures_util::FutureExt;
@@ -35,6 +36,8 @@ pub(crate) struct Settings {
     /// `None` means the namespace of the pod or of the kubeconfig.
     pub(crate) namespace: Option<String>,
     pub(crate) source: Source,
+    /// The TLS settings for [`Source::Endpoint`].
+    pub(crate) tls: TlsOptions,
     pub(crate) polling: Polling,
     pub(crate) op_timeout: Duration,
 }
@@ -47,7 +50,7 @@ pub(crate) enum Source {
     /// The name of a context in the kubeconfig.
     Context(String),
     /// The address of an API server.
-    Endpoint { address: String, ca: Option<String>, ca_file: Option<String>, token_file: Option<PathBuf> },
+    Endpoint { address: String, token_file: Option<PathBuf> },
 }
 
 impl Settings {
@@ -68,7 +71,7 @@ impl Settings {
                 "a Kubernetes URL can contain only a namespace and parameters; write kube://namespace",
             ));
         }
-        let ca = url.file("ca")?;
+        let ca = url.param("ca");
         let token_file = url.param("token_file").map(PathBuf::from);
         let source = match (url.param("endpoint"), url.param("context")) {
             (Some(_), Some(_)) => {
@@ -85,8 +88,7 @@ impl Settings {
                 return Err(Error::invalid_config("the parameter ca is for TLS; write an endpoint with https://"));
             }
             (Some(address), None) if address.starts_with("https://") || address.starts_with("http://") => {
-                let ca_file = url.param("ca").map(str::to_owned);
-                Source::Endpoint { address: address.trim_end_matches('/').to_owned(), ca, ca_file, token_file }
+                Source::Endpoint { address: address.trim_end_matches('/').to_owned(), token_file }
             }
             (Some(_), None) => {
                 return Err(Error::invalid_config("the parameter endpoint must begin with https:// or http://"));
@@ -99,7 +101,8 @@ impl Settings {
             (None, Some(context)) => Source::Context(context.to_owned()),
             (None, None) => Source::Default,
         };
-        Ok(Self { namespace, source, polling: POLLING.with_url(url)?, op_timeout: Config::op_timeout_of(url)? })
+        let tls = TlsOptions::from_files(ca, None, None)?;
+        Ok(Self { namespace, source, tls, polling: POLLING.with_url(url)?, op_timeout: Config::op_timeout_of(url)? })
     }
 }
 
@@ -122,12 +125,7 @@ mod tests {
             (
                 "kube://jobs?endpoint=https://10.0.0.1:6443/&token_file=/run/token",
                 Some("jobs"),
-                Source::Endpoint {
-                    address: "https://10.0.0.1:6443".to_owned(),
-                    ca: None,
-                    ca_file: None,
-                    token_file: Some("/run/token".into()),
-                },
+                Source::Endpoint { address: "https://10.0.0.1:6443".to_owned(), token_file: Some("/run/token".into()) },
             ),
         ] {
             let settings = read(url).unwrap();

@@ -5,7 +5,11 @@ mod cluster;
 mod config;
 mod credentials;
 mod error;
+mod kubeconfig;
 mod lease;
+mod plugin;
+mod program;
+mod renewal;
 mod store;
 
 pub use config::{KUBE_CAPABILITIES, driver};

@@ -3,11 +3,12 @@
 use crate::api::Api;
 use crate::cluster::Cluster;
 use crate::config::Settings;
-use crate::error::is_not_found;
+use crate::error::{is_from_server, is_not_found};
 use crate::lease::{LeaseObject, lease_for, name_of, selector};
 use async_trait::async_trait;
+use dlock_core::backend::retry_connect;
 use dlock_core::record::{Change, ClockReading, Connect, RecordBackend, RecordStore, Snapshot, SwapOutcome};
-use dlock_core::{Capabilities, Clock, Error, ErrorKind, HolderId, LockKey, Moment, Result, StoreUrl};
+use dlock_core::{Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result, StoreUrl};
 use dlock_http::Reply;
 use dlock_http::http::{Method, StatusCode};
 use futures_core::stream::BoxStream;
@@ -52,15 +53,19 @@ impl KubeStore {
     ///
     /// # Errors
     /// Fails if the URL is invalid or no cluster is found. Also fails if the API server rejects the credentials or does not reply within
-    /// `op_timeout`.
+    /// `op_timeout`. The time that a credential plugin needs comes on top: up to 30 s, or five minutes on a terminal.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         let settings = Settings::read(url)?;
         let clock = Clock::system();
         let answer_by = clock.now() + settings.op_timeout;
-        let cluster = clock.timeout_at(answer_by, Cluster::find(&settings.source)).await;
+        let cluster = clock.timeout_at(answer_by, Cluster::find(&settings, &clock)).await;
         let late = || Err(Error::new(ErrorKind::Unavailable, "`kubectl config view` took too long"));
-        let api = Api::new(cluster.unwrap_or_else(late)?, settings.namespace.clone())?;
-        api.check(answer_by).await?;
+        let cluster = cluster.unwrap_or_else(late)?;
+        let time_left = answer_by.since(clock.now());
+        cluster.credentials.log_in(&clock, answer_by).await?;
+        let answer_by = clock.now() + time_left;
+        let api = Api::new(cluster, settings.namespace.clone());
+        retry_connect(&clock, answer_by, is_from_server, || api.check(answer_by)).await?;
         Ok(Self(Arc::new(StoreInner { api, settings })))
     }
 
@@ -148,6 +153,16 @@ impl RecordStore for KubeStore {
         None
     }
 
+    async fn diagnose(&self) -> Result<Diagnosis> {
+        let mut diagnosis = Diagnosis::default();
+        if self.0.api.cluster.is_unverified {
+            let message = "anybody on the network can pose as the API server; replace insecure-skip-tls-verify in the kubeconfig by \
+                           certificate-authority";
+            diagnosis.warn("certificate", message);
+        }
+        Ok(diagnosis)
+    }
+
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<LeaseObject>)>> {
         let this = self.clone();
         let prefix = prefix.to_owned();
@@ -176,9 +191,9 @@ mod tests {
         // This server accepts connections, but never replies.
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("http://{}", server.local_addr().unwrap());
-        let cluster = Cluster { address, tls: None, credentials: Credentials::NoToken, namespace: "jobs".to_owned() };
+        let cluster = Cluster::new(address, None, Credentials::NoToken);
         let settings = Settings::read(&"kube:?op_timeout=1m".parse().unwrap()).unwrap();
-        let store = KubeStore(Arc::new(StoreInner { api: Api::new(cluster, None).unwrap(), settings }));
+        let store = KubeStore(Arc::new(StoreInner { api: Api::new(cluster, None), settings }));
         let (key, waiter) = (LockKey::new("k").unwrap(), HolderId::random());
         let wait = store.wait_for_change(&key, &waiter, None, Duration::from_secs(60));
         tokio::time::timeout(Duration::from_secs(20), wait).await.expect("the wait ends early").unwrap();

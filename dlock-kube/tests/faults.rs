@@ -1,6 +1,7 @@
 //! Tests throttling, missing permissions, a stopped server and the use of a kubeconfig.
 #![allow(clippy::unwrap_used)]
 
+mod kubeconfig;
 mod support;
 
 use dlock_conformance::assert_never_contended;
@@ -38,6 +39,12 @@ async fn throttled_requests_are_repeated_and_not_reported_as_contention() {
     let guard = locks.lock("k").try_acquire().await.unwrap().expect("the lock is free");
     guard.release().await.unwrap();
     assert_eq!(methods(&proxy), ["PUT"; 4]);
+
+    let mut refusals = vec![429, 503, 500, 500, 502];
+    proxy.refuse(move |_| Some((refusals.pop()?, "{}".to_owned())));
+    let begun = std::time::Instant::now();
+    connect(&(KubeServer::url_at(&proxy.address()) + "&op_timeout=60s")).await.unwrap();
+    assert!(begun.elapsed() >= Duration::from_secs(1), "the client did not obey Retry-After");
 
     proxy.refuse(|_| throttled());
     let direct = connect(&(server.url() + "&op_timeout=1s")).await.unwrap();
@@ -90,6 +97,21 @@ async fn service_account_needs_only_the_rights_in_the_readme() {
     let missing = missing.lock("k").try_acquire().await.unwrap_err();
     assert_eq!(missing.kind(), ErrorKind::InvalidConfig, "{}", missing.chain());
     assert!(missing.to_string().contains("no namespace missing"), "{missing}");
+
+    // Some clusters allow no discovery. Without a controller, the test itself must fill in the quota's status.
+    server.kubectl(&["delete", "clusterrolebinding", "system:discovery"], "");
+    let count = r#"{"count/leases.coordination.k8s.io": "1"}"#;
+    let status = format!(r#"--patch={{"status": {{"hard": {count}, "used": {count}}}}}"#);
+    server.kubectl(&["create", "quota", "--namespace=jobs", "few", "--hard=count/leases.coordination.k8s.io=1"], "");
+    server.kubectl(&["patch", "quota", "--namespace=jobs", "few", "--subresource=status", "--type=merge", &status], "");
+    let locks = connect(&report).await.unwrap();
+    // The server's cache of quotas may lag.
+    for number in 0.. {
+        match locks.lock(format!("new{number}")).try_acquire().await {
+            Err(error) if error.to_string().contains("ResourceQuota") => break,
+            other => assert!(number < 100, "{other:?}"),
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,37 +121,6 @@ async fn stopped_server_is_unavailable() {
     server.kill();
     let error = assert_never_contended(&locks, "gone").await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
-}
-
-#[tokio::main]
-async fn lock_in_the_cluster_of_the_environment() {
-    let path = std::env::var("KUBECONFIG").unwrap();
-    for form in dlock_fixtures::saved_forms(&std::fs::read_to_string(&path).unwrap()) {
-        std::fs::write(&path, form).unwrap();
-        let locks = connect("kube://").await.unwrap();
-        locks.lock("from-kubeconfig").acquire().await.unwrap().release().await.unwrap();
-    }
-    let error = connect("kube:///?context=missing").await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
-    assert!(
-        error.to_string().contains("kubectl config view") && error.chain().contains("missing"),
-        "{}",
-        error.chain()
-    );
-}
-
-/// The test runs itself in a separate process, with the environment variables of the cluster.
-#[test]
-fn cluster_of_the_kubeconfig_is_used() {
-    const IS_CHILD: &str = "DLOCK_TEST_IN_CLUSTER_ENVIRONMENT";
-    if std::env::var_os(IS_CHILD).is_some() {
-        return lock_in_the_cluster_of_the_environment();
-    }
-    let server = KubeServer::start();
-    let mut test = std::process::Command::new(std::env::current_exe().unwrap());
-    test.args(["--exact", "cluster_of_the_kubeconfig_is_used"]).env(IS_CHILD, "1").envs(server.environment());
-    assert!(test.status().unwrap().success());
-    assert_eq!(server.kubectl(&["get", "leases", "--output=name"], ""), "lease.coordination.k8s.io/from-kubeconfig");
 }
 
 #[tokio::test(flavor = "multi_thread")]
