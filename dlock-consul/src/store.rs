@@ -161,7 +161,7 @@ impl SessionStore for ConsulStore {
         let clock = Clock::system();
         let answer_by = clock.now() + Config::op_timeout_of(url)?;
         for warning in &settings.ignored {
-            tracing::warn!(error = warning, "check the environment");
+            tracing::warn!(error = %warning, "check the environment");
         }
         // A token that may only read, or that is limited to some of the locks, may read this key too.
         let mark = queues.names.mark("connect");

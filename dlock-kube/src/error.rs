@@ -66,14 +66,14 @@ fn cause_of_denial(text: &str) -> Option<(ErrorKind, &'static str)> {
     Some(if has("exceeded quota") {
         let message = "the namespace {} has as many Leases as its quota allows; raise count/leases.coordination.k8s.io in its \
                        ResourceQuota, or delete unused Leases";
-        (ErrorKind::InvalidConfig, message)
+        (ErrorKind::Unauthorized, message)
     } else if has("status unknown for quota") {
         (
             ErrorKind::Unavailable,
             "the cluster has not yet counted the Leases for the quota of the namespace {}; try again",
         )
     } else if has("is being terminated") {
-        (ErrorKind::InvalidConfig, "the namespace {} is being deleted; use another one")
+        (ErrorKind::Unauthorized, "the namespace {} is being deleted; use another one")
     } else if has("cannot impersonate") {
         (
             ErrorKind::Unauthorized,

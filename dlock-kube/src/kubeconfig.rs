@@ -88,22 +88,19 @@ impl Kubeconfig {
             (Some((what, pem)), _) => TlsOptions::default().with_ca(&what, &pem)?,
             (None, file) => TlsOptions::from_files(file, None, None)?,
         };
-        let is_unverified = cluster["insecure-skip-tls-verify"] == true;
-        let identity = self.identity()?;
-        let address = match server.contains("://") {
-            true => server.to_owned(),
-            false if is_unverified || identity.is_some() || tls.ca_pem().is_some() => format!("https://{server}"),
-            false => format!("http://{server}"),
+        // Without a scheme, `kubectl` uses neither TLS nor credentials.
+        let (address, credentials) = match server.contains("://") {
+            true => (server.to_owned(), self.credentials(&tls, clock)?),
+            false => (format!("http://{server}"), Credentials::NoToken),
         };
-        let credentials = self.credentials(&tls, clock)?;
         if let Some(domain) = text(&cluster["tls-server-name"]) {
             tls = tls.with_domain(domain)?;
         }
-        if let Some(identity) = identity {
+        if let Some(identity) = self.identity()? {
             tls = tls.with_identity_of(&identity);
         }
         // `kubectl` refuses an authority next to this setting, so the safer of the two applies.
-        let is_unverified = is_unverified && tls.ca_pem().is_none();
+        let is_unverified = cluster["insecure-skip-tls-verify"] == true && tls.ca_pem().is_none();
         if is_unverified {
             tls = tls.trusting_any_server();
         }

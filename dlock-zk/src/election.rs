@@ -3,9 +3,9 @@
 use crate::config::PORT;
 use dlock_core::{Clock, Effect, Error, ErrorKind, Host, StoreUrl};
 use futures_util::future::join_all;
+use std::io::{Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 const NO_LEADER: &str =
     "the ZooKeeper servers have no leader; check that most of them are running and can reach each other";
@@ -24,15 +24,22 @@ pub(crate) fn is_no_leader(error: &Error) -> bool {
 pub(crate) async fn is_any_electing(url: &StoreUrl) -> bool {
     let clock = Clock::system();
     let answer_by = clock.now() + LIMIT;
-    let states = join_all(url.hosts().iter().map(|host| clock.timeout_at(answer_by, state(host)))).await;
-    states.into_iter().flatten().flatten().any(|state| state.contains("not currently serving"))
+    let ask = |host: &Host| {
+        let host = host.clone();
+        // The driver needs no I/O from the caller's runtime, so this function must not either.
+        clock.timeout_at(answer_by, tokio::task::spawn_blocking(move || state(&host)))
+    };
+    let states = join_all(url.hosts().iter().map(ask)).await;
+    states.into_iter().any(|state| matches!(state, Some(Ok(Some(state))) if state.contains("not currently serving")))
 }
 
 /// `srvr` is the only four-letter command that servers allow by default.
-async fn state(host: &Host) -> Option<String> {
-    let mut stream = TcpStream::connect((host.name.as_str(), host.port.unwrap_or(PORT))).await.ok()?;
-    stream.write_all(b"srvr").await.ok()?;
+fn state(host: &Host) -> Option<String> {
+    let mut addresses = (host.name.as_str(), host.port.unwrap_or(PORT)).to_socket_addrs().ok()?;
+    let mut stream = addresses.find_map(|address| TcpStream::connect_timeout(&address, LIMIT).ok())?;
+    stream.set_read_timeout(Some(LIMIT)).ok()?;
+    stream.write_all(b"srvr").ok()?;
     let mut state = String::new();
-    stream.take(4_096).read_to_string(&mut state).await.ok()?;
+    stream.take(4_096).read_to_string(&mut state).ok()?;
     Some(state)
 }

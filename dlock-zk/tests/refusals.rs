@@ -51,3 +51,14 @@ async fn ensemble_without_a_quorum_is_unavailable() {
     connect("120s").await.unwrap();
     restarted.await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_of_a_user_need_the_same_password() {
+    let server = ZooKeeperServer::start();
+    let try_lock = async |login: &str| {
+        let url = server.url().replace("://", &format!("://{login}@"));
+        Locks::new(ZkBackend::connect(&url.parse()?).await?)?.lock("k").try_acquire().await
+    };
+    try_lock("app:right").await.unwrap().unwrap().release().await.unwrap();
+    assert_eq!(try_lock("app:wrong").await.unwrap_err().kind(), ErrorKind::Unauthorized);
+}
