@@ -7,6 +7,7 @@ mod client;
 mod connect;
 pub mod fence;
 pub mod memory;
+mod moving;
 mod pieces;
 // `backend` documents these two modules. They are hidden only from this crate's rustdoc, because the docs of `dlocks` could not
 // show them otherwise.
@@ -30,6 +31,7 @@ pub use connect::input;
 pub use connect::registry::Registry;
 pub use connect::url::StoreUrl;
 pub use fence::FencingToken;
+pub use moving::plan::{StoreMove, Switch};
 pub use pieces::all::{AllGuard, AllHeld, AllLocks};
 pub use pieces::deadlock::{Deadlock, ScopeWait};
 pub use pieces::election::{Election, Leader, Leadership};

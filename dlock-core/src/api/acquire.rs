@@ -128,7 +128,7 @@ async fn connect_and_wait(options: LockOptions, queue: Arc<OnceLock<Arc<Queue>>>
 
 async fn wait(lock: CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
     let queue = &lock.queue;
-    let _waiting = queue.store.metrics.waiting();
+    let _waiting = queue.metrics().waiting();
     let acquired = if limit.is_some_and(|limit| limit.is_zero()) {
         let attempt = queue.store.calls.call(try_once(lock.clone())).await;
         attempt.and_then(|attempt| attempt.map_err(|info| timed_out(Some(info))))
@@ -192,7 +192,7 @@ async fn try_once(lock: CheckedLock) -> Result<Result<LockGuard, LockInfo>> {
         let mut claim = match queue.try_acquire(&terms).await? {
             Ok(claim) => claim,
             Err(info) => {
-                store.metrics.contended();
+                queue.metrics().contended();
                 return Ok(Err(info));
             }
         };

@@ -87,6 +87,27 @@ impl Lock {
         self
     }
 
+    /// Names the kind of this lock. Its metrics get the label `group` with this name. The name is a constant, so that the number of
+    /// series stays small.
+    ///
+    /// The client also learns how long each kind of lock is usually held, and warns once about a hold that lasts ten times longer.
+    /// Without a group, locks are of one kind if their keys have the same [pattern](crate::LockKey::pattern).
+    ///
+    /// Tasks pass a lock to each other only within a group, so give each key one group.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let guard = locks.lock("users/alice").group("users").acquire().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn group(mut self, name: &'static str) -> Self {
+        self.0.group = Some(name);
+        self
+    }
+
     /// Limits how long [`acquire`](Lock::acquire) waits while others hold the lock. By default, there is no limit.
     ///
     /// A limit of zero means one attempt, which may take up to `op_timeout`. With any other limit, the store has at least 250 ms for

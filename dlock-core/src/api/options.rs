@@ -16,12 +16,15 @@ pub(crate) struct LockOptions {
     pub(crate) mode: Option<Mode>,
     pub(crate) ttl: Option<Duration>,
     pub(crate) label: Option<Arc<str>>,
+    pub(crate) group: Option<&'static str>,
     pub(crate) margin: Duration,
     pub(crate) max_hold: Option<Duration>,
     pub(crate) wait_at_most: Option<Duration>,
     pub(crate) at_least: Option<Duration>,
     /// See [`QueueSettings::owner`].
     pub(crate) owner: u64,
+    /// See [`QueueSettings::is_open_ended`].
+    pub(crate) is_open_ended: bool,
     /// See [`Terms::is_bulk`].
     pub(crate) is_bulk: bool,
 }
@@ -41,11 +44,13 @@ impl LockOptions {
             mode: Some(Mode::Exclusive),
             ttl: None,
             label: None,
+            group: None,
             margin: Duration::ZERO,
             max_hold: None,
             wait_at_most: None,
             at_least: None,
             owner: 0,
+            is_open_ended: false,
             is_bulk: false,
         }
     }
@@ -67,7 +72,15 @@ impl LockOptions {
         let key = client.key(&self.key).map_err(|error| error.during("acquire", None))?;
         let checked = self.mode_and_ttl(client.capabilities());
         let (mode, ttl) = checked.map_err(|error| client.store.in_context(error, "acquire", &key))?;
-        Ok(QueueSettings { key, mode, ttl, margin: self.margin, owner: self.owner })
+        Ok(QueueSettings {
+            key,
+            mode,
+            ttl,
+            margin: self.margin,
+            owner: self.owner,
+            group: self.group,
+            is_open_ended: self.is_open_ended,
+        })
     }
 
     /// Returns the mode, and the TTL rounded up to a value that the store supports.

@@ -3,9 +3,9 @@
 use super::parked::{Parked, cannot_park};
 use crate::{Error, FencingToken, HolderId, Moment, Request, Result};
 use async_trait::async_trait;
+use futures_util::future::select_all;
 use serde::Serialize;
 use std::fmt;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -183,30 +183,46 @@ struct Inner {
     at: AtomicU64,
     moved: Notify,
     cause: SetOnce<LostCause>,
-    session: Option<Deadline>,
+    /// The lease also ends with these deadlines: that of its session, or those of its leases in two stores.
+    others: Box<[Deadline]>,
 }
 
 impl Deadline {
     /// Creates a deadline for a session, or for a lease without a session.
     pub fn new(at: Moment) -> Self {
-        Self::with(at, None)
+        Self::with(at, Box::new([]))
     }
 
     /// Creates a deadline for a lease that belongs to a session. The lease ends with the session, or earlier if the store ends
     /// the lease.
     pub fn in_session(session: &Deadline) -> Self {
-        Self::with(Moment::MAX, Some(session.clone()))
+        Self::with(Moment::MAX, Box::new([session.clone()]))
     }
 
-    fn with(at: Moment, session: Option<Deadline>) -> Self {
+    /// Creates the deadline of a lock that needs two leases. It ends with either of them, and at `at` unless it is extended.
+    pub(crate) fn joint(at: Moment, one: &Deadline, two: &Deadline) -> Self {
+        Self::with(at, Box::new([one.clone(), two.clone()]))
+    }
+
+    /// Whether one store may still have the lease after the other has ended it.
+    pub(crate) fn is_joint(&self) -> bool {
+        self.0.others.len() > 1
+    }
+
+    /// This deadline, and all those with which it ends.
+    fn all(&self) -> Vec<&Inner> {
+        std::iter::once(&*self.0).chain(self.0.others.iter().flat_map(Self::all)).collect()
+    }
+
+    fn with(at: Moment, others: Box<[Deadline]>) -> Self {
         let at = AtomicU64::new(at.as_nanos());
-        Self(Arc::new(Inner { at, moved: Notify::new(), cause: SetOnce::new(), session }))
+        Self(Arc::new(Inner { at, moved: Notify::new(), cause: SetOnce::new(), others }))
     }
 
     /// The deadline as a [`Moment`], or [`Moment::MIN`] if the store has ended the lease.
     pub fn at(&self) -> Moment {
         let own = Moment::from_nanos(self.0.at.load(Ordering::Acquire));
-        self.0.session.as_ref().map_or(own, |session| own.min(session.at()))
+        self.0.others.iter().map(Self::at).fold(own, Moment::min)
     }
 
     /// Moves the deadline to `to`, but never to an earlier moment. Returns `false` if the lease has already ended by `now`: a late
@@ -244,7 +260,7 @@ impl Deadline {
     /// Why the lease ended. `None` if [`Deadline::end`] was not called for the lease or its session.
     pub fn cause(&self) -> Option<LostCause> {
         let own = self.0.cause.get().copied();
-        own.or_else(|| self.0.session.as_ref().and_then(Deadline::cause))
+        own.or_else(|| self.0.others.iter().find_map(Self::cause))
     }
 
     /// Waits until [`Deadline::end`] is called for the lease or its session, and returns the cause.
@@ -252,13 +268,10 @@ impl Deadline {
     /// # Cancel safety
     /// Cancel-safe.
     pub async fn ended(&self) -> LostCause {
-        match &self.0.session {
-            None => *self.0.cause.wait().await,
-            Some(session) => tokio::select! {
-                cause = self.0.cause.wait() => *cause,
-                cause = session.0.cause.wait() => *cause,
-            },
+        if self.0.others.is_empty() {
+            return *self.0.cause.wait().await;
         }
+        *select_all(self.all().into_iter().map(|inner| Box::pin(inner.cause.wait()))).await.0
     }
 
     /// Waits until the deadline differs from `since`, and returns the new deadline.
@@ -266,20 +279,14 @@ impl Deadline {
     /// # Cancel safety
     /// Cancel-safe.
     pub async fn moved(&self, since: Moment) -> Moment {
-        let session = self.0.session.as_ref().unwrap_or(self);
         loop {
-            let mut own = pin!(self.0.moved.notified());
-            let mut sessions = pin!(session.0.moved.notified());
-            own.as_mut().enable();
-            sessions.as_mut().enable();
+            // A future of `notified` receives each `notify_waiters` from its creation on.
+            let moves: Vec<_> = self.all().into_iter().map(|inner| Box::pin(inner.moved.notified())).collect();
             let at = self.at();
             if at != since {
                 return at;
             }
-            tokio::select! {
-                () = own => {}
-                () = sessions => {}
-            }
+            select_all(moves).await;
         }
     }
 

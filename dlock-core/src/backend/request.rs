@@ -1,5 +1,6 @@
 //! [`Request`]: what a backend needs to know about one acquisition.
 
+use crate::moving::acquisition::Halfway;
 use crate::types::mutex::locked;
 use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockInfo, LockKey, Mode, Ttl};
 use std::sync::{Arc, Mutex};
@@ -34,6 +35,10 @@ struct Progress {
     is_in_doubt: bool,
     /// Earlier holder ids that an in-flight request may still refer to.
     old_ids: Vec<HolderId>,
+    /// How often the store has reported the state of the lock.
+    reports: u32,
+    /// Set during a move, between two calls.
+    halfway: Option<Box<Halfway>>,
 }
 
 impl Request {
@@ -49,6 +54,8 @@ impl Request {
             has_confirmation: false,
             is_in_doubt: false,
             old_ids: Vec::new(),
+            reports: 0,
+            halfway: None,
         };
         Self {
             key,
@@ -158,8 +165,36 @@ impl Request {
 
     /// Returns a copy that has the given holder id and does not share its state with the original.
     pub(crate) fn snapshot(&self, holder: HolderId) -> Self {
-        let progress = Progress { holder, old_ids: Vec::new(), ..locked(&self.progress).clone() };
+        let progress = Progress { holder, old_ids: Vec::new(), halfway: None, ..locked(&self.progress).clone() };
         Self { progress: Arc::new(Mutex::new(progress)), ..self.clone() }
+    }
+
+    /// Returns a request with the same holder id, which no store has seen yet.
+    pub(crate) fn for_second_store(&self) -> Self {
+        let progress = Self::new(self.key.clone()).progress;
+        locked(&progress).holder = self.holder();
+        Self { progress, ..self.clone() }
+    }
+
+    pub(crate) fn set_halfway(&self, halfway: Halfway) {
+        locked(&self.progress).halfway = Some(Box::new(halfway));
+    }
+
+    pub(crate) fn take_halfway(&self) -> Option<Halfway> {
+        locked(&self.progress).halfway.take().map(|halfway| *halfway)
+    }
+
+    /// Gives the acquisition a new holder id. The client withdraws `ids`.
+    pub(crate) fn restart_without(&self, ids: Vec<HolderId>) {
+        let mut progress = locked(&self.progress);
+        progress.holder = HolderId::random();
+        progress.is_in_doubt = false;
+        progress.old_ids.extend(ids);
+    }
+
+    /// A number that changes whenever [`last_seen`](Self::last_seen) is set.
+    pub(crate) fn reports(&self) -> u32 {
+        locked(&self.progress).reports
     }
 
     /// Removes and returns the holder ids of earlier attempts that must still be cancelled (rule R3).
@@ -216,6 +251,7 @@ impl Request {
         progress.has_confirmation = true;
         if info.is_some() {
             progress.seen = info;
+            progress.reports = progress.reports.wrapping_add(1);
         }
     }
 

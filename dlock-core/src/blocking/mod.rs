@@ -195,6 +195,11 @@ impl Lock {
         Self { lock: self.lock.label(label), ..self }
     }
 
+    /// See [`crate::Lock::group`].
+    pub fn group(self, name: &'static str) -> Self {
+        Self { lock: self.lock.group(name), ..self }
+    }
+
     /// See [`crate::Lock::wait_at_most`].
     pub fn wait_at_most(self, limit: Duration) -> Self {
         Self { lock: self.lock.wait_at_most(limit), ..self }

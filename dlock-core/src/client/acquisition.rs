@@ -2,6 +2,7 @@
 
 use super::admission::Slot;
 use super::machine::Progress;
+use super::metrics::ClientMetrics;
 use super::store::{Granted, Store};
 use crate::record::queue_ttl;
 use crate::time::backoff::backoff;
@@ -14,6 +15,7 @@ use std::time::Duration;
 pub(super) struct Acquisition<'a, F> {
     pub(super) store: &'a Arc<Store>,
     pub(super) request: &'a Request,
+    pub(super) metrics: ClientMetrics,
     pub(super) margin: Duration,
     /// Whether the tasks have already waited for an earlier lease. Their time limit is then `outage` instead of `op_timeout`.
     pub(super) was_waiting: bool,
@@ -32,7 +34,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
         });
         let lease = self.wait_in_store(&mut slot).await;
         if request.was_queued() {
-            store.metrics.contended();
+            self.metrics.contended();
         }
         let lease = lease?;
         slot.into_iter().for_each(Slot::answered);

@@ -1,6 +1,6 @@
 //! [`ClientMetrics`]: what a client reports if the `metrics` cargo feature is enabled.
 
-use crate::{Clock, LostCause, Moment};
+use crate::LostCause;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug)]
@@ -8,6 +8,9 @@ pub(crate) struct ClientMetrics {
     /// The value of the `backend` label of all metrics.
     #[cfg_attr(not(feature = "metrics"), allow(dead_code))]
     backend: &'static str,
+    /// The value of the `group` label. Locks without a group have no such label.
+    #[cfg_attr(not(feature = "metrics"), allow(dead_code))]
+    group: Option<&'static str>,
 }
 
 /// Adds one to the `dlock_waiting` metric until this value is dropped.
@@ -16,7 +19,10 @@ pub(crate) struct Waiting(ClientMetrics);
 macro_rules! update {
     ($kind:ident($name:literal, $this:expr $(, $label:literal => $value:expr)?).$update:ident($by:expr)) => {
         #[cfg(feature = "metrics")]
-        metrics::$kind!($name, "backend" => $this.backend $(, $label => $value)?).$update($by);
+        match $this.group {
+            None => metrics::$kind!($name, "backend" => $this.backend $(, $label => $value)?).$update($by),
+            Some(group) => metrics::$kind!($name, "backend" => $this.backend, "group" => group $(, $label => $value)?).$update($by),
+        }
         #[cfg(not(feature = "metrics"))]
         let _ = &$this;
     };
@@ -39,8 +45,17 @@ impl ClientMetrics {
             describe_counter!("dlock_contended_total", "Attempts that found the lock held by another client");
             describe_counter!("dlock_renew_failed_total", "Failed renewals, each of which is retried");
             describe_counter!("dlock_lost_total", "Lost locks, by cause");
+            describe_counter!("dlock_stuck_total", "Holds that lasted ten times longer than usual");
         }
-        Self { backend }
+        Self { backend, group: None }
+    }
+
+    pub(crate) fn of_group(self, group: Option<&'static str>) -> Self {
+        Self { group, ..self }
+    }
+
+    pub(crate) fn stuck(self) {
+        update!(counter("dlock_stuck_total", self).increment(1));
     }
 
     pub(crate) fn waiting(self) -> Waiting {
@@ -62,9 +77,9 @@ impl ClientMetrics {
     }
 
     /// Updates the metrics after a lock was released or lost.
-    pub(crate) fn released(self, clock: &Clock, held_since: Moment) {
+    pub(crate) fn released(self, held: Duration) {
         update!(gauge("dlock_held", self).decrement(1));
-        update!(histogram("dlock_hold_seconds", self).record(clock.now().since(held_since)));
+        update!(histogram("dlock_hold_seconds", self).record(held));
     }
 
     pub(crate) fn lost(self, cause: LostCause) {

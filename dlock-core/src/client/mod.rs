@@ -9,11 +9,13 @@
 //! | `parking` | leaves locks in the store without a holder, and takes them over |
 //! | `store`, `admission`, `lazy` | requests to the backend |
 //! | `machine`, `hold` | the rules, without I/O |
+//! | `history`, `metrics` | how long locks are usually held, and what the client reports |
 //! | `call`, `young`, `runtime` | where requests run |
 
 mod acquisition;
 mod admission;
 pub(crate) mod call;
+mod history;
 pub(crate) mod hold;
 pub(crate) mod lazy;
 pub(crate) mod machine;
@@ -25,7 +27,7 @@ pub(crate) mod settings;
 pub(crate) mod store;
 mod young;
 
-use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result};
+use crate::{Capabilities, Error, LockBackend, LockInfo, LockKey, Result};
 use call::{Call, Calls};
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
@@ -121,8 +123,7 @@ impl Client {
                 Ok((next, locks)) => {
                     let next = next?;
                     // If the error concerns only this lock, continue with the other locks.
-                    let is_one = |error: &Error| matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported);
-                    let goes_on = next.as_ref().err().is_none_or(is_one);
+                    let goes_on = next.as_ref().err().is_none_or(Error::concerns_one_lock);
                     Some((next.map(|info| store.without_prefix(info)), (store, goes_on.then_some(locks))))
                 }
                 Err(closed) => Some((Err(closed), (store, None))),

@@ -1,8 +1,10 @@
 //! [`Queue`]: runs the [`Machine`] of one lock. It reads the clock, sets the timer, and carries out the machine's actions.
 
 use super::acquisition::Acquisition;
+use super::history::Kind;
 use super::hold::{Hold, LeaseId};
 use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, TaskId, Wanted};
+use super::metrics::ClientMetrics;
 use super::parking::Ending;
 use super::runtime::{runtime_is_gone, runtime_is_stalled};
 use super::store::{Granted, Store, closed};
@@ -32,6 +34,10 @@ pub(crate) struct QueueSettings {
     pub(crate) margin: Duration,
     /// Tasks whose label must be the one in the store have a number of their own. All others have zero.
     pub(crate) owner: u64,
+    /// See [`Lock::group`](crate::Lock::group).
+    pub(crate) group: Option<&'static str>,
+    /// Whether a hold may last for any time without being stuck, as a leader's does.
+    pub(crate) is_open_ended: bool,
 }
 
 /// The settings in which the tasks of one queue may differ.
@@ -60,6 +66,7 @@ pub(crate) struct Queue {
     pub(crate) store: Arc<Store>,
     pub(crate) settings: QueueSettings,
     pub(crate) lifetime: Lifetime,
+    kind: Kind,
     state: Mutex<State>,
     /// One permit for each of the client's entries in the store's queue for this key.
     entries: Arc<Semaphore>,
@@ -93,6 +100,7 @@ impl Queues {
             store: store.clone(),
             settings: settings.clone(),
             lifetime,
+            kind: Kind::of(&settings.key, settings.group),
             state: Mutex::new(State { machine: Machine::new(rules), timer: None }),
             entries: of_key.entries.clone(),
             queues: self.clone(),
@@ -169,16 +177,39 @@ impl Queue {
                 drop(store.runtime().spawn(self.clone().renew(id, lease, answer_by)))
             }
             Action::Release(granted) => self.end_in_background(Ending { granted, parking: None }),
-            Action::Ended { hold, cause, since } => {
+            Action::Lasts { .. } if self.settings.is_open_ended => {}
+            Action::Lasts { hold, since } => self.watch_for_stuck(hold, since),
+            Action::Ended { hold, cause, held } => {
                 let _ = hold.ended.set(());
-                let Some(since) = since else { return };
-                store.metrics.released(&store.clock, since);
-                if cause != LostCause::Released {
-                    store.metrics.lost(cause);
+                let Some(held) = held else { return };
+                self.metrics().released(held);
+                if cause == LostCause::Released {
+                    store.history.record(self.kind, held);
+                } else {
+                    self.metrics().lost(cause);
                     tracing::warn!(key = %self.settings.key, token = %hold.token, cause = cause.as_str(), "the lock was lost");
                 }
             }
         }
+    }
+
+    pub(crate) fn metrics(&self) -> ClientMetrics {
+        self.store.metrics.of_group(self.settings.group)
+    }
+
+    /// Warns once if the hold lasts much longer than others of its kind.
+    fn watch_for_stuck(&self, hold: Arc<Hold>, since: Moment) {
+        let QueueSettings { key, group, .. } = self.settings.clone();
+        let Some((usual, limit)) = self.store.history.usual_and_limit(self.kind) else { return };
+        let clock = self.store.clock.clone();
+        let metrics = self.metrics();
+        self.store.runtime().spawn(async move {
+            if clock.timeout_at(since + limit, hold.ended.wait()).await.is_none() {
+                metrics.stuck();
+                let held = clock.now().since(since);
+                tracing::warn!(%key, token = %hold.token, group, ?held, ?usual, "the lock is held much longer than usual");
+            }
+        });
     }
 
     fn without_prefix(&self, error: Error) -> Error {
@@ -259,7 +290,16 @@ impl Queue {
                 }
             }
         };
-        Acquisition { store: &self.store, request, margin: self.settings.margin, was_waiting, report }.run().await
+        Acquisition {
+            store: &self.store,
+            request,
+            metrics: self.metrics(),
+            margin: self.settings.margin,
+            was_waiting,
+            report,
+        }
+        .run()
+        .await
     }
 
     /// Asks the store once, without waiting in a queue. If others hold the lock, returns what the store knows of them.
@@ -295,7 +335,7 @@ impl Queue {
             Err(error) if error.kind() == ErrorKind::LeaseLost => Renewal::Gone,
             Err(error) => {
                 tracing::warn!(key = %self.settings.key, error = %error.chain(), "could not renew the lock; trying again");
-                self.store.metrics.renewal_failed();
+                self.metrics().renewal_failed();
                 Renewal::Failed
             }
         };
@@ -465,7 +505,7 @@ impl Claim {
         let HoldRef { queue, hold, .. } = &*self.shared;
         let now = queue.handle(|machine, now| machine.start(hold, terms.max_hold, now).map(|()| now))?;
         self.label = Some(&terms.label).filter(|label| !Arc::ptr_eq(label, &queue.store.settings.label)).cloned();
-        queue.store.metrics.acquired(now.since(asked));
+        queue.metrics().acquired(now.since(asked));
         Ok(())
     }
 

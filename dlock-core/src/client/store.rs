@@ -2,6 +2,7 @@
 
 use super::admission::Admission;
 use super::call::Calls;
+use super::history::History;
 use super::metrics::ClientMetrics;
 use super::runtime::ClientRuntime;
 use super::settings::Settings;
@@ -22,6 +23,7 @@ pub(crate) struct Store {
     pub(crate) clock: Clock,
     pub(crate) settings: Settings,
     pub(crate) metrics: ClientMetrics,
+    pub(super) history: History,
     pub(super) admission: Admission,
     withdrawals: Semaphore,
     is_closed: AtomicBool,
@@ -56,6 +58,7 @@ impl Store {
         Self {
             clock: backend.clock(),
             metrics: ClientMetrics::new(backend.name()),
+            history: History::new(),
             admission: Admission::new(),
             withdrawals: Semaphore::new(MAX_WITHDRAWALS),
             is_closed: AtomicBool::new(false),
@@ -166,7 +169,9 @@ impl Store {
         let op_timeout = self.settings.op_timeout;
         let released = match lease.deadline().cause() {
             // The store has already ended the lease, so there is nothing to release.
-            Some(LostCause::Revoked | LostCause::SessionEnded) => Ok(Release::AlreadyLost),
+            Some(LostCause::Revoked | LostCause::SessionEnded) if !lease.deadline().is_joint() => {
+                Ok(Release::AlreadyLost)
+            }
             _ => {
                 let slot = self.admission.admit(&self.clock, op_timeout).await;
                 let until = self.clock.now() + op_timeout;

@@ -10,7 +10,7 @@ const HIDDEN: &str = "***";
 /// Parameters whose values are settings, and not secrets.
 const SETTINGS: &str = "account clockmargin consullock context create database db dbname dc deletionprotection domain endpoint host \
     inbox label localwindow optimeout outage poll pool pooler port prefix purgeafter region replicas schema sessionttlmin slowwrites \
-    socket ssl sslmode sync table tls ttl";
+    socket ssl sslmode sync table tls tokenoffset ttl";
 /// Parameters that name a file. Users sometimes give the file's content instead.
 const FILES: &str = "ca cert credentials creds key nkey passwordfile sslca sslcert sslkey sslrootcert tlsca tokenfile";
 /// Parameters whose values may contain any character.
@@ -129,6 +129,9 @@ fn may_show_value(name: &str, value: &str) -> bool {
 
 impl fmt::Display for StoreUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some([old, new]) = self.stores.as_deref() {
+            return write!(f, "{}:{old}|{new}", self.scheme);
+        }
         // In `token:secret@host`, the first word is not a scheme.
         if !self.spelling.has_authority && !self.path.is_empty() && !schemes::is_built_in(&self.scheme) {
             return f.write_str(HIDDEN);

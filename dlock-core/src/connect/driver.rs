@@ -2,6 +2,7 @@
 
 use super::display::fold;
 use super::schemes;
+use super::two_stores::TOKEN_OFFSET;
 use super::url::parse_flag;
 use crate::{Config, Error, LockBackend, Result, StoreUrl};
 use futures_util::future::BoxFuture;
@@ -174,6 +175,11 @@ impl Driver {
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the driver refuses a parameter, or if two parts of the URL disagree.
     pub fn translate(&self, url: &StoreUrl) -> Result<StoreUrl> {
+        if url.stores.is_some() || url.param(TOKEN_OFFSET).is_some() {
+            return Err(Error::invalid_config(
+                "the backend's own function can't use a move URL or the parameter token_offset; connect with dlocks::connect",
+            ));
+        }
         let translated = self.translate_for_registry(url)?;
         match self.registry_only.iter().find(|name| !url.spelling.is_translated && translated.param(name).is_some()) {
             None => Ok(translated),

@@ -16,4 +16,5 @@ mod schemes;
 mod spelling;
 #[cfg(feature = "tls")]
 mod tls;
+mod two_stores;
 pub(crate) mod url;

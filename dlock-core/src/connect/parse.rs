@@ -2,7 +2,7 @@
 
 use super::clean::{self, is_blank};
 use super::display::{self, Doubt};
-use super::schemes;
+use super::{schemes, two_stores};
 use crate::{Config, Error, Host, Result, StoreUrl};
 use percent_encoding::percent_decode_str;
 use std::str::FromStr;
@@ -19,6 +19,11 @@ impl FromStr for StoreUrl {
             ));
         }
         let text = clean::unwrap(given);
+        if let Some((_, stores)) =
+            text.split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case(two_stores::SCHEME))
+        {
+            return StoreUrl::parse_move(stores);
+        }
         let mut url = parse(text)?;
         // PostgreSQL's JDBC driver checks the server if the URL has only `ssl=true`. For libpq, the same words mean `require`.
         let is_jdbc =

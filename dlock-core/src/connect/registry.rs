@@ -6,6 +6,7 @@ use super::{clean, schemes};
 use crate::client::lazy::LazyBackend;
 use crate::client::runtime::ClientRuntime;
 use crate::memory::Memory;
+use crate::moving::{self, backend::MovingBackend, offset::OffsetBackend};
 use crate::{Error, ErrorKind, LockBackend, Locks, Result, StoreUrl};
 use futures_util::FutureExt;
 use std::sync::Arc;
@@ -106,7 +107,7 @@ impl Registry {
         };
         let mut lazy = None;
         let backend: Arc<dyn LockBackend> = if settings.lazy == Some(true) {
-            Arc::new(lazy.insert(LazyBackend::new(self.resolve(&settings.url)?.0.name(), connect)).clone())
+            Arc::new(lazy.insert(LazyBackend::new(self.name_of(&settings.url)?, connect)).clone())
         } else if settings.own_thread == Some(true) {
             connect().await?
         } else {
@@ -128,8 +129,26 @@ impl Registry {
     /// # Errors
     /// The same errors as [`Registry::connect_with`].
     pub async fn connect_backend(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
+        match url.stores_of_move() {
+            Some(stores) => Ok(Arc::new(Box::pin(MovingBackend::connect(self, url, stores)).await?)),
+            None => self.connect_store(url).await,
+        }
+    }
+
+    /// Connects to a single store.
+    pub(crate) async fn connect_store(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
+        let offset = url.token_offset()?;
         let (driver, url) = self.resolve(url)?;
-        driver.explain("connect", &url, (driver.connect)(url.clone())).await
+        let backend = driver.explain("connect", &url, (driver.connect)(url.clone())).await?;
+        Ok(OffsetBackend::wrap(backend, offset))
+    }
+
+    /// Checks a URL without connecting, and returns the name of its backend.
+    fn name_of(&self, url: &StoreUrl) -> Result<&'static str> {
+        match url.stores_of_move() {
+            Some([old, new]) => self.name_of(&old).and(self.name_of(&new)).map(|_| moving::backend::NAME),
+            None => url.token_offset().and(self.resolve(url)).map(|(driver, _)| driver.name()),
+        }
     }
 
     /// Prepares a store as `dlock init` does, for example by creating a table. Returns a message describing what was done, or
@@ -141,6 +160,13 @@ impl Registry {
     /// # Errors
     /// The same errors as [`Registry::connect_with`].
     pub async fn init(&self, url: &StoreUrl) -> Result<Option<String>> {
+        let Some([old, new]) = url.stores_of_move() else { return self.init_store(url).await };
+        let old = self.init_store(&old).await.map_err(|error| error.in_store("old"))?;
+        let new = self.init_store(&new).await.map_err(|error| error.in_store("new"))?;
+        Ok(old.into_iter().chain(new).reduce(|old, new| format!("{old}\n{new}")))
+    }
+
+    async fn init_store(&self, url: &StoreUrl) -> Result<Option<String>> {
         let (driver, url) = self.resolve(url)?;
         let Some(init) = &driver.init else { return Ok(None) };
         driver.explain("init", &url, init(url.clone())).await.map(Some)
@@ -148,6 +174,7 @@ impl Registry {
 
     /// Finds the driver for a URL, and translates the URL for it. Fails if the URL has an unknown scheme or parameter.
     fn resolve(&self, url: &StoreUrl) -> Result<(&Driver, StoreUrl)> {
+        let url = &url.without_token_offset();
         let find = |scheme: &str| self.drivers.iter().find(|driver| driver.schemes.contains(&scheme));
         let driver = find(url.scheme()).or_else(|| find(&schemes::canonical(url.scheme())));
         let driver = driver.ok_or_else(|| Error::new(ErrorKind::Unsupported, self.why_no_driver(url)))?;

@@ -33,6 +33,11 @@ impl StoreUrl {
     /// Reasons why clients with this URL may not exclude the clients that the user expects. Each is one sentence that ends with what
     /// to do. [`Registry`](crate::Registry) does not log them; `dlock` prints them.
     pub fn warnings(&self) -> Vec<String> {
+        if let Some(stores) = self.stores.as_deref() {
+            let mut warnings: Vec<_> = stores.iter().flat_map(Self::warnings).collect();
+            warnings.dedup();
+            return warnings;
+        }
         let mut warnings = Vec::new();
         if self.scheme == "memory" {
             warnings.push("memory: locks exclude no other process; use local:/path/to/locks.db or a server".to_owned());

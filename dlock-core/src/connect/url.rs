@@ -11,7 +11,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// The URL of a store: `scheme://user:password@host:port,host:port/path?parameter=value`, or `scheme:path?parameter=value` for a
-/// store without hosts.
+/// store without hosts. `move:OLD|NEW` names two stores: see [`StoreMove`](crate::StoreMove).
 ///
 /// Percent-encode special characters. For example, write `#` as `%23`, `@` in a password as `%40`, and `+` in a parameter as
 /// `%2B`. White space and quotes around the URL are ignored.
@@ -36,6 +36,8 @@ pub struct StoreUrl {
     pub(super) path: String,
     pub(super) params: Vec<(String, String)>,
     pub(super) spelling: Spelling,
+    /// The old and the new store of a `move:` URL. `params` then has the client's settings from both.
+    pub(super) stores: Option<Box<[StoreUrl; 2]>>,
 }
 
 /// One host of a [`StoreUrl`].

@@ -59,6 +59,8 @@ struct Inner {
     effect: Effect,
     message: Cow<'static, str>,
     backend: Option<&'static str>,
+    /// In a move, whether `backend` is the old or the new store.
+    role: Option<&'static str>,
     operation: Option<&'static str>,
     key: Option<LockKey>,
     /// The hosts in the store URL. Set only for errors that occur while connecting to the store or preparing it.
@@ -77,6 +79,7 @@ impl Error {
             effect: Effect::NotApplied,
             message: message.into(),
             backend: None,
+            role: None,
             operation: None,
             key: None,
             hosts: None,
@@ -115,8 +118,21 @@ impl Error {
     /// Adds the backend's name.
     #[must_use]
     pub fn with_backend(mut self, name: &'static str) -> Self {
-        self.0.backend = Some(name);
+        if self.0.role.is_none() || self.0.backend.is_none() {
+            self.0.backend = Some(name);
+        }
         self
+    }
+
+    /// Says which store of a move has failed. The error keeps the name of that store's backend from now on.
+    pub(crate) fn in_store(mut self, role: &'static str) -> Self {
+        self.0.role = self.0.role.or(Some(role));
+        self
+    }
+
+    /// Whether a listing can continue with the other locks after this error.
+    pub(crate) fn concerns_one_lock(&self) -> bool {
+        matches!(self.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported)
     }
 
     /// Adds the operation, such as `"acquire"`, and the key of the affected lock. Does not overwrite an existing operation or
@@ -159,7 +175,7 @@ impl Error {
         self.0.kind == ErrorKind::Unavailable
     }
 
-    /// The backend's name.
+    /// The backend's name. During a move, this is the backend of the store that has failed.
     pub fn backend(&self) -> Option<&'static str> {
         self.0.backend
     }
@@ -210,8 +226,11 @@ fn contains_word(text: &str, word: &str) -> bool {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(backend) = self.0.backend {
-            write!(f, "{backend}: ")?;
+        match (self.0.backend, self.0.role) {
+            (Some(backend), Some(role)) => write!(f, "{backend} (the {role} store): ")?,
+            (Some(backend), None) => write!(f, "{backend}: ")?,
+            (None, Some(role)) => write!(f, "the {role} store: ")?,
+            (None, None) => {}
         }
         if let Some(operation) = self.0.operation {
             write!(f, "could not {operation}")?;

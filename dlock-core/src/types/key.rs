@@ -44,6 +44,18 @@ impl LockKey {
         &self.0
     }
 
+    /// The key with `*` in place of each id. An id is a word with a digit, or hexadecimal words that hyphens join, as in a UUID. Locks
+    /// with the same pattern are of one kind: see [`Lock::group`](crate::Lock::group).
+    ///
+    /// ```
+    /// # use dlock_core::LockKey;
+    /// assert_eq!(LockKey::new("invoices/42/pdf")?.pattern(), "invoices/*/pdf");
+    /// # Ok::<(), dlock_core::Error>(())
+    /// ```
+    pub fn pattern(&self) -> String {
+        parts_of(&self.0).collect()
+    }
+
     /// The key as a single path segment, for stores that name their entries by path (rule Q1).
     ///
     /// Slashes, percent signs, spaces, a leading dot and non-ASCII characters are percent-encoded. Different keys have different
@@ -101,6 +113,23 @@ impl LockKey {
     }
 }
 
+/// The pieces of [`LockKey::pattern`].
+pub(crate) fn parts_of(key: &str) -> impl Iterator<Item = &str> {
+    let is_in_word = |byte: &u8| byte.is_ascii_alphanumeric() || !byte.is_ascii();
+    let mut rest = key;
+    std::iter::from_fn(move || {
+        let bytes = rest.as_bytes();
+        let word = bytes.iter().take_while(|byte| is_in_word(byte)).count().max(bytes.first().map(|_| 1)?);
+        let hex = bytes.iter().take_while(|byte| byte.is_ascii_hexdigit() || **byte == b'-').count();
+        let hex = rest[..hex].trim_end_matches('-').len();
+        let is_one_id = bytes[0] != b'-' && hex > word && !bytes.get(hex).is_some_and(is_in_word);
+        let length = if is_one_id && bytes[..hex].iter().any(u8::is_ascii_digit) { hex } else { word };
+        let (part, after) = rest.split_at(length);
+        rest = after;
+        Some(if part.bytes().any(|byte| byte.is_ascii_digit()) { "*" } else { part })
+    })
+}
+
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'/').add(b'%').add(b' ');
 
 impl AsRef<str> for LockKey {
@@ -132,6 +161,21 @@ mod tests {
         }
         for bad in ["", "a\nb", "a\0", "\u{85}", &"x".repeat(256)] {
             assert_eq!(LockKey::new(bad).unwrap_err().kind(), ErrorKind::InvalidKey);
+        }
+    }
+
+    #[test]
+    fn pattern_has_no_ids() {
+        for (key, pattern) in [
+            ("nightly-report", "nightly-report"),
+            ("user:7:cart", "user:*:cart"),
+            ("order-17-export", "order-*-export"),
+            ("doc/abcdefab-cafe-4abc-beef-0123456789ab/lock", "doc/*/lock"),
+            ("backup_2026-12-26.tar", "backup_*.tar"),
+            ("größe/ä1/🔒", "größe/*/🔒"),
+            ("-1-", "-*-"),
+        ] {
+            assert_eq!(LockKey::new(key).unwrap().pattern(), pattern);
         }
     }
 

@@ -34,6 +34,11 @@ impl Ttl {
         Ok(Self(round_up(ttl, Duration::from_millis(1))))
     }
 
+    /// A TTL that may be above the longest one.
+    pub(crate) fn unchecked(ttl: Duration) -> Self {
+        Self(ttl)
+    }
+
     /// The TTL as a duration.
     pub fn get(self) -> Duration {
         self.0

@@ -61,8 +61,10 @@ pub(crate) enum Action<T, L> {
     Renew { id: LeaseId, lease: L, answer_by: Moment },
     /// Release a lease that no task uses.
     Release(L),
-    /// Wake the tasks that watch a hold, because it is over. `since` is `None` if its task never received the guard.
-    Ended { hold: Arc<Hold>, cause: LostCause, since: Option<Moment> },
+    /// Wake the tasks that watch a hold, because it is over. `held` is `None` if its task never received the guard.
+    Ended { hold: Arc<Hold>, cause: LostCause, held: Option<Duration> },
+    /// Watch whether a hold gets stuck. This happens once, at the hold's first check, so that short holds cost nothing.
+    Lasts { hold: Arc<Hold>, since: Moment },
 }
 
 /// The lease that the waiting tasks need.

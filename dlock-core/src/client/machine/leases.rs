@@ -33,6 +33,8 @@ struct User {
     since: Option<Moment>,
     /// Whether [`Action::Ended`] was emitted.
     is_reported: bool,
+    /// Whether [`Action::Lasts`] was emitted.
+    is_watched: bool,
 }
 
 /// The minimum and maximum pause between two attempts to renew a lease.
@@ -104,7 +106,7 @@ impl<L: Clone> Leases<L> {
         let lease = self.all.get_mut(&id)?;
         let token = FencingToken(lease.grant.tokens.next()?);
         let hold = Arc::new(Hold::offer(id, token, lease.grant.deadline.clone(), rules.margin, now));
-        lease.users.push(User { hold: hold.clone(), since: None, is_reported: false });
+        lease.users.push(User { hold: hold.clone(), since: None, is_reported: false, is_watched: false });
         let granted = lease.grant.lease.clone();
         self.used_tokens += 1;
         self.check_by(id, hold.valid_until());
@@ -142,6 +144,7 @@ impl<L: Clone> Leases<L> {
     pub(super) fn check<T>(&mut self, id: LeaseId, rules: &Rules, now: Moment, actions: &mut Vec<Action<T, L>>) {
         let Some(lease) = self.all.get_mut(&id) else { return };
         lease.users.iter_mut().for_each(|user| user.report(now, actions));
+        lease.users.iter_mut().for_each(|user| user.watch(actions));
         let ends = lease.users.iter().map(|user| user.needs_lease_until(now));
         let Some(mut next) = ends.filter(|until| now < *until).min() else {
             // Release an expired lease as well, because a late renewal may have extended it in the store (rule V3).
@@ -228,10 +231,21 @@ impl User {
         }
     }
 
+    fn watch<T, L>(&mut self, actions: &mut Vec<Action<T, L>>) {
+        if let Some(since) = self.since.filter(|_| !self.is_reported && !self.is_watched) {
+            self.is_watched = true;
+            actions.push(Action::Lasts { hold: self.hold.clone(), since });
+        }
+    }
+
     fn report<T, L>(&mut self, now: Moment, actions: &mut Vec<Action<T, L>>) {
         if let Some(cause) = self.hold.state(now).lost_cause().filter(|_| !self.is_reported) {
             self.is_reported = true;
-            actions.push(Action::Ended { hold: self.hold.clone(), cause, since: self.since });
+            actions.push(Action::Ended {
+                hold: self.hold.clone(),
+                cause,
+                held: self.since.map(|since| now.since(since)),
+            });
         }
     }
 }

@@ -114,6 +114,7 @@ impl World {
                     self.in_flight.push(InFlight::Renewal { client, id, lease, sent: self.now });
                 }
                 Action::Release(lease) => self.give_up(lease),
+                Action::Lasts { hold, .. } => assert!(!hold.ended.initialized(), "a hold is watched after its end"),
                 Action::Ended { hold, .. } => assert!(hold.ended.set(()).is_ok(), "a hold ended twice"),
             }
         }

@@ -1,0 +1,260 @@
+//! [`MovingBackend`]: holds each lock in two stores.
+
+use super::acquisition::Acquisition;
+use super::adopted::AdoptedLease;
+use super::half::Half;
+use super::pair::{OWN_KEYS, Pair, Side, both, both_changed};
+use super::view::merge;
+use crate::backend::{InspectFields, Parked, TokenSurvives, TtlRange, Wake};
+use crate::{
+    Attempt, Capabilities, Clock, Config, Diagnosis, Error, HolderId, Lease, Lifetime, LockBackend, LockInfo, LockKey,
+    Mode, Registry, Request, Result, StoreUrl,
+};
+use async_trait::async_trait;
+use futures_core::stream::BoxStream;
+use futures_util::future::join;
+use futures_util::{StreamExt, stream};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The backend of a `move:` URL.
+#[derive(Debug)]
+pub(crate) struct MovingBackend(pub(super) Arc<Pair>);
+
+pub(crate) const NAME: &str = "move";
+
+impl MovingBackend {
+    /// `url` has the settings that both stores share.
+    pub(crate) async fn connect(registry: &Registry, url: &StoreUrl, urls: [StoreUrl; 2]) -> Result<Self> {
+        let op_timeout = Config::op_timeout_of(url)?;
+        let offsets = [urls[0].token_offset()?, urls[1].token_offset()?];
+        let [old, new] = connect_sides(registry, &urls).await?;
+        let pair = Pair::new(old, new, offsets, op_timeout)?;
+        // A client that may not read the switch fails now, and not at its first lock.
+        let checked = async {
+            pair.is_switched(pair.read_by()).await?;
+            check_different(&pair.old, &pair.new, op_timeout).await
+        };
+        match checked.await {
+            Ok(()) => Ok(Self(Arc::new(pair))),
+            Err(error) => {
+                let _ = pair.close().await;
+                Err(error.during("connect", None))
+            }
+        }
+    }
+
+    /// The store that has a parked lock.
+    fn side_of(&self, parked: &Parked) -> &Side {
+        if parked.token.0 >= self.0.boundary { &self.0.new } else { &self.0.old }
+    }
+}
+
+pub(super) async fn connect_sides(registry: &Registry, [old, new]: &[StoreUrl; 2]) -> Result<[Side; 2]> {
+    match join(registry.connect_store(old), registry.connect_store(new)).await {
+        (Ok(old), Ok(new)) => Ok([Side::old(old), Side::new(new)]),
+        (Err(error), _) => Err(error.in_store("old")),
+        (_, Err(error)) => Err(error.in_store("new")),
+    }
+}
+
+/// Fails if two URLs that look different lead to the same locks. A client would then wait for itself.
+pub(super) async fn check_different(old: &Side, new: &Side, op_timeout: Duration) -> Result<()> {
+    if old.backend.name() != new.backend.name() {
+        return Ok(());
+    }
+    let clock = old.backend.clock();
+    let mode = if old.backend.capabilities().shared { Mode::Shared } else { Mode::Exclusive };
+    let request = own_request(LockKey::new(format!("{OWN_KEYS}probe"))?, op_timeout).with_mode(mode);
+    // A user who may only read takes no locks, and needs no check.
+    let Ok(Attempt::Acquired(lease)) = old.backend.try_acquire(&request).await else { return Ok(()) };
+    let seen = new.inspect(request.key(), clock.now() + op_timeout).await;
+    let _ = lease.release(clock.now() + op_timeout).await;
+    if seen?.holders.iter().any(|holder| holder.id == lease.holder()) {
+        return Err(Error::invalid_config("both URLs of the move lead to the same locks; name two different stores"));
+    }
+    Ok(())
+}
+
+/// A request for a lock that the move uses for itself.
+pub(super) fn own_request(key: LockKey, op_timeout: Duration) -> Request {
+    Request::new(key).with_label("dlock move").with_op_timeout(op_timeout)
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl LockBackend for MovingBackend {
+    fn name(&self) -> &'static str {
+        NAME
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        common(&self.0.old.backend.capabilities(), &self.0.new.backend.capabilities())
+    }
+
+    fn clock(&self) -> Clock {
+        self.0.clock.clone()
+    }
+
+    async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
+        Acquisition::new(&self.0, request).try_once().await
+    }
+
+    async fn acquire(&self, request: &Request) -> Result<Attempt> {
+        Acquisition::new(&self.0, request).wait().await
+    }
+
+    async fn withdraw(&self, request: &Request) -> Result<()> {
+        let Pair { old, new, .. } = &*self.0;
+        drop(request.take_halfway());
+        let (old, new) = join(old.call(old.backend.withdraw(request)), new.call(new.backend.withdraw(request))).await;
+        both_changed(old, new).map(drop)
+    }
+
+    async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
+        let pair = &self.0;
+        let by = pair.read_by();
+        let (old, new, is_switched) =
+            tokio::join!(pair.old.inspect(key, by), pair.new.inspect(key, by), pair.is_switched(by));
+        let (old, new) = both(old, new)?;
+        Ok(merge(old, new, is_switched?))
+    }
+
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
+        let pair = self.0.clone();
+        let prefix = prefix.to_owned();
+        stream::once(async move { list_both(pair, prefix).await }).flatten().boxed()
+    }
+
+    async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
+        let Pair { old, new, .. } = &*self.0;
+        let in_old = old.call(old.backend.break_lock(key, holder));
+        let (old, new) = join(in_old, new.call(new.backend.break_lock(key, holder))).await;
+        both_changed(old, new).map(|(old, new)| old || new)
+    }
+
+    fn can_park(&self) -> bool {
+        self.0.old.backend.can_park() && self.0.new.backend.can_park()
+    }
+
+    /// The adopter holds the lock in one store only. In the other, a waiter may already hold it (rule M4).
+    async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        let side = self.side_of(parked);
+        let adopted = side.call(side.backend.adopt(request, parked)).await?;
+        let half = adopted.map(|lease| Half { side: side.clone(), lease });
+        let has_session = self.capabilities().lifetime == Lifetime::Session;
+        Ok(half.map(|half| Arc::new(AdoptedLease::new(half, request, has_session)) as _))
+    }
+
+    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        let side = self.side_of(parked);
+        side.call(side.backend.prolong(request, parked)).await
+    }
+
+    async fn diagnose(&self) -> Result<Diagnosis> {
+        let pair = &self.0;
+        let by = pair.read_by();
+        let old = pair.old.read(by, pair.old.backend.diagnose());
+        let (old, new, is_switched) =
+            tokio::join!(old, pair.new.read(by, pair.new.backend.diagnose()), pair.is_switched(by));
+        let (old, new) = both(old, new)?;
+        let version =
+            |diagnosis: &Diagnosis, side: &Side| diagnosis.version.clone().unwrap_or(side.backend.name().to_owned());
+        let mut diagnosis = Diagnosis::new(format!("{} and {}", version(&old, &pair.old), version(&new, &pair.new)));
+        let state = if is_switched? {
+            "has been made, so tokens come from the new"
+        } else {
+            "is not made yet, so tokens come from the old"
+        };
+        diagnosis.ok("move", format!("the switch {state} store"));
+        for (role, findings) in [("old", old.findings), ("new", new.findings)] {
+            for mut finding in findings {
+                finding.message = format!("the {role} store: {}", finding.message);
+                diagnosis.findings.push(finding);
+            }
+        }
+        Ok(diagnosis)
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.0.close().await
+    }
+
+    #[cfg(unix)]
+    fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
+        self.0.old.backend.liveness_fd().or_else(|| self.0.new.backend.liveness_fd())
+    }
+}
+
+async fn list_both(pair: Arc<Pair>, prefix: String) -> BoxStream<'static, Result<LockInfo>> {
+    let is_switched = match pair.is_switched(pair.read_by()).await {
+        Ok(is_switched) => is_switched,
+        Err(error) => return stream::iter([Err(error)]).boxed(),
+    };
+    let (old, new) = join(list(&pair, &pair.old, &prefix), list(&pair, &pair.new, &prefix)).await;
+    let ((mut old, old_errors), (mut new, new_errors)) = match both(old, new) {
+        Ok(listed) => listed,
+        Err(error) => return stream::iter([Err(error)]).boxed(),
+    };
+    let keys: BTreeSet<_> = old.keys().chain(new.keys()).cloned().collect();
+    let locks = keys.into_iter().map(move |key| {
+        let take = |locks: &mut Listed| locks.remove(&key).unwrap_or_else(|| LockInfo::free(key.clone()));
+        Ok(merge(take(&mut old), take(&mut new), is_switched))
+    });
+    stream::iter(locks.chain(old_errors.into_iter().chain(new_errors).map(Err))).boxed()
+}
+
+pub(super) type Listed = BTreeMap<LockKey, LockInfo>;
+
+/// Returns the locks of one store, without the move's own, and an error for each lock that can't be read.
+pub(super) async fn list(pair: &Pair, side: &Side, prefix: &str) -> Result<(Listed, Vec<Error>)> {
+    let mut found = Listed::new();
+    let mut unreadable = Vec::new();
+    let mut locks = side.backend.list(prefix);
+    loop {
+        match side.read(pair.read_by(), async { locks.next().await.transpose() }).await {
+            Ok(None) => return Ok((found, unreadable)),
+            Ok(Some(info)) if info.key.as_str().starts_with(OWN_KEYS) => {}
+            Ok(Some(info)) => drop(found.insert(info.key.clone(), info)),
+            Err(error) if error.concerns_one_lock() => unreadable.push(error),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// What both stores support.
+fn common(old: &Capabilities, new: &Capabilities) -> Capabilities {
+    let wake = match (old.wake, new.wake) {
+        (Wake::Poll(old), Wake::Poll(new)) => Wake::Poll(old + new),
+        (Wake::Event, wake) | (wake, Wake::Event) => wake,
+    };
+    let has_session = old.lifetime == Lifetime::Session || new.lifetime == Lifetime::Session;
+    Capabilities {
+        shared: old.shared && new.shared,
+        permits: old.permits && new.permits,
+        fifo: old.fifo && new.fifo,
+        wake,
+        ttl: TtlRange {
+            min: old.ttl.min.max(new.ttl.min),
+            step: old.ttl.step.max(new.ttl.step),
+            max: old.ttl.max.min(new.ttl.max),
+        },
+        lifetime: if has_session { Lifetime::Session } else { Lifetime::Lease },
+        expires_after_ttls: old.expires_after_ttls.max(new.expires_after_ttls),
+        lateness: old.lateness.max(new.lateness),
+        death_seen_within: old.death_seen_within.zip(new.death_seen_within).map(|(old, new)| old.max(new)),
+        token_survives: TokenSurvives {
+            restart: old.token_survives.restart && new.token_survives.restart,
+            data_loss: old.token_survives.data_loss && new.token_survives.data_loss,
+        },
+        leases_survive_restart: old.leases_survive_restart && new.leases_survive_restart,
+        fence_floor: old.fence_floor && new.fence_floor,
+        shows: InspectFields {
+            label: old.shows.label && new.shows.label,
+            remaining: old.shows.remaining && new.shows.remaining,
+            since: old.shows.since && new.shows.since,
+            waiters: old.shows.waiters && new.shows.waiters,
+        },
+    }
+}

@@ -1,0 +1,109 @@
+//! [`Half`]: a lease in one of the two stores.
+
+use super::pair::Side;
+use crate::{Cancel, ErrorKind, Lease, Lifetime, LockKey, Moment, Release, Request, Result, backoff};
+use futures_util::FutureExt;
+use futures_util::future::{join_all, select};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+#[derive(Clone, Debug)]
+pub(super) struct Half {
+    pub(super) side: Side,
+    pub(super) lease: Arc<dyn Lease>,
+}
+
+impl Half {
+    pub(super) fn has_own_ttl(&self) -> bool {
+        self.side.backend.capabilities().lifetime == Lifetime::Lease
+    }
+
+    pub(super) async fn renew(&self, answer_by: Moment) -> Result<()> {
+        self.side.call(self.lease.renew(answer_by)).await
+    }
+
+    pub(super) async fn release(&self, answer_by: Moment) -> Result<Release> {
+        self.side.call(self.lease.release(answer_by)).await
+    }
+
+    /// Whether the lease needs a renewal now, as it does after a wait (rule E6).
+    pub(super) fn is_due(&self, now: Moment) -> bool {
+        self.has_own_ttl() && now >= self.renew_at()
+    }
+
+    fn renew_at(&self) -> Moment {
+        self.lease.deadline().at() - self.lease.ttl() * 2 / 3
+    }
+
+    /// Keeps the lease alive until `stop` resolves or the lease is lost. A renewal in flight is never dropped.
+    pub(super) async fn keep(&self, key: &LockKey, op_timeout: Duration, stop: impl Future<Output = ()>) {
+        let clock = self.side.backend.clock();
+        let deadline = self.lease.deadline();
+        let has_own_ttl = self.has_own_ttl();
+        let mut stop = pin!(stop);
+        let mut pauses = backoff();
+        let mut not_before = Moment::MIN;
+        while clock.now() < deadline.at() {
+            let next = if has_own_ttl { self.renew_at().max(not_before) } else { Moment::MAX };
+            tokio::select! {
+                biased;
+                () = &mut stop => return,
+                _ = deadline.ended() => return,
+                () = clock.sleep_until(next.min(deadline.at())) => {}
+            }
+            let now = clock.now();
+            if !self.is_due(now) {
+                continue;
+            }
+            // Leave time for two more attempts (rule K1).
+            match self.renew(now + op_timeout.min(deadline.at().since(now) / 3)).await {
+                Ok(()) => pauses = backoff(),
+                Err(error) if error.kind() == ErrorKind::LeaseLost => return deadline.mark_gone(clock.now()),
+                Err(error) => {
+                    tracing::warn!(key = %key, error = %error.chain(), "could not renew the lock; trying again");
+                }
+            }
+            not_before = clock.now() + pauses.next().unwrap_or_default().min(self.lease.ttl() / 12);
+        }
+    }
+}
+
+/// Keeps leases alive until this value is dropped or stopped. If either store has sessions, the client renews no lease.
+#[derive(Debug)]
+pub(super) struct Keeper(Cancel);
+
+impl Keeper {
+    /// If one lease is lost, the keeper releases the other, which its session would keep for ever.
+    pub(super) fn start(halves: Vec<Half>, request: &Request) -> Self {
+        let key = request.key().clone();
+        let op_timeout = request.op_timeout();
+        let stop = Cancel::new();
+        let keeper = Self(stop.clone());
+        tokio::spawn(async move {
+            let is_lost = Cancel::new();
+            let (key, stop, is_lost) = (&key, &stop, &is_lost);
+            let keep = |half: Half| async move {
+                half.keep(key, op_timeout, select(pin!(stop.fired()), pin!(is_lost.fired())).map(drop)).await;
+                is_lost.fire();
+                let now = half.side.backend.clock().now();
+                if !stop.is_fired() && now < half.lease.deadline().at() {
+                    // If this fails, the client's own release tries again.
+                    let _ = half.release(now + op_timeout).await;
+                }
+            };
+            join_all(halves.into_iter().map(keep)).await;
+        });
+        keeper
+    }
+
+    pub(super) fn stop(&self) {
+        self.0.fire();
+    }
+}
+
+impl Drop for Keeper {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}

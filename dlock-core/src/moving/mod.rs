@@ -1,0 +1,20 @@
+//! Moves locks to another store while clients keep running. `docs/MOVING.md` describes the steps, and `docs/RULES.md` the rules M1 to M4.
+//!
+//! | module | job |
+//! |---|---|
+//! | `plan` | chooses the token offset, and makes the switch |
+//! | `backend` | the backend of a `move:` URL |
+//! | `acquisition`, `lease`, `adopted`, `half` | take a lock in both stores, and keep it |
+//! | `view` | shows the two states of a lock as one |
+//! | `pair` | the two stores, and whether the switch was made |
+//! | `offset` | adds `token_offset` to the tokens of a store |
+
+pub(crate) mod acquisition;
+mod adopted;
+pub(crate) mod backend;
+mod half;
+mod lease;
+pub(crate) mod offset;
+mod pair;
+pub(crate) mod plan;
+mod view;

@@ -1,0 +1,189 @@
+//! [`OffsetBackend`]: adds the URL parameter `token_offset` to every fencing token of a store.
+
+use crate::backend::Parked;
+use crate::{
+    Attempt, Capabilities, Clock, Deadline, Diagnosis, FencingToken, HolderId, Lease, LockBackend, LockInfo, LockKey,
+    Moment, Release, Request, Result,
+};
+use async_trait::async_trait;
+use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The store keeps its own tokens, so clients with different offsets still exclude each other.
+#[derive(Debug)]
+pub(crate) struct OffsetBackend {
+    inner: Arc<dyn LockBackend>,
+    offset: Offset,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Offset(u64);
+
+impl Offset {
+    fn token(self, token: FencingToken) -> FencingToken {
+        FencingToken(token.0.saturating_add(self.0))
+    }
+
+    fn info(self, mut info: LockInfo) -> LockInfo {
+        let tokens = info.holders.iter_mut().map(|holder| &mut holder.token).chain([&mut info.last_token]);
+        tokens.flatten().for_each(|token| *token = self.token(*token));
+        info
+    }
+
+    fn lease(self, inner: Arc<dyn Lease>) -> Arc<dyn Lease> {
+        Arc::new(OffsetLease { inner, offset: self })
+    }
+
+    /// The name that the store knows. `None` if the token is too small to be one of this store.
+    fn in_store(self, parked: &Parked) -> Option<Parked> {
+        Some(Parked::new(parked.holder.clone(), FencingToken(parked.token.0.checked_sub(self.0)?)))
+    }
+}
+
+impl OffsetBackend {
+    pub(crate) fn wrap(inner: Arc<dyn LockBackend>, offset: u64) -> Arc<dyn LockBackend> {
+        if offset == 0 { inner } else { Arc::new(Self { inner, offset: Offset(offset) }) }
+    }
+
+    fn attempt(&self, attempt: Attempt) -> Result<Attempt> {
+        Ok(match attempt {
+            Attempt::Acquired(lease) => {
+                let lease = self.offset.lease(lease);
+                // With this effect, the client withdraws the request.
+                lease.last_token().check_range().map_err(|error| error.with_effect(crate::Effect::Unknown))?;
+                Attempt::Acquired(lease)
+            }
+            Attempt::Held(info) => Attempt::Held(self.offset.info(info)),
+        })
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl LockBackend for OffsetBackend {
+    fn name(&self) -> &'static str {
+        self.inner.name()
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
+    }
+
+    fn clock(&self) -> Clock {
+        self.inner.clock()
+    }
+
+    async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
+        self.attempt(self.inner.try_acquire(request).await?)
+    }
+
+    async fn acquire(&self, request: &Request) -> Result<Attempt> {
+        let mut answer = self.inner.acquire(request);
+        let mut reports = request.reports();
+        // The store reports the lock's state to the request, with its own tokens.
+        let attempt = std::future::poll_fn(|context| {
+            let polled = answer.as_mut().poll(context);
+            if request.reports() != reports {
+                request.report_queued(request.last_seen().map(|info| self.offset.info(info)));
+                reports = request.reports();
+            }
+            polled
+        });
+        match attempt.await? {
+            Attempt::Held(info) if request.last_seen().as_ref() == Some(&info) => Ok(Attempt::Held(info)),
+            attempt => self.attempt(attempt),
+        }
+    }
+
+    async fn withdraw(&self, request: &Request) -> Result<()> {
+        self.inner.withdraw(request).await
+    }
+
+    async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
+        Ok(self.offset.info(self.inner.inspect(key).await?))
+    }
+
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
+        let offset = self.offset;
+        self.inner.list(prefix).map_ok(move |info| offset.info(info)).boxed()
+    }
+
+    async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
+        self.inner.break_lock(key, holder).await
+    }
+
+    fn can_park(&self) -> bool {
+        self.inner.can_park()
+    }
+
+    async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        let Some(parked) = self.offset.in_store(parked) else { return Ok(None) };
+        Ok(self.inner.adopt(request, &parked).await?.map(|lease| self.offset.lease(lease)))
+    }
+
+    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        let Some(parked) = self.offset.in_store(parked) else { return Ok(false) };
+        self.inner.prolong(request, &parked).await
+    }
+
+    async fn diagnose(&self) -> Result<Diagnosis> {
+        self.inner.diagnose().await
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.inner.close().await
+    }
+
+    #[cfg(unix)]
+    fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
+        self.inner.liveness_fd()
+    }
+}
+
+#[derive(Debug)]
+struct OffsetLease {
+    inner: Arc<dyn Lease>,
+    offset: Offset,
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl Lease for OffsetLease {
+    fn holder(&self) -> HolderId {
+        self.inner.holder()
+    }
+
+    fn token(&self) -> FencingToken {
+        self.offset.token(self.inner.token())
+    }
+
+    fn last_token(&self) -> FencingToken {
+        self.offset.token(self.inner.last_token())
+    }
+
+    fn fence_floor(&self) -> Option<FencingToken> {
+        self.inner.fence_floor().map(|floor| self.offset.token(floor))
+    }
+
+    fn ttl(&self) -> Duration {
+        self.inner.ttl()
+    }
+
+    fn deadline(&self) -> &Deadline {
+        self.inner.deadline()
+    }
+
+    async fn renew(&self, answer_by: Moment) -> Result<()> {
+        self.inner.renew(answer_by).await
+    }
+
+    async fn release(&self, answer_by: Moment) -> Result<Release> {
+        self.inner.release(answer_by).await
+    }
+
+    async fn park(&self, request: &Request) -> Result<Option<Parked>> {
+        Ok(self.inner.park(request).await?.map(|parked| Parked::new(parked.holder, self.offset.token(parked.token))))
+    }
+}

@@ -1,0 +1,120 @@
+//! [`Pair`]: the two stores of a move, and whether the switch was made.
+
+use crate::{Clock, Effect, Error, ErrorKind, LockBackend, LockInfo, LockKey, Moment, Result};
+use futures_util::future::join;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+/// The beginning of the keys that a move uses for itself.
+pub(super) const OWN_KEYS: &str = "dlock-move/";
+
+/// The switch was made if the lock [`Pair::switch_key`] has a holder with this label, in either store. Tools show it as a finished job.
+pub(super) const SWITCH_LABEL: &str = "[finished] the switch of a move; keep it while any client has a move: URL";
+
+#[derive(Debug)]
+pub(super) struct Pair {
+    pub(super) old: Side,
+    pub(super) new: Side,
+    /// The `token_offset` of the new store. The old store's tokens are below it, and the new store's are not.
+    pub(super) boundary: u64,
+    /// The key has both offsets, so that no other move between any stores uses it (rule M3).
+    pub(super) switch_key: LockKey,
+    pub(super) clock: Clock,
+    pub(super) op_timeout: Duration,
+    /// A switch is never undone.
+    has_seen_switch: AtomicBool,
+}
+
+/// One store of a move. Its tokens include its offset.
+#[derive(Clone, Debug)]
+pub(super) struct Side {
+    pub(super) backend: Arc<dyn LockBackend>,
+    role: &'static str,
+}
+
+impl Side {
+    pub(super) fn old(backend: Arc<dyn LockBackend>) -> Self {
+        Self { backend, role: "old" }
+    }
+
+    pub(super) fn new(backend: Arc<dyn LockBackend>) -> Self {
+        Self { backend, role: "new" }
+    }
+
+    /// Names this store in an error.
+    pub(super) fn blame(&self, error: Error) -> Error {
+        error.with_backend(self.backend.name()).in_store(self.role)
+    }
+
+    pub(super) async fn call<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        call.await.map_err(|error| self.blame(error))
+    }
+
+    /// Sends a read-only request with a time limit.
+    pub(super) async fn read<T>(&self, answer_by: Moment, read: impl Future<Output = Result<T>>) -> Result<T> {
+        let answer = self.backend.clock().timeout_at(answer_by, read).await;
+        let silent = || Err(Error::new(ErrorKind::Unavailable, "the store did not answer in time"));
+        answer.unwrap_or_else(silent).map_err(|error| self.blame(error))
+    }
+
+    pub(super) async fn inspect(&self, key: &LockKey, answer_by: Moment) -> Result<LockInfo> {
+        self.read(answer_by, self.backend.inspect(key)).await
+    }
+}
+
+impl Pair {
+    pub(super) fn new(old: Side, new: Side, offsets: [u64; 2], op_timeout: Duration) -> Result<Self> {
+        let [old_offset, boundary] = offsets;
+        let switch_key = LockKey::new(format!("{OWN_KEYS}{old_offset}-{boundary}"))?;
+        let clock = old.backend.clock();
+        Ok(Self { old, new, boundary, switch_key, clock, op_timeout, has_seen_switch: AtomicBool::new(false) })
+    }
+
+    /// The time limit for a read. It ends before the client's own, which can't say which store is silent.
+    pub(super) fn read_by(&self) -> Moment {
+        self.clock.now() + self.op_timeout.mul_f64(0.9)
+    }
+
+    pub(super) fn has_seen_switch(&self) -> bool {
+        self.has_seen_switch.load(Ordering::Acquire)
+    }
+
+    /// Whether the switch was made before this call. Both stores keep the switch if they can, so that it survives the loss of one
+    /// store's data.
+    pub(super) async fn is_switched(&self, answer_by: Moment) -> Result<bool> {
+        if self.has_seen_switch() {
+            return Ok(true);
+        }
+        let key = &self.switch_key;
+        let (old, new) = join(self.old.inspect(key, answer_by), self.new.inspect(key, answer_by)).await;
+        if [&old, &new].into_iter().flatten().any(has_switch) {
+            self.has_seen_switch.store(true, Ordering::Release);
+            return Ok(true);
+        }
+        both(old, new).map(|_| false)
+    }
+
+    pub(super) async fn close(&self) -> Result<()> {
+        let (old, new) = join(self.old.call(self.old.backend.close()), self.new.call(self.new.backend.close())).await;
+        both(old, new).map(drop)
+    }
+}
+
+pub(super) fn has_switch(info: &LockInfo) -> bool {
+    info.holders.iter().any(|holder| holder.label.as_deref() == Some(SWITCH_LABEL))
+}
+
+/// Returns both answers, or the error that matters more: one that a retry can't cure.
+pub(super) fn both<A, B>(old: Result<A>, new: Result<B>) -> Result<(A, B)> {
+    match (old, new) {
+        (Ok(old), Ok(new)) => Ok((old, new)),
+        (Err(old), Err(new)) if old.is_retryable() && !new.is_retryable() => Err(new),
+        (Err(error), _) | (_, Err(error)) => Err(error),
+    }
+}
+
+/// Like [`both`], for calls that change the stores. If one has failed, the other may have succeeded.
+pub(super) fn both_changed<A, B>(old: Result<A>, new: Result<B>) -> Result<(A, B)> {
+    both(old, new).map_err(|error| error.with_effect(Effect::Unknown))
+}

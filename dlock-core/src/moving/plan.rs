@@ -1,0 +1,242 @@
+//! [`StoreMove`]: what an operator does to move locks to another store.
+
+use super::backend::{Listed, MovingBackend, check_different, connect_sides, list, own_request};
+use super::pair::{OWN_KEYS, Pair, SWITCH_LABEL, Side, both, has_switch};
+use crate::{
+    Attempt, Config, Error, ErrorKind, FencingToken, HolderId, LockBackend, LockGuard, LockInfo, LockKey, Locks,
+    Registry, Result, StoreUrl, Ttl,
+};
+use futures_util::future::join;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How far the offset is above the old store's tokens. Tokens that count microseconds need three years for this distance.
+const HEADROOM: u64 = 100_000_000_000_000;
+/// How much of the distance must be left at the switch.
+const LEAST_HEADROOM: u64 = HEADROOM / 10;
+/// How long a store keeps the switch.
+const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+/// A client of both stores holds a lock in only one of them for much less than this time.
+const BETWEEN_STORES: Duration = Duration::from_secs(1);
+
+/// Moves locks to another store while clients keep running, as `dlock move` does.
+///
+/// 1. Give all clients the URL [`both`](Self::both).
+/// 2. Call [`switch`](Self::switch), and wait until [`only_in_old_store`](Self::only_in_old_store) is empty.
+/// 3. Give all clients the URL [`new_url`](Self::new_url).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), dlock_core::Error> {
+/// use dlock_core::{Config, Registry, StoreMove};
+/// let registry = Registry::new();
+/// let plan = StoreMove::prepare(&registry, &"memory:old".parse()?, &"memory:new".parse()?).await?;
+/// let locks = registry.connect_with(&Config::new(plan.both().clone())).await?;
+/// let before = locks.lock("invoices/42").run(async |held| held.token()).await?;
+///
+/// let _switch = plan.switch().await?;
+/// let locks = registry.connect_with(&Config::new(plan.new_url().clone())).await?;
+/// assert!(locks.lock("invoices/42").acquire().await?.token() > before);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct StoreMove {
+    pair: Arc<Pair>,
+    both: StoreUrl,
+    new: StoreUrl,
+}
+
+/// The result of [`StoreMove::switch`].
+#[derive(Debug)]
+#[must_use = "some stores keep the switch only while this value exists"]
+#[non_exhaustive]
+pub enum Switch {
+    /// The stores keep the switch for ten years.
+    Stored,
+    /// Each store is ZooKeeper or Consul, which can't keep a lock that long without a process. Keep this guard until no client has the
+    /// `move:` URL. If the guard is lost, call `switch` again.
+    Held(LockGuard),
+}
+
+impl StoreMove {
+    /// Connects to both stores, and takes a lock in each. If `new` has no `token_offset`, each call chooses another one. To continue
+    /// a move, pass the same `new` as the clients have.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, a lock that no other client needs may stay for 30 s.
+    ///
+    /// # Errors
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the URLs lead to the same locks or have different prefixes, or the offset is
+    ///   too small.
+    /// - The errors of [`Registry::connect_with`]. They say which store has failed.
+    pub async fn prepare(registry: &Registry, old: &StoreUrl, new: &StoreUrl) -> Result<Self> {
+        StoreUrl::check_move(old, new)?;
+        let op_timeout = Config::op_timeout_of(old)?.max(Config::op_timeout_of(new)?);
+        let mut new = new.clone();
+        let [old_side, new_side] = connect_sides(registry, &[old.clone(), new.clone()]).await?;
+        let checked = async {
+            check_different(&old_side, &new_side, op_timeout).await?;
+            let (old, new) = join(next_token(&old_side, op_timeout), next_token(&new_side, op_timeout)).await;
+            both(old, new)
+        };
+        let checked = checked.await;
+        let _ = join(old_side.backend.close(), new_side.backend.close()).await;
+        let (token, _) = checked?;
+        if new.token_offset()? == 0 {
+            // The random part keeps apart the switches of moves from stores with equal tokens.
+            let offset = token.0.saturating_add(HEADROOM + rand::random_range(0..1_000_000_000_000));
+            new.set_param("token_offset", offset.to_string());
+        }
+        let both = StoreUrl::of_move(old.clone(), new.clone())?;
+        let pair = MovingBackend::connect(registry, &both, [old.clone(), new.clone()]).await?.0;
+        let plan = Self { pair, both, new };
+        if !plan.is_switched().await? {
+            plan.check_headroom(token)?;
+        }
+        Ok(plan)
+    }
+
+    /// The URL with which a client holds each lock in both stores.
+    pub fn both(&self) -> &StoreUrl {
+        &self.both
+    }
+
+    /// The URL of the new store, with its `token_offset`.
+    pub fn new_url(&self) -> &StoreUrl {
+        &self.new
+    }
+
+    /// The number that clients add to the tokens of the new store.
+    pub fn token_offset(&self) -> u64 {
+        self.pair.boundary
+    }
+
+    /// A backend that holds each lock in both stores. Close it when you are done.
+    pub fn backend(&self) -> Arc<dyn LockBackend> {
+        Arc::new(MovingBackend(self.pair.clone()))
+    }
+
+    /// Whether the switch has been made.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if a store can't be reached.
+    pub async fn is_switched(&self) -> Result<bool> {
+        self.pair.is_switched(self.pair.read_by()).await
+    }
+
+    /// Returns the locks that a client of the new store alone would take although they are held. Their holders are clients that don't
+    /// have the `move:` URL yet, and tickets or finished jobs from before the switch. The call takes a second if it finds any, and
+    /// misses holders that release their locks sooner. Only keys that begin with `prefix` count.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if a store can't be reached.
+    pub async fn only_in_old_store(&self, prefix: &str) -> Result<Vec<LockInfo>> {
+        let first = self.list_only_in_old_store(prefix).await?;
+        if first.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.pair.clock.sleep(BETWEEN_STORES).await;
+        let second = self.list_only_in_old_store(prefix).await?;
+        // A ticket changes its id when it is adopted, so it counts even if only one listing has it.
+        let is_parked =
+            |lock: &LockInfo| lock.holders.iter().any(|holder| holder.is_ticket() || holder.is_finished_job());
+        let has_stayed = |lock: &LockInfo| lock.holders.iter().any(|holder| has_entry(&first, &lock.key, &holder.id));
+        let mut found: Listed = second.into_iter().filter(|(_, lock)| is_parked(lock) || has_stayed(lock)).collect();
+        found.extend(first.into_iter().filter(|(_, lock)| is_parked(lock)));
+        Ok(found.into_values().collect())
+    }
+
+    async fn list_only_in_old_store(&self, prefix: &str) -> Result<Listed> {
+        let pair = &self.pair;
+        let (old, new) = join(list(pair, &pair.old, prefix), list(pair, &pair.new, prefix)).await;
+        let ((mut old, _), (new, _)) = both(old, new)?;
+        old.retain(|key, lock| {
+            lock.holders.retain(|holder| !has_entry(&new, key, &holder.id));
+            lock.is_held()
+        });
+        Ok(old)
+    }
+
+    /// Makes all clients of both stores use the new store's tokens. Call it only when no client has the old URL alone, because
+    /// resources refuse the tokens of such a client from now on. A switch can't be undone, but it can be made again.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the switch may have been made. Call `switch` again.
+    ///
+    /// # Errors
+    /// Fails if a store can't be reached, or if the offset is too small. After an outage, the switch may have been made.
+    pub async fn switch(&self) -> Result<Switch> {
+        let pair = &self.pair;
+        if !self.is_switched().await? {
+            self.check_headroom(next_token(&pair.old, pair.op_timeout).await?)?;
+        }
+        // A session of Consul lasts for a day at most.
+        let can_keep = |side: &&Side| side.backend.can_park() && side.backend.name() != "consul";
+        let sides: Vec<_> = [&pair.new, &pair.old].into_iter().filter(can_keep).collect();
+        for side in &sides {
+            self.store_switch(side).await.map_err(|error| side.blame(error).during("make the switch", None))?;
+        }
+        if !sides.is_empty() {
+            return Ok(Switch::Stored);
+        }
+        // Several processes can hold a shared lock, so one can relieve another.
+        let locks = Locks::builder(self.backend()).op_timeout(pair.op_timeout).label(SWITCH_LABEL).build()?;
+        locks.lock(pair.switch_key.as_str()).shared().acquire().await.map(Switch::Held)
+    }
+
+    async fn store_switch(&self, side: &Side) -> Result<()> {
+        let pair = &self.pair;
+        let request = || own_request(pair.switch_key.clone(), pair.op_timeout);
+        let lease = match side.backend.try_acquire(&request()).await? {
+            Attempt::Acquired(lease) => lease,
+            Attempt::Held(_) if has_switch(&side.inspect(&pair.switch_key, pair.read_by()).await?) => return Ok(()),
+            Attempt::Held(_) => return Err(busy()),
+        };
+        // The label appears only together with the long TTL, so a crash can't leave a switch that soon expires.
+        let parked = lease.park(&request().with_label(SWITCH_LABEL).with_ttl(Ttl::unchecked(TEN_YEARS))).await;
+        if !matches!(parked, Ok(Some(_))) {
+            let _ = lease.release(pair.clock.now() + pair.op_timeout).await;
+        }
+        parked?.map(drop).ok_or_else(busy)
+    }
+
+    fn check_headroom(&self, old: FencingToken) -> Result<()> {
+        if old.0.saturating_add(LEAST_HEADROOM) <= self.pair.boundary {
+            return Ok(());
+        }
+        Err(Error::invalid_config(format!(
+            "the token_offset of the new store is too small, because the old store's tokens have reached {old}; remove it from the new \
+             URL to get another one, and start the move again"
+        )))
+    }
+}
+
+fn has_entry(locks: &Listed, key: &LockKey, id: &HolderId) -> bool {
+    let Some(lock) = locks.get(key) else { return false };
+    lock.holders.iter().any(|holder| holder.id == *id) || lock.waiters.iter().flatten().any(|waiter| waiter.id == *id)
+}
+
+fn busy() -> Error {
+    Error::new(ErrorKind::Unavailable, "another process is making the switch; try again in half a minute")
+}
+
+/// Takes and releases a new lock. The tokens of all keys of a store are close to each other, because they count its time or its writes.
+async fn next_token(side: &Side, op_timeout: Duration) -> Result<FencingToken> {
+    let request = own_request(LockKey::new(format!("{OWN_KEYS}{}", HolderId::random()))?, op_timeout);
+    let token = async {
+        let lease = match side.backend.try_acquire(&request).await? {
+            Attempt::Acquired(lease) => lease,
+            Attempt::Held(_) => return Err(Error::new(ErrorKind::Unexpected, "the store reports a new lock as held")),
+        };
+        lease.release(side.backend.clock().now() + op_timeout).await.map(|_| lease.last_token())
+    };
+    side.call(token).await.map_err(|error| error.during("take a lock", None))
+}

@@ -1,0 +1,42 @@
+//! Shows the states of a lock in two stores as one.
+
+use crate::{HolderId, HolderInfo, LockInfo, WaiterInfo};
+
+/// An acquisition has the same id in both stores. It counts as a holder unless it still waits in one of them. The tokens are those
+/// that a new lease would get.
+pub(super) fn merge(old: LockInfo, new: LockInfo, is_switched: bool) -> LockInfo {
+    let waits_in = |info: &LockInfo, id: &HolderId| info.waiters.iter().flatten().any(|waiter| waiter.id == *id);
+    let mut merged = LockInfo::free(old.key.clone());
+    merged.last_token = if is_switched { new.last_token.or(old.last_token) } else { old.last_token };
+    let mut between = Vec::new();
+    for holder in old.holders.iter().filter(|holder| !waits_in(&new, &holder.id)) {
+        let blocks =
+            |other: &HolderInfo| holder.mode.zip(other.mode).is_some_and(|(own, other)| !own.is_compatible_with(other));
+        match new.holders.iter().find(|other| other.id == holder.id) {
+            Some(other) => merged.holders.push(merge_holder(holder, other, is_switched)),
+            // After the switch, all clients use the new store, so this one is on its way there.
+            None if is_switched && new.holders.iter().any(blocks) => {
+                let HolderInfo { id, label, mode, since, .. } = holder.clone();
+                between.push(WaiterInfo { id, label, mode, since });
+            }
+            None => merged.holders.push(holder.clone()),
+        }
+    }
+    let is_only_new = |holder: &&HolderInfo| old.holders.iter().all(|other| other.id != holder.id);
+    merged.holders.extend(new.holders.iter().filter(is_only_new).cloned());
+    // The waiters of the new store have already passed the queue of the old one.
+    merged.waiters = match (new.waiters, old.waiters) {
+        (None, None) => None,
+        (new, old) => Some([new.unwrap_or_default(), between, old.unwrap_or_default()].concat()),
+    };
+    merged
+}
+
+fn merge_holder(old: &HolderInfo, new: &HolderInfo, is_switched: bool) -> HolderInfo {
+    HolderInfo {
+        token: if is_switched { new.token } else { old.token },
+        remaining: old.remaining.zip(new.remaining).map(|(old, new)| old.min(new)),
+        since: old.since.zip(new.since).map(|(old, _)| old),
+        ..old.clone()
+    }
+}
