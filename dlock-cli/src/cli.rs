@@ -93,6 +93,12 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
+    /// Check two stores, and print the steps that move all locks from one to the other while clients keep running
+    #[command(after_help = help::MOVE)]
+    Move(MoveArgs),
+    /// Serve the state of all locks to Prometheus
+    #[command(after_help = help::EXPORTER)]
+    Exporter(ExporterArgs),
     /// Create or update the table that the store needs for locks; safe to run more than once
     Init,
     /// Check in a few seconds whether the store is fit for locks
@@ -131,6 +137,43 @@ pub(crate) enum Command {
         /// The folder, for example /usr/local/share/man/man1
         folder: PathBuf,
     },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct MoveArgs {
+    /// The URL that the clients have now [default: both stores of a move: URL in DLOCK_URL]
+    pub(crate) old: Option<String>,
+    /// The URL of the new store
+    pub(crate) new: Option<String>,
+    /// Make the switch to the new store's fencing tokens; run this between the two rollouts
+    #[arg(long)]
+    pub(crate) switch: bool,
+    /// With --switch: don't look for locks that are held only in the old store
+    #[arg(long, requires = "switch")]
+    pub(crate) force: bool,
+    /// Print JSON with the URL of each step
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Args, Debug)]
+#[cfg_attr(not(feature = "exporter"), allow(dead_code))]
+pub(crate) struct ExporterArgs {
+    /// Where to listen: PORT on loopback, HOST:PORT, or :PORT on all interfaces
+    #[arg(long, alias = "web.listen-address", value_name = "ADDRESS", default_value = "127.0.0.1:9797")]
+    pub(crate) listen: String,
+    /// Read the store at most this often [default: 5s, or 5m if the store charges for requests]
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    pub(crate) interval: Option<Duration>,
+    /// Count all keys that begin with this text as one group; may be repeated
+    #[arg(long, value_name = "BEGINNING")]
+    pub(crate) group: Vec<String>,
+    /// How many further groups the exporter may form; the remaining keys are in the group `*`
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    pub(crate) max_groups: u16,
+    /// Name the keys and holders of the ten longest holds and waits that have lasted this long
+    #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "1m")]
+    pub(crate) name_after: Duration,
 }
 
 #[derive(Args, Debug)]

@@ -69,6 +69,34 @@ Tickets:
   No process stays to hold the lock, and nothing stops a step when the time is
   over. `renew` and `release` then exit with 76. ZooKeeper has no tickets.";
 
+pub(crate) const MOVE: &str = "\
+Examples:
+  dlock move redis://old.internal etcd://new.internal
+  dlock move --switch redis://old.internal 'etcd://new.internal?token_offset=N'
+
+Steps:
+  First, all clients get a URL with which they hold each lock in both stores.
+  Then --switch changes their fencing tokens to larger ones of the new store.
+  Last, all clients get the new URL. Both rollouts can be rolled back.
+
+Exit status:
+  0   done
+  69  a store is down
+  75  locks are held only in the old store; the message says what to do
+  78  a store can't be used, or both URLs lead to the same locks";
+
+pub(crate) const EXPORTER: &str = "\
+Examples:
+  dlock exporter
+  dlock exporter --listen :9797 --group users/ --group jobs/
+
+Groups:
+  Each metric has the label `group`, which is the key with * in place of each
+  word that has a digit: the group of invoices/42 is invoices/*.
+
+Security:
+  The page shows keys and the labels of holders, and has no login and no TLS.";
+
 pub(crate) const BENCH: &str = "\
 Load:
   The benchmark sends as many requests as it can for about half a minute. That

@@ -14,6 +14,15 @@ pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<
     connect_to(url(store)?, store, label).await
 }
 
+/// Returns a client that connects when it is first used.
+#[cfg(feature = "exporter")]
+pub(crate) async fn connect_later(store: &StoreArgs) -> Result<Locks, Failure> {
+    let mut config = Config::new(url(store)?);
+    config.prefix = store.prefix.clone();
+    config.lazy = Some(true);
+    Ok(dlocks::registry().connect_with(&config).await?)
+}
+
 /// Says which store a command that takes a lock uses, if the user has named none.
 pub(crate) fn note_private_store(store: &StoreArgs) -> Result<(), Failure> {
     if given_url(store)?.is_none() {

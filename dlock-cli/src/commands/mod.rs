@@ -5,9 +5,12 @@ mod break_lock;
 mod check;
 mod deadlocks;
 mod doctor;
+#[cfg(feature = "exporter")]
+mod exporter;
 mod init;
 mod ls;
 mod manual;
+mod move_store;
 #[cfg(unix)]
 mod run;
 mod show;
@@ -22,9 +25,12 @@ use std::process::ExitCode;
 /// Runs a subcommand. If the store is down or not set up, the error message contains the store's URL, without the password.
 pub(crate) async fn run(cli: Cli) -> Result<ExitCode, Failure> {
     let store = cli.store.clone();
-    run_command(cli).await.map_err(|mut failure| {
+    // `dlock move` has two stores of its own.
+    let has_one_store = !matches!(cli.command, Command::Move(_));
+    Box::pin(run_command(cli)).await.map_err(|mut failure| {
         let is_about_the_store = [UNAVAILABLE, CONFIG].contains(&failure.code);
-        if let Ok(url) = crate::store::given_url(&store)
+        if has_one_store
+            && let Ok(url) = crate::store::given_url(&store)
             && let Some(url) = url.filter(|url| is_about_the_store && !url.hosts().is_empty())
         {
             failure.message.push_str(&format!(" (the store is {url})"));
@@ -57,6 +63,14 @@ async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
             USAGE,
             "--prefix has no meaning for `init` and `check`, which work on the whole store; leave it out",
         )),
+        Command::Move(args) => move_store::move_store(&store, args).await,
+        #[cfg(feature = "exporter")]
+        Command::Exporter(args) => exporter::exporter(&store, args).await,
+        #[cfg(not(feature = "exporter"))]
+        Command::Exporter(_) => Err(Failure::new(
+            CONFIG,
+            "`dlock exporter` needs the cargo feature \"exporter\"; enable it and build dlock again",
+        )),
         Command::Init => init::init(&store).await,
         Command::Doctor { json } => doctor::doctor(&store, json).await,
         Command::Check { filter, json } => check::check(&store, filter, json).await,
@@ -69,4 +83,18 @@ async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
         }
         Command::Manual { folder } => manual::manual(&folder),
     }
+}
+
+/// Resolves at Ctrl-C or SIGTERM.
+async fn stop_signal() -> std::io::Result<()> {
+    #[cfg(unix)]
+    {
+        let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
+        tokio::select! {
+            _ = terminate.recv() => Ok(()),
+            interrupted = tokio::signal::ctrl_c() => interrupted,
+        }
+    }
+    #[cfg(not(unix))]
+    tokio::signal::ctrl_c().await
 }

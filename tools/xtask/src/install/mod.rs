@@ -41,6 +41,8 @@ const PACKAGED: &[Packaged] = &[
     packaged("node", &["nodejs"], Some("nodejs=20")),
     packaged("npm", &["npm"], Some("nodejs=20")),
     packaged("valkey-server", &[], Some("valkey-server=9.1.0")),
+    packaged("prometheus", &["prometheus"], None),
+    packaged("promtool", &["prometheus"], None),
     packaged("consul", &[], Some("consul=1.7.3")),
     packaged("minio", &[], Some("minio-server=2025.01.20.14.49.07")),
     packaged("kube-apiserver", &[], Some("kubernetes-server=1.34.3")),

@@ -1,0 +1,18 @@
+# Run it with: promtool test rules alerts-test.yml
+rule_files: [alerts.yml]
+tests:
+  - interval: 1m
+    input_series:
+      - { series: 'dlock_store_longest_hold_seconds{group="invoices/*"}', values: "0+60x40" }
+      - { series: 'dlock_store_longest_wait_seconds{group="invoices/*"}', values: "0+60x8 0x32" }
+      - { series: 'dlock_store_unreadable_locks{instance="a"}', values: "0x34 1x6" }
+      - { series: 'dlock_store_up{job="locks",instance="a"}', values: "1x10 0 1x29" }
+      - { series: 'up{job="another",instance="b"}', values: "0x40" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 11m, exp_samples: [] }
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 30m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 40m
+        exp_samples:
+          - { labels: '{alertname="DlockHeldTooLong"}', value: 1 }
+          - { labels: '{alertname="DlockUnreadableLocks"}', value: 1 }

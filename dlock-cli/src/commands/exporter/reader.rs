@@ -1,0 +1,90 @@
+//! [`Reader`]: reads the store when a scrape needs it, and never twice at once.
+
+use super::census::{Census, Count};
+use super::format;
+use crate::exit::print_message;
+use dlocks::{ErrorKind, Locks};
+use futures_util::StreamExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::{Notify, watch};
+
+/// How long a scrape waits for a read. It then gets the previous result, before Prometheus gives up after 10 s.
+const PATIENCE: Duration = Duration::from_secs(8);
+/// After a failure, the exporter reads again this soon, even if its interval is longer.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+pub(super) struct Reader {
+    wanted: Arc<Notify>,
+    latest: watch::Receiver<Option<Reading>>,
+}
+
+struct Reading {
+    page: String,
+    ended: Instant,
+    lasts: Duration,
+}
+
+impl Reader {
+    pub(super) fn start(locks: Locks, mut census: Census, interval: Duration) -> Self {
+        let wanted = Arc::new(Notify::new());
+        let (sender, latest) = watch::channel(None);
+        let reader = Self { wanted: wanted.clone(), latest };
+        tokio::spawn(async move {
+            let mut was_up = true;
+            loop {
+                wanted.notified().await;
+                // A scrape during the last read has also asked for one.
+                if sender.borrow().as_ref().is_some_and(Reading::is_fresh) {
+                    continue;
+                }
+                let started = Instant::now();
+                let count = read(&locks, &mut census).await;
+                match &count {
+                    Err(error) if was_up => print_message(&error.chain()),
+                    Ok(_) if !was_up => print_message("the store can be read again"),
+                    _ => {}
+                }
+                was_up = count.is_ok();
+                let page = format::page(count.as_ref().ok(), started.elapsed());
+                let lasts = if was_up { interval } else { interval.min(RETRY_AFTER) };
+                sender.send_replace(Some(Reading { page, ended: Instant::now(), lasts }));
+            }
+        });
+        reader
+    }
+
+    pub(super) async fn page(mut self) -> String {
+        if !self.latest.borrow_and_update().as_ref().is_some_and(Reading::is_fresh) {
+            self.wanted.notify_one();
+            let _ = tokio::time::timeout(PATIENCE, self.latest.changed()).await;
+        }
+        self.latest.borrow().as_ref().map_or_else(|| format::page(None, PATIENCE), |reading| reading.page.clone())
+    }
+}
+
+impl Reading {
+    fn is_fresh(&self) -> bool {
+        self.ended.elapsed() < self.lasts
+    }
+}
+
+async fn read(locks: &Locks, census: &mut Census) -> dlocks::Result<Count> {
+    let mut count = census.begin(SystemTime::now());
+    let mut all = locks.list("");
+    while let Some(lock) = all.next().await {
+        match lock {
+            Ok(lock) => census.add(&mut count, &lock, SystemTime::now()),
+            Err(error)
+                if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported)
+                    && error.operation() != Some("connect") =>
+            {
+                count.unreadable += 1;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    census.finish(&mut count);
+    Ok(count)
+}

@@ -1,0 +1,189 @@
+//! `dlock move`: checks two stores, prints the steps of a move between them, and makes the switch.
+
+use crate::cli::{MoveArgs, StoreArgs};
+use crate::exit::{CONFIG, Failure, HELD_BY_OTHERS, LOST, USAGE, print_message};
+use crate::{store, text};
+use dlocks::{HolderInfo, LockGuard, LockInfo, Severity, StoreMove, StoreUrl, Switch};
+use std::process::ExitCode;
+
+/// How many locks a message names.
+const MOST_NAMED: usize = 10;
+const HIDDEN: &str = "***";
+
+/// A store's URL, and the text that stands for it in the output.
+struct Named {
+    url: StoreUrl,
+    shown: String,
+}
+
+impl Named {
+    /// The output repeats the user's own text, unless that has a secret.
+    fn new(url: StoreUrl, typed: Option<&str>) -> Self {
+        let harmless = url.to_string();
+        let is_exact = harmless.contains(HIDDEN) || harmless.parse().ok().as_ref() == Some(&url);
+        let shown = typed.filter(|_| !is_exact).map_or(harmless, |typed| typed.trim().to_owned());
+        Self { url, shown: shown.replace('|', "%7C") }
+    }
+}
+
+pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<ExitCode, Failure> {
+    let [old, mut new] = read_urls(store, &args)?;
+    let has_offset = new.url.param("token_offset").is_some();
+    if args.switch && !has_offset {
+        let message = "--switch needs the new URL with the token_offset that the clients have; `dlock move OLD NEW` prints the steps";
+        return Err(Failure::new(USAGE, message));
+    }
+    let plan = StoreMove::prepare(&dlocks::registry(), &old.url, &new.url).await.map_err(about_the_stores)?;
+    if !has_offset {
+        let separator = if new.shown.contains('?') { '&' } else { '?' };
+        new.shown = format!("{}{separator}token_offset={}", new.shown, plan.token_offset());
+    }
+    let done = match args.switch {
+        true => switch(&plan, store, &args, [&old, &new]).await,
+        false => check(&plan, &args, [&old, &new]).await,
+    };
+    // The command holds no lock any more, so a failure here changes nothing.
+    let _ = plan.backend().close().await;
+    done.map(|()| ExitCode::SUCCESS)
+}
+
+/// The command line has no key or TTL, so only a URL can be wrong.
+fn about_the_stores(error: dlocks::Error) -> Failure {
+    let failure = Failure::from(error);
+    if failure.code == USAGE { Failure::new(CONFIG, failure.message) } else { failure }
+}
+
+fn read_urls(store: &StoreArgs, args: &MoveArgs) -> Result<[Named; 2], Failure> {
+    let named = |text: &String, which: &str| -> Result<Named, Failure> {
+        let url: StoreUrl = text.parse().map_err(|error| Failure::new(CONFIG, format!("in {which}, {error}")))?;
+        url.warnings().iter().for_each(|warning| print_message(&format!("warning: {warning}")));
+        Ok(Named::new(url, Some(text)))
+    };
+    let halves = |url: &StoreUrl| url.stores_of_move().map(|urls| urls.map(|url| Named::new(url, None)));
+    let missing =
+        || Failure::new(USAGE, "name both stores, as in: dlock move redis://old.internal etcd://new.internal");
+    match (&args.old, &args.new) {
+        (Some(old), Some(new)) => Ok([named(old, "OLD")?, named(new, "NEW")?]),
+        (Some(only), None) => halves(&named(only, "the argument")?.url).ok_or_else(missing),
+        _ => store::given_url(store)?.as_ref().and_then(halves).ok_or_else(missing),
+    }
+}
+
+async fn check(plan: &StoreMove, args: &MoveArgs, [old, new]: [&Named; 2]) -> Result<(), Failure> {
+    let backend = plan.backend();
+    let diagnosis = backend.diagnose().await.map_err(about_the_stores)?;
+    for finding in &diagnosis.findings {
+        match finding.severity {
+            Severity::Failure => return Err(Failure::new(CONFIG, finding.message.clone())),
+            Severity::Warning => print_message(&format!("warning: {}", finding.message)),
+            _ => {}
+        }
+    }
+    if !backend.can_park() {
+        print_message("warning: one of the stores has no at_least and no tickets, so clients of both have none either");
+    }
+    if plan.token_offset() > 1 << 52 {
+        print_message("warning: tokens may pass 2^53, so programs that read them from JSON need 64-bit integers");
+    }
+    let is_switched = plan.is_switched().await?;
+    if args.json {
+        return print_json(plan, [old, new], is_switched);
+    }
+    let both = quoted(&format!("move:{}|{}", old.shown, new.shown));
+    let [old, new] = [old, new].map(|store| quoted(&store.shown));
+    let state =
+        if is_switched { "The switch has been made, so continue with step 3." } else { "The switch is not made yet." };
+    let secrets = if both.contains(HIDDEN) { "\nIn each URL, put back what *** hides.\n" } else { "" };
+    let stores = diagnosis.version.unwrap_or_default();
+    let steps = format!(
+        "Locks work in both stores: {stores}. {state}
+
+1. Upgrade all clients, and roll out this URL. To roll back, use the old URL.
+
+     DLOCK_URL={both}
+
+2. When no client has the old URL any more, make the switch. It can't be undone.
+
+     dlock move --switch {old} {new}
+
+3. Roll out this URL, and keep its token_offset for good. To roll back, use the URL of step 1.
+
+     DLOCK_URL={new}
+{secrets}"
+    );
+    text::print(&steps.lines().map(|line| text::printable(line) + "\n").collect::<String>())?;
+    Ok(())
+}
+
+fn print_json(plan: &StoreMove, [old, new]: [&Named; 2], is_switched: bool) -> Result<(), Failure> {
+    let report = serde_json::json!({
+        "old": old.shown,
+        "both": format!("move:{}|{}", old.shown, new.shown),
+        "new": new.shown,
+        // Many JSON readers would round the number.
+        "token_offset": plan.token_offset().to_string(),
+        "switched": is_switched,
+    });
+    Ok(text::print(&text::printable_json(&format!("{report:#}\n")))?)
+}
+
+/// One word for a shell.
+fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&Named; 2]) -> Result<(), Failure> {
+    let prefix = store.prefix.as_deref().or(plan.both().param("prefix")).filter(|prefix| !prefix.is_empty());
+    let prefix = prefix.map_or_else(String::new, |prefix| format!("{prefix}/"));
+    let left_behind = async || if args.force { Ok(Vec::new()) } else { plan.only_in_old_store(&prefix).await };
+    if !plan.is_switched().await? {
+        let is_running = |holder: &HolderInfo| !holder.is_finished_job() && !holder.is_ticket();
+        let mut locks = left_behind().await?;
+        locks.retain(|lock| lock.holders.iter().any(is_running));
+        if !locks.is_empty() {
+            let message = format!(
+                "the switch was not made, because these locks are held only in the old store; finish step 1, or if they don't move, add \
+                 --prefix or --force{}",
+                describe(&locks)
+            );
+            return Err(Failure::new(HELD_BY_OTHERS, message));
+        }
+    }
+    let switch = plan.switch().await.map_err(about_the_stores)?;
+    let locks = left_behind().await?;
+    let wait = format!(
+        "the switch is made, but don't begin step 3 yet, because these locks are held only in the old store; run this command again when \
+         they have ended{}",
+        describe(&locks)
+    );
+    match (locks.is_empty(), &switch) {
+        (true, _) if args.json => print_json(plan, stores, true)?,
+        (true, _) => {
+            let url = text::printable(&quoted(&stores[1].shown));
+            text::print(&format!("The switch is made. Now roll out this URL:\n\n     DLOCK_URL={url}\n"))?;
+        }
+        (false, Switch::Held(_)) => print_message(&wait),
+        (false, _) => return Err(Failure::new(HELD_BY_OTHERS, wait)),
+    }
+    if let Switch::Held(guard) = switch { hold(guard).await } else { Ok(()) }
+}
+
+async fn hold(guard: LockGuard) -> Result<(), Failure> {
+    print_message(
+        "these stores keep the switch only while this command runs; stop it with Ctrl-C when no client has the move URL",
+    );
+    tokio::select! {
+        cause = guard.lost() => Err(Failure::new(LOST, format!("the switch was lost, because {cause}; run this command again at once"))),
+        stopped = super::stop_signal() => Ok(stopped.and(Ok(guard.release().await))??),
+    }
+}
+
+fn describe(locks: &[LockInfo]) -> String {
+    let holders = locks.iter().flat_map(|lock| lock.holders.iter().map(|holder| (&lock.key, holder)));
+    let mut lines: String =
+        holders.take(MOST_NAMED).map(|(key, holder)| format!("\n  {key}: {}", text::holder(holder))).collect();
+    if locks.len() > MOST_NAMED {
+        lines.push_str(&format!("\n  … {} locks in all", locks.len()));
+    }
+    lines
+}

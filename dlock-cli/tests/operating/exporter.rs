@@ -1,0 +1,102 @@
+//! `dlock exporter`.
+
+use crate::common::{SOON, TestStore};
+use crate::{dlock, fails, succeeds};
+use dlock_fixtures::{free_port, http, wait_until};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+pub(crate) struct Exporter {
+    child: Child,
+    pub(crate) port: u16,
+}
+
+impl Exporter {
+    pub(crate) fn start(url: &str, options: &[&str]) -> Self {
+        let port = free_port();
+        let mut command = dlock(&["--url", url, "exporter", "--listen", &port.to_string()]);
+        let exporter = Self { child: command.args(options).stderr(Stdio::null()).spawn().unwrap(), port };
+        wait_until("the exporter listens", SOON, || http(port, "GET /").is_some());
+        exporter
+    }
+
+    pub(crate) fn page(&self) -> String {
+        http(self.port, "GET /metrics").unwrap().1
+    }
+
+    fn wait_for(&self, line: &str) -> String {
+        let mut page = String::new();
+        wait_until(line, SOON, || {
+            page = self.page();
+            page.lines().any(|found| found == line)
+        });
+        page
+    }
+}
+
+impl Drop for Exporter {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+#[test]
+fn page_shows_holders_and_waiters_by_group_and_keeps_their_names_as_text() {
+    let store = TestStore::redis();
+    let locks = dlocks::blocking::connect(&store.url).unwrap();
+    let mut held: Vec<_> = (0..300).map(|number| locks.lock(format!("invoices/{number}")).acquire().unwrap()).collect();
+    let exporter = Exporter::start(&store.url, &["--interval", "0", "--name-after", "0", "--group", "users/"]);
+    let page = exporter.wait_for(r#"dlock_store_held_locks{group="invoices/*"} 300"#);
+    assert_eq!(page.lines().filter(|line| line.starts_with("dlock_store_hold_seconds{")).count(), 10, "{page}");
+    assert!(page.lines().count() < 60 && page.contains(r#"dlock_store_held_locks{group="users/*"} 0"#), "{page}");
+
+    held.drain(..).for_each(|guard| guard.release().unwrap());
+    let key = r#"users/"} 1 \ ü"#;
+    let guard = locks.lock(key).label("a\"} 1\ndlock_store_up 0").acquire().unwrap();
+    locks.lock("nightly").at_least(Duration::from_secs(600)).acquire().unwrap().release().unwrap();
+    let mut waiter = store.dlock(&["run", "--label", "next", key, "--", "true"]).spawn().unwrap();
+    let page = exporter.wait_for(r#"dlock_store_waiters{group="users/*"} 1"#);
+    for expected in [
+        r#"dlock_store_hold_seconds{group="users/*",key="users/\"} 1 \\ ü",holder="a\"} 1\ndlock_store_up 0"} "#,
+        r#"dlock_store_wait_seconds{group="users/*",key="users/\"} 1 \\ ü",waiter="next"} "#,
+        r#"dlock_store_held_locks{group="invoices/*"} 0"#,
+        r#"dlock_store_finished_jobs{group="nightly"} 1"#,
+        r#"dlock_store_longest_hold_seconds{group="nightly"} 0"#,
+    ] {
+        assert!(page.lines().any(|line| line.starts_with(expected)), "{expected}\n{page}");
+    }
+    guard.release().unwrap();
+    assert!(waiter.wait().unwrap().success());
+}
+
+#[test]
+fn exporter_starts_during_an_outage_and_reports_it() {
+    let mut store = TestStore::redis();
+    store.kill_server();
+    let mut exporter = Exporter::start(&store.url, &["--interval", "0", "--group", "jobs/"]);
+    assert!(!exporter.wait_for("dlock_store_up 0").contains("group="));
+    store.server.as_mut().unwrap().restart_process();
+    exporter.wait_for("dlock_store_up 1");
+    store.kill_server();
+    assert!(!exporter.wait_for("dlock_store_up 0").contains("group="), "an outage looks like free locks");
+    assert_eq!(
+        [http(exporter.port, "GET /x"), http(exporter.port, "POST /metrics")].map(|reply| reply.unwrap().0),
+        [404, 405]
+    );
+    assert!(fails(78, &["--url", "memory:", "exporter", "--listen", &exporter.port.to_string()]).contains("--listen"));
+    rustix::process::kill_process(rustix::process::Pid::from_child(&exporter.child), rustix::process::Signal::TERM)
+        .unwrap();
+    assert!(exporter.child.wait().unwrap().success());
+}
+
+#[test]
+fn scrapes_within_the_interval_share_one_read() {
+    let store = TestStore::local();
+    let exporter = Exporter::start(&store.url, &["--interval", "1h"]);
+    let pages = std::thread::scope(|scope| {
+        [(); 8].map(|()| scope.spawn(|| exporter.wait_for("dlock_store_up 1"))).map(|page| page.join().unwrap())
+    });
+    succeeds(&["--url", &store.url, "acquire", "later", "--for", "1h"]);
+    assert!(pages.iter().all(|page| *page == exporter.page()));
+}
