@@ -19,7 +19,12 @@ struct Named {
 impl Named {
     /// The output repeats the user's own text, unless that has a secret.
     fn new(url: StoreUrl, typed: Option<&str>) -> Self {
-        let harmless = url.to_string();
+        let mut harmless = url.to_string();
+        // Messages hide a user without a password, because some stores take it for a token. SQL databases don't.
+        let is_sql = ["postgres", "mysql", "mariadb"].iter().any(|family| url.scheme().starts_with(family));
+        if let Some(user) = url.username().filter(|_| is_sql && url.password().is_none()) {
+            harmless = harmless.replacen("//***@", &format!("//{user}@"), 1);
+        }
         let is_exact = harmless.contains(HIDDEN) || harmless.parse().ok().as_ref() == Some(&url);
         let shown = typed.filter(|_| !is_exact).map_or(harmless, |typed| typed.trim().to_owned());
         Self { url, shown: shown.replace('|', "%7C") }
@@ -91,8 +96,11 @@ async fn check(plan: &StoreMove, args: &MoveArgs, [old, new]: [&Named; 2]) -> Re
     }
     let both = quoted(&format!("move:{}|{}", old.shown, new.shown));
     let [old, new] = [old, new].map(|store| quoted(&store.shown));
-    let state =
-        if is_switched { "The switch has been made, so continue with step 3." } else { "The switch is not made yet." };
+    let state = if is_switched {
+        "The switch has been made. When step 2 succeeds, continue with step 3."
+    } else {
+        "The switch is not made yet."
+    };
     let secrets = if both.contains(HIDDEN) { "\nIn each URL, put back what *** hides.\n" } else { "" };
     let stores = diagnosis.version.unwrap_or_default();
     let steps = format!(

@@ -218,3 +218,13 @@ async fn switch_survives_the_loss_of_either_stores_data() {
         assert!(guard.token().0 > mix.plan.token_offset());
     }
 }
+
+/// Clients of different releases must find the same switch.
+#[tokio::test]
+async fn key_and_label_of_the_switch_never_change() {
+    let mix = Mix::of("memory:format-old?token_offset=7", "memory:format-new?token_offset=8000000000000000").await;
+    mix.switch().await;
+    let holder = mix.new.inspect("dlock-move/7-8000000000000000").await.unwrap().holders.remove(0);
+    assert_eq!(holder.label.unwrap(), "[finished] the switch of a move; keep it while any client has a move: URL");
+    assert!(holder.remaining.unwrap() > Duration::from_secs(9 * 365 * 24 * 60 * 60));
+}

@@ -123,6 +123,7 @@ impl Fleet {
         self.workers.push(worker);
         let holds = 5 * self.workers.len();
         wait_until("the new worker takes its turns", PATIENCE, || {
+            assert!(self.workers.iter_mut().all(|worker| worker.try_wait().unwrap().is_none()), "a worker has failed");
             self.counter.lock().unwrap().seen.iter().skip_while(|seen| **seen != id).count() > holds
         });
     }

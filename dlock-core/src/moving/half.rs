@@ -27,6 +27,26 @@ impl Half {
         self.side.call(self.lease.release(answer_by)).await
     }
 
+    /// Releases the lease. If the store does not reply, the release continues in the background for one TTL.
+    pub(super) async fn let_go(&self, answer_by: Moment, op_timeout: Duration) {
+        if self.release(answer_by).await.is_ok() {
+            return;
+        }
+        let half = self.clone();
+        tokio::spawn(async move {
+            let clock = half.side.backend.clock();
+            let last = clock.now() + half.lease.ttl();
+            for pause in backoff() {
+                clock.sleep(pause).await;
+                if clock.now() >= last
+                    || !half.release(clock.now() + op_timeout).await.is_err_and(|error| error.is_retryable())
+                {
+                    return;
+                }
+            }
+        });
+    }
+
     /// Whether the lease needs a renewal now, as it does after a wait (rule E6).
     pub(super) fn is_due(&self, now: Moment) -> bool {
         self.has_own_ttl() && now >= self.renew_at()

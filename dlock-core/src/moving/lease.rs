@@ -54,7 +54,7 @@ impl DoubleLease {
             let is_switched = self.pair.is_switched(answer_by).await;
             if !is_switched.map_err(|error| error.with_effect(Effect::Unknown))? {
                 self.parked.get_or_init(|| in_old.clone());
-                self.let_go(self.new.release(answer_by).await);
+                self.new.let_go(answer_by, request.op_timeout()).await;
                 return Ok(in_old);
             }
         }
@@ -62,17 +62,11 @@ impl DoubleLease {
         let in_new = in_new.map_err(|error| error.with_effect(Effect::Unknown))?;
         self.parked.get_or_init(|| in_new.clone());
         match in_old {
-            Some(parked) => self.let_go(self.old.side.backend.break_lock(&self.key, &parked.holder).await),
-            None => self.let_go(self.old.release(answer_by).await),
+            // If this fails, the second parked lock ends at the same time as the first.
+            Some(parked) => drop(self.old.side.backend.break_lock(&self.key, &parked.holder).await),
+            None => self.old.let_go(answer_by, request.op_timeout()).await,
         }
         Ok(in_new)
-    }
-
-    /// The lock is parked even if its other half stays until it expires.
-    fn let_go<T>(&self, released: Result<T>) {
-        if let Err(error) = released {
-            tracing::debug!(key = %self.key, error = %error.chain(), "could not release a parked lock in the other store");
-        }
     }
 }
 

@@ -115,19 +115,27 @@ impl LockKey {
 
 /// The pieces of [`LockKey::pattern`].
 pub(crate) fn parts_of(key: &str) -> impl Iterator<Item = &str> {
-    let is_in_word = |byte: &u8| byte.is_ascii_alphanumeric() || !byte.is_ascii();
     let mut rest = key;
     std::iter::from_fn(move || {
         let bytes = rest.as_bytes();
         let word = bytes.iter().take_while(|byte| is_in_word(byte)).count().max(bytes.first().map(|_| 1)?);
-        let hex = bytes.iter().take_while(|byte| byte.is_ascii_hexdigit() || **byte == b'-').count();
-        let hex = rest[..hex].trim_end_matches('-').len();
-        let is_one_id = bytes[0] != b'-' && hex > word && !bytes.get(hex).is_some_and(is_in_word);
-        let length = if is_one_id && bytes[..hex].iter().any(u8::is_ascii_digit) { hex } else { word };
+        let length = if bytes.get(word) == Some(&b'-') && bytes[0] != b'-' { word.max(joined_id(rest)) } else { word };
         let (part, after) = rest.split_at(length);
         rest = after;
         Some(if part.bytes().any(|byte| byte.is_ascii_digit()) { "*" } else { part })
     })
+}
+
+fn is_in_word(byte: &u8) -> bool {
+    byte.is_ascii_alphanumeric() || !byte.is_ascii()
+}
+
+/// The length of the UUID or the date with which a text begins. Zero if there is none.
+fn joined_id(text: &str) -> usize {
+    let length = text.bytes().take_while(|byte| byte.is_ascii_hexdigit() || *byte == b'-').count();
+    let id = text[..length].trim_end_matches('-');
+    let is_id = id.bytes().any(|byte| byte.is_ascii_digit()) && !text.as_bytes().get(id.len()).is_some_and(is_in_word);
+    if is_id { id.len() } else { 0 }
 }
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'/').add(b'%').add(b' ');
