@@ -26,6 +26,7 @@
 //! | hold several locks at once | [`Locks::all`] |
 //! | take a lock twice, or detect deadlocks | [`Locks::scope`] |
 //! | hand a held lock to another process | [`LockGuard::into_ticket`] |
+//! | change the store while clients keep running | [`StoreMove`] |
 //!
 //! # Stores
 //!
@@ -91,7 +92,7 @@ pub use dlock_core::{
     Acquire, AllGuard, AllHeld, AllLocks, BreakLock, Clock, Close, Config, Deadlock, Diagnosis, Effect, Election,
     Error, ErrorKind, FencingToken, Finding, Held, HolderId, HolderInfo, IntoLock, Leader, Leadership, Lock, LockGuard,
     LockInfo, LockKey, Locks, LocksBuilder, LostCause, Mode, Moment, Registry, ReleaseLock, Result, Scope, ScopeWait,
-    ScopedGuard, Severity, StoreUrl, Ticket, TryAcquire, Ttl, WaiterInfo, backend, fence, memory,
+    ScopedGuard, Severity, StoreMove, StoreUrl, Switch, Ticket, TryAcquire, Ttl, WaiterInfo, backend, fence, memory,
 };
 
 #[cfg(feature = "consul")]

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Reads need the token too. When a new holder reads, the resource learns the new token. From then on, the resource rejects late writes
 /// from earlier holders. `docs/FENCING.md` in the repository has a pattern for each kind of store.
 ///
-/// Compare tokens only if they come from the same key in the same store. If you move a lock to another store, reset the largest token
-/// that the resource has seen.
+/// Compare tokens only if they come from the same key in the same store. [`StoreMove`](crate::StoreMove) keeps them growing when locks
+/// move to another store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct FencingToken(pub u64);

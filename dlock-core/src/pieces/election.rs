@@ -89,6 +89,7 @@ impl Election {
         let mut lock = self.lock.clone().label(&address);
         // Two candidates of one client must not share a lease, which has only one label.
         lock.0.owner = random_id() | 1;
+        lock.0.is_open_ended = true;
         async move {
             if address.len() > Request::MAX_LABEL_BYTES {
                 let message =

@@ -234,6 +234,7 @@ impl Inner {
             let mut own = self.locks.lock(self.id.key()).shared();
             // With the same TTL, it shares a session with the wait.
             own.0.ttl = lock.0.ttl;
+            own.0.is_open_ended = true;
             let parts = Announcement::labels(self.id, key, mode)
                 .into_iter()
                 .map(|label| own.clone().label(label).try_acquire());

@@ -51,7 +51,7 @@ const HAVE_GO_CLIENTS: [&str; 3] = ["consul", "etcd", "kube"];
 /// The package whose tests only compute. They need no timely CPU, so they use the CPU time that the other programs leave.
 const ONLY_COMPUTES: &str = "dlock-model-check";
 /// The test programs that run the conformance suite.
-const SUITES: [&str; 5] = ["broken_backends", "conformance", "postgres", "mariadb", "pgbouncer"];
+const SUITES: [&str; 6] = ["two_stores", "broken_backends", "conformance", "postgres", "mariadb", "pgbouncer"];
 /// The test programs that take longest. They start first, so that the run does not end with one of them alone.
 const LONG: [&str; 7] = ["broken_backends", "crash", "conformance", "postgres", "mariadb", "pgbouncer", "costs"];
 
@@ -73,6 +73,7 @@ impl Test {
         let is_used = |store: &&Store| {
             selects_any(&[store.package, "dlocks", "dlock-cli", "dlock-fixtures"])
                 || store.name == "redis" && selects_any(&["dlock-chaos", "dlock-conformance"])
+                || ["redis", "postgres"].contains(&store.name) && selects_any(&["dlock-web-service"])
                 || store.name == "etcd" && selects_any(&["dlock-conformance"])
         };
         Store::each().filter(is_used).collect()
@@ -87,6 +88,9 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     programs.extend(workspace.needs_protoc().then_some("protoc"));
     programs.extend((options.full && stores.iter().any(|store| HAVE_GO_CLIENTS.contains(&store.name))).then_some("go"));
     programs.extend((options.full && options.selects_package("dlock-redis")).then_some("valkey-server"));
+    if options.full && options.selects_package("dlock-cli") {
+        programs.extend(["prometheus", "promtool"]);
+    }
     let missing = provide(&programs)?;
     let selection = workspace.select(!missing.contains(&"protoc"), programs.contains(&"firestore-server"));
     let built = selection.build(options)?;
