@@ -51,7 +51,8 @@
 //! | NATS JetStream | `nats://`, `tls://` | `nats` | `nats` |
 //! | Kubernetes | `kube://` | `kube` | `kube` |
 //!
-//! The feature `full` enables all stores, and `aws-credentials` adds AWS profiles and SSO. `etcd` and `full` need `protoc`.
+//! The features `aws-credentials`, `google-credentials` and `azure-credentials` add the logins of each cloud's own tools, such as SSO,
+//! federation and managed identities. The feature `full` enables these and all stores. `etcd` and `full` need `protoc`.
 //!
 //! Most programs call [`connect`]. Each backend also has a `connect(&url)` of its own, which does not apply the client's parameters,
 //! such as `prefix` and `ttl`: set those with [`LocksBuilder`].

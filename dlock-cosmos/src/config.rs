@@ -20,11 +20,11 @@ pub(crate) struct Settings {
 
 const PARAMETERS: &[&str] = &["endpoint", "create", Polling::PARAMETERS[0], Polling::PARAMETERS[1]];
 
-/// How waiters poll by default. Azure bills each poll as a read.
-const POLLING: Polling = Polling {
+/// How waiters poll by default. Azure bills each poll as a read. The gateway's `Date` header may be a second old.
+pub(crate) const POLLING: Polling = Polling {
     interval: Duration::from_millis(500),
     clock_margin: Duration::from_secs(2),
-    granularity: Duration::from_millis(1_500),
+    granularity: Duration::from_millis(2_500),
 };
 
 /// The capabilities of this backend with the default settings.
@@ -51,7 +51,11 @@ impl Settings {
                  hyphens; write cosmos://account/database/container",
             );
         };
-        let endpoint = url.param("endpoint").map(|endpoint| endpoint.trim_end_matches('/').to_owned());
+        let connection = crate::credentials::connection_string(url, dlock_credentials::variable).ok().flatten();
+        let endpoint = url.param("endpoint").or_else(|| connection.as_ref()?.get("AccountEndpoint"));
+        // A connection string may name the dedicated gateway, whose cache is not wanted. So use its address only for other clouds.
+        let endpoint = endpoint.filter(|endpoint| url.param("endpoint").is_some() || !endpoint.contains(".azure.com"));
+        let endpoint = endpoint.map(|endpoint| endpoint.trim_end_matches('/').to_owned());
         let endpoint = endpoint.unwrap_or_else(|| format!("https://{}.documents.azure.com", account.name));
         if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
             return wrong("the parameter endpoint must begin with http:// or https://");
@@ -79,6 +83,14 @@ pub fn driver() -> Driver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn date_that_lags_by_a_second_is_not_a_clock_jump() {
+        let now = dlock_core::Clock::system().now();
+        let reading = POLLING.reading(std::time::UNIX_EPOCH + Duration::from_secs(10), now, now).unwrap();
+        // The gateway may send the date 10 s until its clock reaches 12 s.
+        assert!(Duration::from_micros(reading.at.0) + reading.granularity >= Duration::from_secs(12));
+    }
 
     #[test]
     fn wrong_settings_are_reported() {

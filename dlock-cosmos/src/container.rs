@@ -1,16 +1,17 @@
 //! [`Container`]: reads and writes items.
 
-use crate::config::Settings;
+use crate::config::{POLLING, Settings};
 use crate::credentials::{Credentials, resource};
-use crate::error::{Status, refusal, unexpected_reply};
+use crate::error::{Status, is_container_missing, refusal, unexpected_reply};
 use dlock_core::record::{ClockReading, retry_throttled};
 use dlock_core::{Clock, Error, ErrorKind, Moment, Result, StoreUrl, locked};
 use dlock_http::http::header::AUTHORIZATION;
 use dlock_http::http::{Method, Request, StatusCode};
-use dlock_http::{HttpClient, Reply, Tls};
+use dlock_http::{HttpClient, Pauses, Proxy, Reply, Tls};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, SystemTime};
 
 #[derive(Debug)]
@@ -20,7 +21,10 @@ pub(crate) struct Container {
     /// The path of the container, such as `dbs/shop/colls/locks`.
     pub(crate) path: String,
     http: HttpClient,
-    credentials: Credentials,
+    pub(crate) credentials: Credentials,
+    pub(crate) pauses: Pauses,
+    /// Whether the service has shown that it checks the conditions of writes.
+    pub(crate) is_checked: AtomicBool,
     /// The latest write that this client has seen in each partition, as a sequence number and a session token.
     sessions: Mutex<BTreeMap<String, (u64, String)>>,
     /// When the service started to answer with [`Status::Behind`], for each method and path.
@@ -40,6 +44,7 @@ const API_VERSION: &str = "2018-12-31";
 /// The header for session tokens. A replica must catch up with these tokens before it can serve the read.
 const SESSION: &str = "x-ms-session-token";
 const PARTITION_KEY: &str = "x-ms-documentdb-partitionkey";
+const IS_QUERY: &str = "x-ms-documentdb-isquery";
 const PAGE: &str = "200";
 /// The header that specifies where the next page of a list begins.
 const CONTINUATION: &str = "x-ms-continuation";
@@ -47,11 +52,23 @@ const CONTINUATION: &str = "x-ms-continuation";
 /// How long the client waits for a replica to catch up. Usually, a replica receives a write within milliseconds.
 const REPLICA_LAG: Duration = Duration::from_millis(500);
 
-/// How far a server's clock may differ from the service's actual time. A larger difference looks like a clock jump (rule C2).
-const CLOCK_DIFFERENCE: Duration = Duration::from_millis(250);
+impl Call<'_> {
+    fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find_map(|(known, value)| (*known == name).then_some(*value))
+    }
+
+    /// What a pause applies to: the item, or else the path.
+    fn target(&self) -> &str {
+        self.header(PARTITION_KEY).unwrap_or(self.path)
+    }
+
+    fn reads_items(&self) -> bool {
+        resource(self.path).0 == "docs" && (self.method == Method::GET || self.header(IS_QUERY).is_some())
+    }
+}
 
 pub(crate) fn read_clock(reply: &Reply) -> Option<ClockReading> {
-    reply.read_clock(CLOCK_DIFFERENCE)
+    POLLING.reading(httpdate::parse_http_date(reply.header("date")?).ok()?, reply.sent, reply.received)
 }
 
 pub(crate) fn parse(reply: &Reply) -> Result<Value> {
@@ -59,12 +76,16 @@ pub(crate) fn parse(reply: &Reply) -> Result<Value> {
 }
 
 impl Container {
-    pub(crate) fn new(url: &StoreUrl) -> Result<Self> {
+    /// Without `credentials`, the client uses those of the URL or the environment.
+    pub(crate) fn new(url: &StoreUrl, credentials: Option<Credentials>) -> Result<Self> {
         let settings = Settings::new(url)?;
+        let http = HttpClient::new(settings.endpoint.starts_with("https:").then(Tls::default).as_ref())?;
         Ok(Self {
             path: format!("dbs/{}/colls/{}", settings.database, settings.container),
-            http: HttpClient::new(settings.endpoint.starts_with("https:").then(Tls::default).as_ref())?,
-            credentials: Credentials::new(url)?,
+            http: http.with_proxy(Proxy::from_env()),
+            credentials: credentials.map_or_else(|| Credentials::new(url), Ok)?,
+            pauses: Pauses::default(),
+            is_checked: AtomicBool::new(false),
             clock: Clock::system(),
             sessions: Mutex::default(),
             behind_since: Mutex::default(),
@@ -76,25 +97,30 @@ impl Container {
         self.clock.now() + self.settings.op_timeout
     }
 
-    /// Sends a request. If it is throttled or reaches a lagging replica, it is retried until `answer_by`.
+    /// Sends a request. If it is throttled, or reaches a lagging replica or a former write region, it is retried until `answer_by`.
     ///
     /// # Cancel safety
     /// If the future is dropped or fails, the service may still carry out the request.
     pub(crate) async fn send(&self, call: &Call<'_>, answer_by: Moment) -> Result<Reply> {
         let is_throttled = |reply: &Result<Reply>| {
-            reply.as_ref().is_ok_and(|reply| matches!(Status::of(reply), Status::Throttled | Status::Behind))
+            reply
+                .as_ref()
+                .is_ok_and(|reply| matches!(Status::of(reply), Status::Throttled | Status::Behind | Status::Moved))
+                && self.pauses.end_in_time(answer_by)
         };
         retry_throttled(&self.clock, answer_by, is_throttled, || self.send_once(call, answer_by)).await
     }
 
     /// Sends a request. If the service rejects the access token, the request is repeated once with a new token.
     async fn send_once(&self, call: &Call<'_>, answer_by: Moment) -> Result<Reply> {
-        let token = self.credentials.token(&self.http, &self.clock, answer_by).await?;
+        self.pauses.wait(call.target(), answer_by).await;
+        let token = self.credentials.token(answer_by).await?;
+        let sent = self.clock.now();
         let reply = self.send_with_token(call, &token, answer_by).await?;
-        if reply.status != StatusCode::UNAUTHORIZED || !self.credentials.remove(&token) {
+        if reply.status != StatusCode::UNAUTHORIZED {
             return Ok(reply);
         }
-        let token = self.credentials.token(&self.http, &self.clock, answer_by).await?;
+        let Some(token) = self.credentials.replace(sent, answer_by).await? else { return Ok(reply) };
         self.send_with_token(call, &token, answer_by).await
     }
 
@@ -111,13 +137,16 @@ impl Container {
             request = request.header(*name, *value);
         }
         let sessions: Vec<_> = locked(&self.sessions).values().map(|(_, token)| token.clone()).collect();
-        if !sessions.is_empty() {
+        if call.reads_items() && !sessions.is_empty() {
             request = request.header(SESSION, sessions.join(","));
         }
         let request = request.body((*body).to_owned().into()).map_err(|error| {
             Error::new(ErrorKind::InvalidConfig, "the parameter endpoint is not a valid URL").with_source(error)
         })?;
         let reply = self.http.send(request, answer_by).await?;
+        if !reply.status.is_success() {
+            self.pauses.note_headers(call.target(), |name| reply.header(name));
+        }
         self.check_replica(call, &reply);
         match Status::of(&reply) {
             Status::Behind => {}
@@ -160,7 +189,7 @@ impl Container {
         let reply = self.send(&Call { path: &path, headers: &headers, ..Call::default() }, answer_by).await?;
         let item = match Status::of(&reply) {
             Status::Done => Some(parse(&reply)?),
-            Status::Missing => None,
+            Status::Missing if !is_container_missing(&reply) => None,
             _ => return Err(refusal(&reply, &self.settings)),
         };
         Ok((item, read_clock(&reply)))
@@ -187,7 +216,7 @@ impl Container {
             Status::Done => Ok(Some(reply)),
             Status::Conflict => Ok(None),
             // The item with the expected ETag was deleted.
-            Status::Missing if expected.is_some() => Ok(None),
+            Status::Missing if expected.is_some() && !is_container_missing(&reply) => Ok(None),
             _ => Err(refusal(&reply, &self.settings)),
         }
     }
@@ -203,7 +232,7 @@ impl Container {
         let query = json!({ "query": query, "parameters": [{ "name": "@prefix", "value": prefix }] }).to_string();
         let mut headers = vec![
             ("content-type", "application/query+json"),
-            ("x-ms-documentdb-isquery", "True"),
+            (IS_QUERY, "True"),
             ("x-ms-documentdb-query-enablecrosspartition", "True"),
             ("x-ms-max-item-count", PAGE),
         ];

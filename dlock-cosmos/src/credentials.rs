@@ -2,25 +2,29 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result, StoreUrl};
+use dlock_core::{Clock, Error, ErrorKind, Moment, Result, StoreUrl};
+use dlock_credentials::azure::ConnectionString;
 use dlock_http::http::{Method, Request};
-use dlock_http::{AccessToken, HttpClient, TokenCache};
+use dlock_http::{AccessToken, CredentialCache, Fetched, HttpClient, Proxy, Tls};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::hmac;
 use std::fmt;
+use std::time::Duration;
 
 pub(crate) enum Credentials {
     /// The client signs each request with an account key.
     Key(hmac::Key),
-    /// The client sends an access token for an application in Microsoft Entra ID. The client gets this token by posting `form` to
-    /// `address`. The form contains the application's secret.
-    Application { address: String, form: String, token: TokenCache },
+    /// The client sends the access token of an identity in Microsoft Entra ID.
+    Application(CredentialCache<String>),
 }
 
 /// The token server of Microsoft Entra ID, unless `AZURE_AUTHORITY_HOST` specifies another one.
 const AUTHORITY: &str = "https://login.microsoftonline.com";
 /// The scope that the client requests for its access token.
 const SCOPE: &str = "https://cosmos.azure.com/.default";
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(15);
+const ADVICE: &str = "set AZURE_COSMOS_KEY to a key of the account, or AZURE_TENANT_ID, AZURE_CLIENT_ID and AZURE_CLIENT_SECRET to those \
+                      of an application";
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -39,24 +43,51 @@ pub(crate) fn resource(path: &str) -> (&str, &str) {
     if path.split('/').count() % 2 == 1 { (last, parent) } else { (resource(parent).0, path) }
 }
 
+/// The connection string in the environment, if it belongs to the URL's account or to an emulator. Azure's Service Connector sets the second
+/// variable.
+pub(crate) fn connection_string(
+    url: &StoreUrl,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<Option<ConnectionString>> {
+    let names = ["AZURE_COSMOS_CONNECTION_STRING", "AZURE_COSMOS_CONNECTIONSTRING"];
+    let Some((name, text)) = names.into_iter().find_map(|name| Some((name, variable(name)?))) else { return Ok(None) };
+    let settings = ConnectionString::parse(name, &text)?;
+    let endpoint = |text: Option<&str>| text.map(|text| text.trim_end_matches('/').to_owned());
+    let is_own = settings.account_in("AccountEndpoint").is_some_and(|account| {
+        url.hosts().iter().any(|host| host.name.eq_ignore_ascii_case(account))
+            || endpoint(url.param("endpoint")) == endpoint(settings.get("AccountEndpoint"))
+    });
+    Ok(is_own.then_some(settings))
+}
+
 impl Credentials {
     pub(crate) fn new(url: &StoreUrl) -> Result<Self> {
-        Self::with_environment(url, |name| std::env::var(name).ok().filter(|value| !value.is_empty()))
+        Self::with_environment(url, dlock_credentials::variable)
     }
 
     fn with_environment(url: &StoreUrl, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
-        if let Some(key) = url.password().map(str::to_owned).or_else(|| variable("AZURE_COSMOS_KEY")) {
+        let application = ["AZURE_TENANT_ID", "AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET"].map(&variable);
+        let mut key = url.password().map(str::to_owned).or_else(|| variable("AZURE_COSMOS_KEY"));
+        if key.is_none() && application.contains(&None) {
+            key = connection_string(url, &variable)?.and_then(|settings| settings.get("AccountKey").map(str::to_owned));
+        }
+        if let Some(key) = key {
             let secret = BASE64_STANDARD.decode(key).map_err(|_| {
                 let message = "the key of the Cosmos DB account is not valid; copy it again from the Azure portal";
                 Error::new(ErrorKind::InvalidConfig, message)
             })?;
             return Ok(Self::Key(hmac::Key::new(hmac::HMAC_SHA256, &secret)));
         }
-        let application = ["AZURE_TENANT_ID", "AZURE_CLIENT_ID", "AZURE_CLIENT_SECRET"].map(&variable);
         let [Some(tenant), Some(client), Some(secret)] = application else {
-            let message = "there are no Azure credentials; set AZURE_COSMOS_KEY to a key of the account, or AZURE_TENANT_ID, \
-                           AZURE_CLIENT_ID and AZURE_CLIENT_SECRET to those of an application";
-            return Err(Error::new(ErrorKind::Unauthorized, message));
+            #[cfg(feature = "azure-credentials")]
+            return dlock_credentials::azure::tokens(SCOPE, variable("AZURE_CLIENT_ID"), ADVICE).map(Self::Application);
+            #[cfg(not(feature = "azure-credentials"))]
+            return Err(Error::new(
+                ErrorKind::Unauthorized,
+                format!(
+                    "there are no Azure credentials; build with the cargo feature azure-credentials for identities, or {ADVICE}"
+                ),
+            ));
         };
         let authority = variable("AZURE_AUTHORITY_HOST").unwrap_or_else(|| AUTHORITY.to_owned());
         let address = format!("{}/{tenant}/oauth2/v2.0/token", authority.trim_end_matches('/'));
@@ -64,22 +95,21 @@ impl Credentials {
         let secret = escape(&secret);
         let scope = escape(SCOPE);
         let form = format!("grant_type=client_credentials&client_id={client}&client_secret={secret}&scope={scope}");
-        Ok(Self::Application { address, form, token: TokenCache::default() })
+        Ok(Self::Application(CredentialCache::new(Clock::system(), move |_| {
+            fetch_token(address.clone(), form.clone())
+        })))
     }
 
     /// Returns an access token, or an empty string if the client signs its requests.
-    pub(crate) async fn token(&self, http: &HttpClient, clock: &Clock, answer_by: Moment) -> Result<String> {
-        let Self::Application { address, form, token } = self else { return Ok(String::new()) };
-        let token = token.get(clock, answer_by, fetch_token(address, form, http, answer_by)).await;
-        // If there is no token, no request was sent to the database.
-        token.map_err(|error| error.with_effect(Effect::NotApplied))
+    pub(crate) async fn token(&self, answer_by: Moment) -> Result<String> {
+        let Self::Application(tokens) = self else { return Ok(String::new()) };
+        tokens.get(answer_by).await
     }
 
-    /// Removes an access token that the service has rejected. Returns `false` if the client signs its requests.
-    pub(crate) fn remove(&self, rejected: &str) -> bool {
-        let Self::Application { token, .. } = self else { return false };
-        token.remove(rejected);
-        true
+    /// Returns a new access token, after the service has rejected a request that began at `sent`. `None` if the client signs its requests.
+    pub(crate) async fn replace(&self, sent: Moment, answer_by: Moment) -> Result<Option<String>> {
+        let Self::Application(tokens) = self else { return Ok(None) };
+        tokens.replace(sent, answer_by).await.map(Some)
     }
 
     /// Returns the `Authorization` header of a request. `date` is the `x-ms-date` header of the same request.
@@ -92,22 +122,25 @@ impl Credentials {
                 let signed = format!("{method}\n{kind}\n{resource}\n{date}\n\n");
                 ("master", BASE64_STANDARD.encode(hmac::sign(key, signed.as_bytes())))
             }
-            Self::Application { .. } => ("aad", token.to_owned()),
+            Self::Application(_) => ("aad", token.to_owned()),
         };
         escape(&format!("type={kind}&ver=1.0&sig={signature}"))
     }
 }
 
-async fn fetch_token(address: &str, form: &str, http: &HttpClient, answer_by: Moment) -> Result<AccessToken> {
+/// `form` contains the application's secret.
+async fn fetch_token(address: String, form: String) -> Result<Fetched<String>> {
+    let http =
+        HttpClient::new(address.starts_with("https:").then(Tls::default).as_ref())?.with_proxy(Proxy::from_env());
     let request = Request::post(address)
         .header("content-type", "application/x-www-form-urlencoded")
-        .body(form.to_owned().into())
+        .body(form.into())
         .map_err(|error| {
             let message = "AZURE_TENANT_ID or AZURE_AUTHORITY_HOST is not valid; check these variables";
             Error::new(ErrorKind::InvalidConfig, message).with_source(error)
         })?;
-    let reply = http.send(request, answer_by).await?;
-    AccessToken::from_reply(&reply).map_err(|error| match error.kind() {
+    let reply = http.send(request, Clock::system().now() + TOKEN_TIMEOUT).await?;
+    AccessToken::from_reply(&reply).map(Fetched::from).map_err(|error| match error.kind() {
         ErrorKind::Unauthorized => {
             let message = "Microsoft Entra ID refused to issue a token; check AZURE_TENANT_ID, AZURE_CLIENT_ID and \
                            AZURE_CLIENT_SECRET";
@@ -120,7 +153,6 @@ async fn fetch_token(address: &str, form: &str, http: &HttpClient, answer_by: Mo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
@@ -132,7 +164,7 @@ mod tests {
     async fn authorize(credentials: &Credentials, path: &str) -> Result<String> {
         let clock = Clock::system();
         let answer_by = clock.now() + Duration::from_secs(10);
-        let token = credentials.token(&HttpClient::new(None).unwrap(), &clock, answer_by).await?;
+        let token = credentials.token(answer_by).await?;
         Ok(credentials.authorize(&Method::GET, path, "Thu, 27 Apr 2017 00:51:12 GMT", &token))
     }
 
@@ -164,17 +196,29 @@ mod tests {
     #[test]
     fn credentials_come_from_the_url_or_the_environment() {
         let plain = "cosmos://shop/jobs/locks";
+        let name = "AZURE_COSMOS_CONNECTION_STRING";
         let key = [("AZURE_COSMOS_KEY", "c2VjcmV0"), APPLICATION[0]];
         for (url, environment, expected) in [
             ("cosmos://:a%2Fc%3D@shop/jobs/locks", &APPLICATION[..], "Key"),
             (plain, &key, "Key"),
             (plain, &APPLICATION, "Application"),
+            (
+                plain,
+                &[(name, " \"AccountEndpoint=https://shop.documents.azure.com:443/;AccountKey=c2VjcmV0;\"\r\n")],
+                "Key",
+            ),
         ] {
             assert_eq!(format!("{:?}", credentials(url, environment).unwrap()), expected);
         }
-        let error = credentials(plain, &APPLICATION[..2]).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unauthorized);
-        assert!(error.to_string().contains("AZURE_COSMOS_KEY"), "{error}");
+        let other_account = (name, "AccountEndpoint=https://other.documents.azure.com:443/;AccountKey=c2VjcmV0");
+        match credentials(plain, &[APPLICATION[0], APPLICATION[1], other_account]) {
+            // The identity is looked for when it is first used.
+            Ok(found) => assert!(cfg!(feature = "azure-credentials") && matches!(found, Credentials::Application(_))),
+            Err(error) => {
+                assert_eq!(error.kind(), ErrorKind::Unauthorized);
+                assert!(error.to_string().contains("AZURE_COSMOS_KEY"), "{error}");
+            }
+        }
         assert_eq!(credentials("cosmos://:key@shop/jobs/locks", &[]).unwrap_err().kind(), ErrorKind::InvalidConfig);
     }
 
@@ -210,9 +254,9 @@ mod tests {
         assert_eq!(header.unwrap(), "type%3Daad%26ver%3D1%2E0%26sig%3Dtoken");
         assert!(request.starts_with("POST /shop/oauth2/v2.0/token "), "{request}");
         assert!(request.contains("client_id=jobs&client_secret=a%2Fb&scope=https"), "{request}");
-        assert!(credentials.remove("token"));
+        let now = Clock::system().now();
         assert!(
-            authorize(&credentials, "").await.is_err(),
+            credentials.replace(now, now + Duration::from_secs(1)).await.is_err(),
             "the client needs a new token after the service rejected the old one"
         );
     }

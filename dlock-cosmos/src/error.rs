@@ -57,6 +57,11 @@ impl Status {
     }
 }
 
+/// Whether status 404 is about the container or the database, and not about an item.
+pub(crate) fn is_container_missing(reply: &Reply) -> bool {
+    reply.header("x-ms-substatus") == Some("1003")
+}
+
 pub(crate) fn refusal(reply: &Reply, settings: &Settings) -> Error {
     let status = Status::of(reply);
     let (kind, message) = match status {
@@ -67,8 +72,8 @@ pub(crate) fn refusal(reply: &Reply, settings: &Settings) -> Error {
             (ErrorKind::Unavailable, message.to_owned())
         }
         Status::Unauthorized => {
-            let message = "the service refused the credentials; check the key or the role of the application, the account's \
-                           firewall, and this machine's clock";
+            let message = "the service refused the credentials; check the key, the account's firewall, this machine's clock, and that \
+                           the identity has the role Cosmos DB Built-in Data Contributor (az cosmosdb sql role assignment create)";
             (ErrorKind::Unauthorized, message.to_owned())
         }
         Status::Behind | Status::Moved | Status::Unavailable => {

@@ -9,5 +9,6 @@ mod setup;
 mod store;
 
 pub use config::{COSMOS_CAPABILITIES, driver};
+pub use dlock_http::AccessToken;
 pub use setup::container_command;
 pub use store::{CosmosBackend, CosmosStore};

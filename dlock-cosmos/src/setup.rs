@@ -3,9 +3,11 @@
 use crate::config::Settings;
 use crate::container::{Call, Container, parse, read_clock};
 use crate::error::{Status, refusal, unexpected_reply};
-use dlock_core::{Error, ErrorKind, Result};
+use dlock_core::{Effect, Error, ErrorKind, Moment, Result};
+use dlock_http::Reply;
 use dlock_http::http::Method;
 use serde_json::{Value, json};
+use std::sync::atomic::Ordering;
 
 /// The service distributes the items across its servers by their ids.
 const PARTITION_KEY: &str = "/id";
@@ -19,7 +21,7 @@ const NO_VERSION: &str = "\"00000000-0000-0000-0000-000000000000\"";
 pub fn container_command(account: &str, database: &str, container: &str) -> String {
     format!(
         "az cosmosdb sql container create --resource-group GROUP --account-name {account} --database-name {database} \
-         --name {container} --partition-key-path {PARTITION_KEY}"
+         --name {container} --partition-key-path {PARTITION_KEY} --partition-key-version 2"
     )
 }
 
@@ -33,7 +35,8 @@ pub(crate) fn advice(settings: &Settings) -> String {
 /// whether the container is new.
 pub(crate) async fn prepare(container: &Container, may_create: bool) -> Result<bool> {
     let settings = &container.settings;
-    let reply = container.send(&Call::default(), container.default_answer_by()).await?;
+    container.credentials.token(container.default_answer_by()).await?;
+    let reply = send(container, &Call::default()).await?;
     if Status::of(&reply) != Status::Done {
         return Err(refusal(&reply, settings));
     }
@@ -44,11 +47,11 @@ pub(crate) async fn prepare(container: &Container, may_create: bool) -> Result<b
         return Err(Error::new(ErrorKind::InvalidConfig, message));
     }
     let read = Call { path: &container.path, ..Call::default() };
-    let mut reply = container.send(&read, container.default_answer_by()).await?;
+    let mut reply = send(container, &read).await?;
     let is_new = may_create && Status::of(&reply) == Status::Missing;
     if is_new {
         create(container).await?;
-        reply = container.send(&read, container.default_answer_by()).await?;
+        reply = send(container, &read).await?;
     }
     if Status::of(&reply) != Status::Done {
         return Err(refusal(&reply, settings));
@@ -62,8 +65,31 @@ pub(crate) async fn prepare(container: &Container, may_create: bool) -> Result<b
     if properties["defaultTtl"].as_u64().is_some() {
         return wrong("the container has a TTL, which would delete fencing tokens; turn off its time to live");
     }
-    check_conditions(container).await?;
-    Ok(is_new)
+    match check_once(container, container.default_answer_by()).await {
+        // A client that may only read can list locks. Each of its writes tries the check again.
+        Err(error) if may_create || error.kind() != ErrorKind::Unauthorized => Err(error),
+        _ => Ok(is_new),
+    }
+}
+
+/// Sends a request that is safe to repeat, and repeats it while the service is unavailable.
+async fn send(container: &Container, call: &Call<'_>) -> Result<Reply> {
+    let answer_by = container.default_answer_by();
+    let attempt = || async {
+        let reply = container.send(call, answer_by).await?;
+        if Status::of(&reply) == Status::Unavailable { Err(refusal(&reply, &container.settings)) } else { Ok(reply) }
+    };
+    container.pauses.repeat(answer_by, attempt).await
+}
+
+/// Runs [`check_conditions`], unless it has already succeeded.
+pub(crate) async fn check_once(container: &Container, answer_by: Moment) -> Result<()> {
+    if !container.is_checked.load(Ordering::Relaxed) {
+        let checked = container.pauses.repeat(answer_by, || check_conditions(container, answer_by)).await;
+        checked.map_err(|error| error.with_effect(Effect::NotApplied))?;
+        container.is_checked.store(true, Ordering::Relaxed);
+    }
+    Ok(())
 }
 
 /// Checks the account's write regions and its consistency level.
@@ -96,8 +122,13 @@ async fn create(container: &Container) -> Result<()> {
         "indexingPolicy": { "includedPaths": [], "excludedPaths": [{ "path": "/*" }] },
     });
     for (path, definition) in [("dbs", json!({ "id": database })), (&format!("dbs/{database}/colls"), definition)] {
-        let call = Call { method: Method::POST, path, headers: &[], body: &definition.to_string() };
-        let reply = container.send(&call, container.default_answer_by()).await?;
+        let call = Call {
+            method: Method::POST,
+            path,
+            headers: &[("content-type", "application/json")],
+            body: &definition.to_string(),
+        };
+        let reply = send(container, &call).await?;
         match Status::of(&reply) {
             Status::Done | Status::Conflict => {}
             Status::Unauthorized => {
@@ -111,10 +142,10 @@ async fn create(container: &Container) -> Result<()> {
 }
 
 /// Checks that the service refuses writes whose conditions are not met. Otherwise, two clients could hold the same lock.
-async fn check_conditions(container: &Container) -> Result<()> {
+async fn check_conditions(container: &Container, answer_by: Moment) -> Result<()> {
     let item = json!({ "id": PROBE, "purpose": "dlock uses this item to test conditional writes" }).to_string();
     let accepts_write = async |expected| {
-        let reply = container.write(PROBE, expected, &item, container.default_answer_by()).await;
+        let reply = container.write(PROBE, expected, &item, answer_by).await;
         reply.map(|reply| reply.is_some())
     };
     let creates_twice = accepts_write(None).await? && accepts_write(None).await?;

@@ -1,14 +1,16 @@
 //! [`CosmosStore`].
 
 use crate::container::{Container, read_clock};
+use crate::credentials::Credentials;
 use crate::error::unexpected_reply;
 use crate::item::{id_of, item, key_of, snapshot};
-use crate::setup::prepare;
+use crate::setup::{check_once, prepare};
 use async_trait::async_trait;
 use dlock_core::record::{Change, Connect, RecordBackend, RecordStore, Snapshot, SwapOutcome};
 use dlock_core::{Capabilities, Clock, Error, HolderId, LockKey, Moment, Result, StoreUrl};
+use dlock_http::{AccessToken, CredentialCache};
 use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +32,24 @@ impl CosmosStore {
     /// Fails if the URL is invalid, the service does not reply within `op_timeout`, the credentials are rejected, or the container
     /// does not exist. With `create=true`, `connect` creates a missing database and container.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
-        Ok(Self::open(url, url.flag("create")?).await?.0)
+        Ok(Self::open(url, None, url.flag("create")?).await?.0)
+    }
+
+    /// Like [`CosmosStore::connect`], but with the program's own access tokens for the scope `https://cosmos.azure.com/.default`. A background
+    /// task calls `fetch` before the last token expires, and after the service has rejected it. `fetch` must not block, and reports a failure
+    /// that may pass as [`Unavailable`](dlock_core::ErrorKind::Unavailable).
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The errors of [`CosmosStore::connect`] and of `fetch`.
+    pub async fn connect_with_tokens<F>(url: &StoreUrl, fetch: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
+    where
+        F: Future<Output = Result<AccessToken>> + Send + 'static,
+    {
+        let tokens = CredentialCache::new(Clock::system(), move |_| fetch().ok_into());
+        Ok(Self::open(url, Some(Credentials::Application(tokens)), url.flag("create")?).await?.0)
     }
 
     /// Creates the database and the container named in a `cosmos://` URL if they don't exist yet. Returns the message that `dlock init`
@@ -42,14 +61,14 @@ impl CosmosStore {
     /// # Errors
     /// The same errors as [`CosmosStore::connect`] with `create=true`.
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        let (store, is_new) = Self::open(url, true).await?;
+        let (store, is_new) = Self::open(url, None, true).await?;
         let done = if is_new { "created" } else { "found" };
         Ok(format!("{done} the container {}; it is ready", store.0.settings.container))
     }
 
     /// Returns the store, and whether the container is new.
-    async fn open(url: &StoreUrl, may_create: bool) -> Result<(Self, bool)> {
-        let container = Container::new(url)?;
+    async fn open(url: &StoreUrl, credentials: Option<Credentials>, may_create: bool) -> Result<(Self, bool)> {
+        let container = Container::new(url, credentials)?;
         let is_new = prepare(&container, may_create).await?;
         Ok((Self(Arc::new(container)), is_new))
     }
@@ -91,6 +110,7 @@ impl RecordStore for CosmosStore {
     }
 
     async fn swap(&self, change: &Change<String>) -> Result<SwapOutcome<String>> {
+        check_once(&self.0, change.answer_by).await?;
         let item = item(&change.key, &change.next);
         let written = self.0.write(&id_of(&change.key), change.expected.as_deref(), &item, change.answer_by).await?;
         // The reply does not contain the item, so dlock-core reads it.

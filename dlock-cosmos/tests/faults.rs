@@ -36,7 +36,8 @@ fn refusal(code: u16) -> Option<(u16, String)> {
 
 #[tokio::test]
 async fn throttled_requests_are_repeated_and_not_reported_as_contention() {
-    let (server, proxy, locks) = set_up("").await;
+    // The proxy asks for a pause of a second after each refusal.
+    let (server, proxy, locks) = set_up("&op_timeout=30s").await;
     let direct = connect(&server.url()).await.unwrap();
     for code in [429, 449] {
         let mut count = 0;

@@ -1,118 +1,147 @@
-//! Creates the AWS client for DynamoDB, with its credentials and region.
+//! Creates the AWS client for DynamoDB, with its credentials, region and endpoint.
 
 use crate::config::Settings;
-use crate::requester::SigningClock;
+use crate::requester::{Requester, SigningClock};
+use aws_credential_types::provider::error::CredentialsError;
+use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::config::retry::RetryConfig;
 use aws_sdk_dynamodb::config::timeout::TimeoutConfig;
 use aws_sdk_dynamodb::config::{
-    BehaviorVersion, Credentials, Region, SharedCredentialsProvider, SharedHttpClient, StalledStreamProtectionConfig,
+    BehaviorVersion, Builder, Credentials, IdentityCache, Region, SharedCredentialsProvider,
+    StalledStreamProtectionConfig,
 };
-use aws_smithy_http_client::{Builder, tls};
 use dlock_core::{Error, ErrorKind, Result, StoreUrl};
+use dlock_credentials::aws::{self, Endpoint};
+use dlock_http::CredentialCache;
+use std::sync::Arc;
 use std::time::Duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The fallback region for signing requests. It applies if the URL has an `endpoint` and no region is configured.
+/// The fallback region for signing requests. It applies if there is an endpoint and no region is configured.
 const DEFAULT_REGION: &str = "us-east-1";
+const SERVICE: &str = "DynamoDB";
 
-/// Creates an AWS client without retries. If a write succeeded but its reply was lost, a retry would fail, and the lock would
-/// seem lost.
-pub(crate) async fn client(url: &StoreUrl, settings: &Settings, signing_clock: &SigningClock) -> Result<Client> {
-    let http = http(settings);
-    let (region, credentials) = identity(url, settings, &http).await?;
-    let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT.min(settings.op_timeout)).build();
-    let mut config = aws_sdk_dynamodb::Config::builder()
+/// What the environment says about the service.
+struct Environment {
+    builder: Builder,
+    region: Option<String>,
+    endpoint: Endpoint,
+}
+
+/// Gives the SDK the credentials that [`Requester`] has just waited for.
+#[derive(Debug)]
+struct Latest(Arc<CredentialCache<Credentials>>);
+
+impl ProvideCredentials for Latest {
+    fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
+    where
+        Self: 'a,
+    {
+        future::ProvideCredentials::ready(self.0.latest().ok_or_else(CredentialsError::not_loaded_no_source))
+    }
+}
+
+/// Creates a client from the URL and the environment. `provider` replaces their credentials.
+pub(crate) async fn client(
+    url: &StoreUrl,
+    settings: &Settings,
+    provider: Option<SharedCredentialsProvider>,
+) -> Result<(Client, Requester)> {
+    let provider = provider.map_or_else(|| credentials_of(url), |provider| Ok(Some(provider)))?;
+    let Environment { mut builder, region, mut endpoint } = environment(settings).await?;
+    endpoint.url = settings.endpoint.clone().or(endpoint.url);
+    if endpoint.url.as_ref().is_some_and(|url| !url.starts_with("http://") && !url.starts_with("https://")) {
+        let message = "AWS_ENDPOINT_URL, or the profile's endpoint_url, must begin with http:// or https://";
+        return Err(Error::invalid_config(message));
+    }
+    let region = settings.region.clone().or(region);
+    let region = region.or_else(|| endpoint.url.as_ref().map(|_| DEFAULT_REGION.to_owned())).ok_or_else(|| {
+        Error::invalid_config("the AWS region is missing; add region=eu-central-1 to the URL, or set AWS_REGION")
+    })?;
+    let credentials =
+        Arc::new(provider.map_or_else(|| standard_credentials(&region), |provider| Ok(aws::cache(provider)))?);
+    let is_plain = endpoint.url.as_ref().is_some_and(|url| url.starts_with("http://"));
+    // The SDK refuses these two settings together with an endpoint.
+    builder.set_use_fips(Some(endpoint.is_fips && endpoint.url.is_none()));
+    builder.set_use_dual_stack(Some(endpoint.is_dual_stack && endpoint.url.is_none()));
+    builder.set_endpoint_url(endpoint.url);
+    let builder = builder
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(region))
-        .credentials_provider(credentials)
-        .http_client(http)
+        .credentials_provider(Latest(credentials.clone()))
+        .identity_cache(IdentityCache::no_cache())
+        .http_client(aws::http_client(!is_plain)?);
+    let (client, mut requester) = for_locks(builder, settings);
+    credentials.get(requester.clock.now() + settings.op_timeout).await?;
+    requester.credentials = Some(credentials);
+    Ok((client, requester))
+}
+
+/// Creates a client without retries. If a write succeeded but its reply was lost, a retry would fail, and the lock would seem lost.
+pub(crate) fn for_locks(builder: Builder, settings: &Settings) -> (Client, Requester) {
+    let signing_clock = SigningClock::default();
+    let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT.min(settings.op_timeout)).build();
+    let config = builder
         .time_source(signing_clock.clone())
         .retry_config(RetryConfig::disabled())
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
         .timeout_config(timeouts);
-    if let Some(endpoint) = &settings.endpoint {
-        config = config.endpoint_url(endpoint);
-    }
-    Ok(Client::from_conf(config.build()))
+    (Client::from_conf(config.build()), Requester::new(signing_clock))
 }
 
-fn http(settings: &Settings) -> SharedHttpClient {
-    match &settings.endpoint {
-        Some(endpoint) if endpoint.starts_with("http://") => Builder::new().build_http(),
-        _ => Builder::new().tls_provider(tls::Provider::Rustls(tls::rustls_provider::CryptoMode::Ring)).build_https(),
-    }
-}
-
-/// Returns the region and the credentials from the URL or the environment.
-async fn identity(
-    url: &StoreUrl,
-    settings: &Settings,
-    http: &SharedHttpClient,
-) -> Result<(String, SharedCredentialsProvider)> {
-    let mut region = settings.region.clone();
-    let mut credentials = None;
-    if let Some(key) = url.username() {
-        let Some(secret) = url.password() else {
-            return Err(Error::new(
-                ErrorKind::InvalidConfig,
-                "the DynamoDB URL has an access key without its secret; write dynamodb://KEY:SECRET@table",
-            ));
-        };
-        let given = Credentials::new(key, secret, None, None, "store URL");
-        credentials = Some(SharedCredentialsProvider::new(given));
-    }
-    if region.is_none() || credentials.is_none() {
-        let from_environment = environment(settings, http).await?;
-        region = region.or(from_environment.0);
-        credentials = credentials.or(from_environment.1);
-    }
-    if region.is_none() && settings.endpoint.is_some() {
-        region = Some(DEFAULT_REGION.to_owned());
-    }
-    let region = region.ok_or_else(|| {
-        Error::new(
-            ErrorKind::InvalidConfig,
-            "the AWS region is missing; add region=eu-central-1 to the URL, or set AWS_REGION",
+fn credentials_of(url: &StoreUrl) -> Result<Option<SharedCredentialsProvider>> {
+    let Some(key) = url.username() else { return Ok(None) };
+    let secret = url.password().ok_or_else(|| {
+        Error::invalid_config(
+            "the DynamoDB URL has an access key without its secret; write dynamodb://KEY:SECRET@table",
         )
     })?;
-    let credentials = credentials.ok_or_else(|| {
+    Ok(Some(SharedCredentialsProvider::new(Credentials::new(key, secret, None, None, "store URL"))))
+}
+
+#[cfg(not(feature = "aws-config"))]
+fn standard_credentials(_: &str) -> Result<CredentialCache<Credentials>> {
+    use dlock_credentials::variable;
+    let (key, secret) = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")).ok_or_else(|| {
         Error::new(
             ErrorKind::Unauthorized,
             "there are no AWS credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or build with the feature \
              aws-config for profiles, SSO, containers and instances",
         )
     })?;
-    Ok((region, credentials))
-}
-
-type Identity = (Option<String>, Option<SharedCredentialsProvider>);
-
-#[cfg(not(feature = "aws-config"))]
-#[allow(clippy::unused_async, reason = "the function below awaits")]
-async fn environment(_: &Settings, _: &SharedHttpClient) -> Result<Identity> {
-    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
-    let pair = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"));
-    let credentials =
-        pair.map(|(key, secret)| Credentials::new(key, secret, variable("AWS_SESSION_TOKEN"), None, "environment"));
-    Ok((region, credentials.map(SharedCredentialsProvider::new)))
+    let credentials = Credentials::new(key, secret, variable("AWS_SESSION_TOKEN"), None, "environment");
+    Ok(aws::cache(SharedCredentialsProvider::new(credentials)))
 }
 
 #[cfg(feature = "aws-config")]
-async fn environment(settings: &Settings, http: &SharedHttpClient) -> Result<Identity> {
-    let mut loader = aws_config::defaults(BehaviorVersion::latest()).http_client(http.clone());
-    if let Some(region) = &settings.region {
-        // Without a region, the loader queries the EC2 metadata service, which is slow outside EC2.
-        loader = loader.region(Region::new(region.clone()));
-    }
+fn standard_credentials(region: &str) -> Result<CredentialCache<Credentials>> {
+    Ok(aws::standard_cache(region))
+}
+
+#[cfg(not(feature = "aws-config"))]
+#[allow(clippy::unused_async, reason = "the function below awaits")]
+async fn environment(_: &Settings) -> Result<Environment> {
+    use dlock_credentials::variable;
+    let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
+    Ok(Environment { builder: Builder::new(), region, endpoint: Endpoint::from_env(SERVICE) })
+}
+
+#[cfg(feature = "aws-config")]
+async fn environment(settings: &Settings) -> Result<Environment> {
     let clock = dlock_core::Clock::system();
-    let loaded =
-        clock.timeout_at(clock.now() + settings.op_timeout, Box::pin(loader.load())).await.ok_or_else(|| {
-            Error::new(
-                ErrorKind::Unavailable,
-                "the AWS configuration could not be loaded in time; add region= to the URL",
-            )
-        })?;
-    Ok((loaded.region().map(Region::to_string), loaded.credentials_provider()))
+    let load = async {
+        let mut region = settings.region.clone();
+        let endpoint = settings.endpoint.clone().or(Endpoint::from_env(SERVICE).url);
+        // A server without TLS is not in AWS, so the region of this instance doesn't matter.
+        if region.is_none() && endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")) {
+            region = Some(aws::configured_region().await.unwrap_or_else(|| DEFAULT_REGION.to_owned()));
+        }
+        aws::load(region).await
+    };
+    let config = clock.timeout_at(clock.now() + settings.op_timeout, Box::pin(load)).await.ok_or_else(|| {
+        Error::new(ErrorKind::Unavailable, "the AWS configuration could not be loaded in time; add region= to the URL")
+    })??;
+    let region = config.region().map(Region::to_string);
+    Ok(Environment { builder: Builder::from(&config), region, endpoint: Endpoint::from_config(SERVICE, &config) })
 }

@@ -3,6 +3,7 @@
 use crate::table::advice;
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 use dlock_core::{Effect, Error, ErrorKind};
+use dlock_http::causes;
 use std::error::Error as StdError;
 use std::io;
 
@@ -39,6 +40,11 @@ pub(crate) fn is_skewed(code: &str) -> bool {
     )
 }
 
+/// Whether newer credentials may be accepted.
+pub(crate) fn is_rejected_credential(code: &str) -> bool {
+    matches!(code, "ExpiredToken" | "ExpiredTokenException" | "UnrecognizedClientException" | "InvalidClientTokenId")
+}
+
 fn classify(code: &str, status: u16) -> (ErrorKind, Effect) {
     let kind = match code {
         _ if is_throttled(code) => ErrorKind::Unavailable,
@@ -57,7 +63,7 @@ fn classify(code: &str, status: u16) -> (ErrorKind, Effect) {
         _ if is_skewed(code) => ErrorKind::Unauthorized,
         "ValidationException" => ErrorKind::InvalidConfig,
         // After an internal error, the service may have carried out the request.
-        _ if status >= 500 => return (ErrorKind::Unavailable, Effect::Unknown),
+        _ if status >= 500 || status == 408 => return (ErrorKind::Unavailable, Effect::Unknown),
         _ => ErrorKind::Unexpected,
     };
     (kind, Effect::NotApplied)
@@ -68,6 +74,11 @@ pub(crate) fn code<E: ServiceError>(error: &SdkError<E>) -> &str {
         SdkError::ServiceError(error) => error.err().code().unwrap_or_default(),
         _ => "",
     }
+}
+
+/// Whether the service gave no answer, or failed itself.
+pub(crate) fn is_server_failure<E>(error: &SdkError<E>) -> bool {
+    !matches!(error, SdkError::ServiceError(error) if !matches!(error.raw().status().as_u16(), 408 | 500..))
 }
 
 /// Converts an error from the AWS client.
@@ -82,7 +93,11 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
     };
     let message = match (kind, code(&error)) {
         (ErrorKind::Unauthorized, "AccessDeniedException") => {
-            format!("these credentials lack a permission; locks need {} on the table {table}", crate::RIGHTS.join(", "))
+            format!(
+                "these credentials lack a permission; locks need {} on the table {table}, listing needs dynamodb:Scan, a table with \
+                 a KMS key of your own needs kms:Decrypt, and a policy with dynamodb:LeadingKeys needs its prefix= in the URL",
+                crate::RIGHTS.join(", ")
+            )
         }
         (ErrorKind::Unauthorized, code) if is_skewed(code) => {
             "the service refused the signature; check the secret key and this machine's clock".to_owned()
@@ -125,27 +140,15 @@ fn text_of<E: ServiceError>(error: &SdkError<E>) -> String {
 
 /// Returns `Unavailable` if the source of the credentials can't be reached, and `Unauthorized` if there are no credentials.
 fn credentials_error_kind(error: &(dyn StdError + 'static)) -> ErrorKind {
-    use aws_credential_types::provider::error::CredentialsError::{CredentialsNotLoaded, InvalidConfiguration};
-    let mut next = Some(error);
-    while let Some(error) = next {
-        match error.downcast_ref() {
-            Some(CredentialsNotLoaded(_) | InvalidConfiguration(_)) => return ErrorKind::Unauthorized,
-            Some(_) => return ErrorKind::Unavailable,
-            None => next = error.source(),
-        }
-    }
-    ErrorKind::Unauthorized
+    causes(error)
+        .find_map(|cause| cause.downcast_ref())
+        .map_or(ErrorKind::Unauthorized, dlock_credentials::aws::error_kind)
 }
 
 fn is_connection_refused(error: &(dyn StdError + 'static)) -> bool {
-    let mut next = Some(error);
-    while let Some(error) = next {
-        if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
-            return true;
-        }
-        next = error.source();
-    }
-    false
+    causes(error)
+        .filter_map(|cause| cause.downcast_ref::<io::Error>())
+        .any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 pub(crate) fn no_answer(was_sent: bool) -> Error {

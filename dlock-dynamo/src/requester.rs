@@ -1,16 +1,19 @@
 //! [`Requester`]: sends requests, retries throttled requests, and reads the service's clock.
 
 use crate::config::POLLING;
-use crate::error::{ServiceError, code, from_sdk, is_skewed, is_throttled, no_answer};
+use crate::error::{
+    ServiceError, code, from_sdk, is_rejected_credential, is_server_failure, is_skewed, is_throttled, no_answer,
+};
 use aws_sdk_dynamodb::config::interceptors::{
     BeforeDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextRef,
 };
-use aws_sdk_dynamodb::config::{ConfigBag, Intercept, RuntimeComponents};
+use aws_sdk_dynamodb::config::{ConfigBag, Credentials, Intercept, RuntimeComponents};
 use aws_sdk_dynamodb::error::{BoxError, SdkError};
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use aws_smithy_async::time::TimeSource;
 use dlock_core::record::{ClockReading, retry_throttled};
 use dlock_core::{Clock, Moment, Result};
+use dlock_http::{CredentialCache, Pauses};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -23,6 +26,8 @@ pub(crate) struct SigningClock {
     ahead: Arc<AtomicI64>,
 }
 
+/// A pause that the service asks for applies to all requests.
+const TABLE: &str = "table";
 /// Clock differences of less than this many seconds are ignored.
 const SMALLEST_CORRECTION: i64 = 60;
 
@@ -54,8 +59,7 @@ pub(crate) struct Timing(Arc<TimingState>);
 
 #[derive(Debug)]
 struct TimingState {
-    clock: Clock,
-    signing_clock: SigningClock,
+    requester: Requester,
     sent: OnceLock<Moment>,
     reading: OnceLock<ClockReading>,
 }
@@ -71,7 +75,7 @@ impl Intercept for Timing {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        let _ = self.0.sent.set(self.0.clock.now());
+        let _ = self.0.sent.set(self.0.requester.clock.now());
         Ok(())
     }
 
@@ -81,11 +85,14 @@ impl Intercept for Timing {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        let received = self.0.clock.now();
+        let received = self.0.requester.clock.now();
+        if !context.response().status().is_success() {
+            self.0.requester.pauses.note_headers(TABLE, |name| context.response().headers().get(name));
+        }
         let date = context.response().headers().get("date");
         let date = date.and_then(|date| DateTime::from_str(date, DateTimeFormat::HttpDate).ok());
         if let (Some(date), Some(sent)) = (date, self.0.sent.get()) {
-            self.0.signing_clock.correct(date.secs());
+            self.0.requester.signing_clock.correct(date.secs());
             let date = SystemTime::try_from(date).ok();
             if let Some(reading) = date.and_then(|date| POLLING.reading(date, *sent, received)) {
                 let _ = self.0.reading.set(reading);
@@ -117,10 +124,40 @@ impl<T, E: ServiceError> Reply<T, E> {
 #[derive(Clone, Debug)]
 pub(crate) struct Requester {
     pub(crate) clock: Clock,
-    pub(crate) signing_clock: SigningClock,
+    signing_clock: SigningClock,
+    pub(crate) pauses: Arc<Pauses>,
+    /// `None` if the program's own client fetches the credentials.
+    pub(crate) credentials: Option<Arc<CredentialCache<Credentials>>>,
 }
 
 impl Requester {
+    pub(crate) fn new(signing_clock: SigningClock) -> Self {
+        Self { clock: Clock::system(), signing_clock, pauses: Arc::default(), credentials: None }
+    }
+
+    /// Like [`Requester::send`], but also repeats the request after a server error. Use it only for requests that are safe to repeat.
+    pub(crate) async fn repeat<T, E, F>(
+        &self,
+        answer_by: Moment,
+        table: &str,
+        send: impl Fn(Timing) -> F + Send + Sync,
+    ) -> Result<Reply<T, E>>
+    where
+        T: Send,
+        E: ServiceError + Send,
+        F: Future<Output = Result<T, SdkError<E>>> + Send,
+    {
+        let attempt = || async {
+            match self.send(answer_by, &send).await? {
+                Reply { result: Err(error), was_sent, .. } if was_sent && is_server_failure(&error) => {
+                    Err(from_sdk(error, was_sent, table))
+                }
+                reply => Ok(reply),
+            }
+        };
+        self.pauses.repeat(answer_by, attempt).await
+    }
+
     /// Sends a request. Throttled requests are [retried](retry_throttled) until `answer_by`.
     ///
     /// # Cancel safety
@@ -135,10 +172,21 @@ impl Requester {
         E: ServiceError + Send,
         F: Future<Output = Result<T, SdkError<E>>> + Send,
     {
-        let is_throttled = |reply: &Result<Reply<T, E>>| reply.as_ref().is_ok_and(|reply| is_throttled(reply.code()));
+        let is_throttled = |reply: &Result<Reply<T, E>>| {
+            reply.as_ref().is_ok_and(|reply| is_throttled(reply.code())) && self.pauses.end_in_time(answer_by)
+        };
         let signed = || async {
+            self.pauses.wait(TABLE, answer_by).await;
+            if let Some(credentials) = &self.credentials {
+                credentials.get(answer_by).await?;
+            }
             let ahead = self.signing_clock.ahead();
+            let sent = self.clock.now();
             let reply = self.send_once(answer_by, &send).await?;
+            if let Some(credentials) = self.credentials.as_ref().filter(|_| is_rejected_credential(reply.code())) {
+                credentials.replace(sent, answer_by).await?;
+                return self.send_once(answer_by, &send).await;
+            }
             if is_skewed(reply.code()) && self.signing_clock.ahead() != ahead {
                 // The request was signed with the wrong time. The reply contained the correct time, so sign the request again.
                 return self.send_once(answer_by, &send).await;
@@ -158,12 +206,8 @@ impl Requester {
         E: Send,
         F: Future<Output = Result<T, SdkError<E>>> + Send,
     {
-        let timing = Timing(Arc::new(TimingState {
-            clock: self.clock.clone(),
-            signing_clock: self.signing_clock.clone(),
-            sent: OnceLock::new(),
-            reading: OnceLock::new(),
-        }));
+        let timing =
+            Timing(Arc::new(TimingState { requester: self.clone(), sent: OnceLock::new(), reading: OnceLock::new() }));
         // The box keeps this future small, because the AWS client's futures are large.
         let result = self.clock.timeout_at(answer_by, Box::pin(send(timing.clone()))).await;
         let was_sent = timing.0.sent.get().is_some();

@@ -1,12 +1,13 @@
 //! [`DynamoStore`].
 
-use crate::client::client;
+use crate::client::{client, for_locks};
 use crate::config::Settings;
 use crate::item::{Item, KEY, RECORD, VERSION, from_item, key_of, to_item, version_value};
-use crate::requester::{Requester, SigningClock};
+use crate::requester::Requester;
 use crate::table::prepare;
 use async_trait::async_trait;
 use aws_sdk_dynamodb::Client;
+use aws_sdk_dynamodb::config::{ProvideCredentials, SharedCredentialsProvider};
 use aws_sdk_dynamodb::error::SdkError;
 use aws_sdk_dynamodb::operation::put_item::PutItemError;
 use aws_sdk_dynamodb::types::{AttributeValue, ReturnValuesOnConditionCheckFailure};
@@ -41,7 +42,45 @@ impl DynamoStore {
     /// Fails if the URL is invalid or the table does not exist. Also fails if the service rejects the credentials or does not reply within
     /// `op_timeout`. With `create=true`, `connect` creates the table if it is missing, and waits up to a minute for it to become ready.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
-        Ok(Self::open(url, Settings::new(url)?).await?.0)
+        let settings = Settings::new(url)?;
+        Ok(Self::open(client(url, &settings, None).await?, settings).await?.0)
+    }
+
+    /// Like [`DynamoStore::connect`], but with the program's own credentials. A background task asks `provider` five minutes before they
+    /// expire, and after the service has rejected them.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe. If the future is dropped, the service may still create the table.
+    ///
+    /// # Errors
+    /// The same errors as [`DynamoStore::connect`].
+    pub async fn connect_with_credentials(url: &StoreUrl, provider: impl ProvideCredentials + 'static) -> Result<Self> {
+        let settings = Settings::new(url)?;
+        let client = client(url, &settings, Some(SharedCredentialsProvider::new(provider))).await?;
+        Ok(Self::open(client, settings).await?.0)
+    }
+
+    /// Like [`DynamoStore::connect`], but with the configuration of the program's own client, except for its retries and time limits. The URL's
+    /// `region` and `endpoint` override the client's.
+    ///
+    /// The SDK fetches such a client's credentials inside a request. If they expire, prefer [`DynamoStore::connect_with_credentials`], because a
+    /// slow fetch can cost a holder its lock.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe. If the future is dropped, the service may still create the table.
+    ///
+    /// # Errors
+    /// The same errors as [`DynamoStore::connect`].
+    pub async fn connect_with_client(url: &StoreUrl, client: &Client) -> Result<Self> {
+        let settings = Settings::new(url)?;
+        let mut builder = client.config().to_builder();
+        if let Some(region) = &settings.region {
+            builder = builder.region(aws_sdk_dynamodb::config::Region::new(region.clone()));
+        }
+        if let Some(endpoint) = &settings.endpoint {
+            builder = builder.endpoint_url(endpoint);
+        }
+        Ok(Self::open(for_locks(builder, &settings), settings).await?.0)
     }
 
     /// Creates the table named in a `dynamodb://` URL, unless it already exists. Returns the message that `dlock init`
@@ -53,15 +92,14 @@ impl DynamoStore {
     /// # Errors
     /// The same errors as [`DynamoStore::connect`] with `create=true`.
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        let (store, is_new) = Self::open(url, Settings { create: true, ..Settings::new(url)? }).await?;
+        let settings = Settings { create: true, ..Settings::new(url)? };
+        let (store, is_new) = Self::open(client(url, &settings, None).await?, settings).await?;
         let done = if is_new { "created" } else { "found" };
         Ok(format!("{done} the table {}; it is ready", store.0.settings.table))
     }
 
     /// Returns the store, and whether the table is new.
-    async fn open(url: &StoreUrl, settings: Settings) -> Result<(Self, bool)> {
-        let requester = Requester { clock: Clock::system(), signing_clock: SigningClock::default() };
-        let client = client(url, &settings, &requester.signing_clock).await?;
+    async fn open((client, requester): (Client, Requester), settings: Settings) -> Result<(Self, bool)> {
         let is_new = prepare(&client, &requester, &settings).await?;
         Ok((Self(Arc::new(StoreInner { client, requester, settings })), is_new))
     }

@@ -71,7 +71,9 @@ async fn check_replicas(client: &Client, requester: &Requester, settings: &Setti
     }
     let describe = client.describe_table().table_name(&settings.table);
     let answer_by = requester.clock.now() + settings.op_timeout;
-    let reply = requester.send(answer_by, |timing| describe.clone().customize().interceptor(timing).send()).await?;
+    let reply = requester
+        .repeat(answer_by, &settings.table, |timing| describe.clone().customize().interceptor(timing).send())
+        .await?;
     let table = match reply.into_output(&settings.table) {
         Ok((output, _)) => output.table,
         Err(error) if error.is_retryable() => return Err(error),
@@ -97,8 +99,13 @@ async fn probe(
     settings: &Settings,
     answer_by: Moment,
 ) -> Result<Reply<GetItemOutput, GetItemError>> {
-    let get = client.get_item().table_name(&settings.table).key(KEY, AttributeValue::S(NO_LOCK.to_owned()));
-    requester.send(answer_by, |timing| get.clone().consistent_read(true).customize().interceptor(timing).send()).await
+    let key = settings.prefix.as_ref().map_or_else(|| NO_LOCK.to_owned(), |prefix| format!("{prefix}/{NO_LOCK}"));
+    let get = client.get_item().table_name(&settings.table).key(KEY, AttributeValue::S(key));
+    requester
+        .repeat(answer_by, &settings.table, |timing| {
+            get.clone().consistent_read(true).customize().interceptor(timing).send()
+        })
+        .await
 }
 
 fn is_missing(found: &Reply<GetItemOutput, GetItemError>) -> bool {
@@ -119,7 +126,9 @@ async fn create(client: &Client, requester: &Requester, settings: &Settings) -> 
         .billing_mode(BillingMode::PayPerRequest)
         .deletion_protection_enabled(settings.deletion_protection);
     let answer_by = requester.clock.now() + settings.op_timeout;
-    let reply = requester.send(answer_by, |timing| create.clone().customize().interceptor(timing).send()).await?;
+    let reply = requester
+        .repeat(answer_by, &settings.table, |timing| create.clone().customize().interceptor(timing).send())
+        .await?;
     match reply.code() {
         // Another client has just created the table.
         "ResourceInUseException" => Ok(()),
@@ -161,8 +170,7 @@ mod tests {
             let url = format!("dynamodb://key:secret@locks?region=eu-west-1&endpoint=http://{}", proxy.address());
             let url = url.parse().unwrap();
             let settings = super::Settings::new(&url).unwrap();
-            let requester = super::Requester { clock: dlock_core::Clock::system(), signing_clock: Default::default() };
-            let client = crate::client::client(&url, &settings, &requester.signing_clock).await.unwrap();
+            let (client, requester) = crate::client::client(&url, &settings, None).await.unwrap();
             let settings = super::Settings { region: region.map(str::to_owned), ..settings };
             match super::prepare(&client, &requester, &settings).await {
                 Ok(_) => assert!(is_accepted, "{reply:?}"),

@@ -3,6 +3,7 @@
 use crate::{FirestoreBackend, FirestoreStore};
 use dlock_core::record::Polling;
 use dlock_core::{Capabilities, Config, Driver, Error, LockBackend, Result, StoreUrl};
+use dlock_credentials::google::{CredentialsFile, METADATA_HOST};
 use futures_util::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,18 +15,19 @@ pub(crate) struct Settings {
     pub(crate) database: String,
     /// The address of the service, without a path.
     pub(crate) endpoint: String,
-    /// The key file of a service account.
+    /// The path of the credentials file.
     pub(crate) credentials: Option<String>,
     pub(crate) metadata_host: String,
+    /// Whether to leave room for renewals on a service that accepts about one write per second for each document.
+    pub(crate) has_slow_writes: bool,
     pub(crate) polling: Polling,
     pub(crate) op_timeout: Duration,
 }
 
-const PARAMETERS: &[&str] = &["database", "endpoint", "credentials", Polling::PARAMETERS[0], Polling::PARAMETERS[1]];
+const PARAMETERS: &[&str] =
+    &["database", "endpoint", "credentials", "slow_writes", Polling::PARAMETERS[0], Polling::PARAMETERS[1]];
 const DATABASE: &str = "(default)";
 const ENDPOINT: &str = "https://firestore.googleapis.com";
-/// The default host name of Google Cloud's metadata server. `GCE_METADATA_HOST` overrides it.
-const METADATA_HOST: &str = "metadata.google.internal";
 
 /// How far a read's timestamp usually lags behind the service's clock at most. A write's timestamp is exact.
 pub(crate) const READ_AGE: Duration = Duration::from_millis(100);
@@ -39,11 +41,14 @@ pub const FIRESTORE_CAPABILITIES: Capabilities = POLLING.slow_capabilities();
 
 impl Settings {
     pub(crate) fn new(url: &StoreUrl) -> Result<Self> {
-        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        Self::with_environment(url, variable)
+        let mut settings = Self::with_environment(url, dlock_credentials::variable)?;
+        if cfg!(feature = "google-credentials") && settings.credentials.is_none() && !settings.is_emulator() {
+            settings.credentials = CredentialsFile::of_gcloud();
+        }
+        Ok(settings)
     }
 
-    fn with_environment(url: &StoreUrl, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
+    pub(crate) fn with_environment(url: &StoreUrl, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
         let form = "write firestore://project/collection";
         let [project] = url.hosts() else {
             return Err(Error::invalid_config(format!("a Firestore URL names one project; {form}")));
@@ -60,7 +65,8 @@ impl Settings {
                 "a Firestore URL names one collection at the top of the database; {form}"
             )));
         }
-        let emulator = variable("FIRESTORE_EMULATOR_HOST").map(|host| format!("http://{host}"));
+        let emulator =
+            variable("FIRESTORE_EMULATOR_HOST").map(|host| format!("http://{}", host.trim_start_matches("http://")));
         let endpoint = url.param("endpoint").map(str::to_owned).or(emulator).unwrap_or_else(|| ENDPOINT.to_owned());
         if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
             return Err(Error::invalid_config("the parameter endpoint must begin with http:// or https://"));
@@ -74,6 +80,7 @@ impl Settings {
             endpoint: endpoint.trim_end_matches('/').to_owned(),
             credentials: url.param("credentials").map(str::to_owned).or(key_file),
             metadata_host: variable("GCE_METADATA_HOST").unwrap_or_else(|| METADATA_HOST.to_owned()),
+            has_slow_writes: if url.param("slow_writes").is_some() { url.flag("slow_writes")? } else { !is_emulator },
             polling: POLLING.with_url(url)?,
             op_timeout: Config::op_timeout_of(url)?,
         })
@@ -125,6 +132,18 @@ mod tests {
         let url = "firestore://shop/locks?endpoint=http://127.0.0.1:1/&credentials=/other.json";
         let both = settings(url, &environment).unwrap();
         assert_eq!((&*both.endpoint, both.credentials.as_deref()), ("http://127.0.0.1:1", Some("/other.json")));
+    }
+
+    #[test]
+    fn limits_for_slow_writes_can_be_lifted() {
+        for (query, is_slow) in [
+            ("", true),
+            ("slow_writes=false", false),
+            ("endpoint=http://a", false),
+            ("endpoint=http://a&slow_writes=true", true),
+        ] {
+            assert_eq!(settings(&format!("firestore://shop/locks?{query}"), &[]).unwrap().has_slow_writes, is_slow);
+        }
     }
 
     #[test]

@@ -1,16 +1,16 @@
-//! [`Credentials`]: how the client authenticates.
+//! How the client gets its access tokens.
 
 use crate::config::Settings;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use dlock_core::input::{private_key, read_file};
-use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result};
-use dlock_http::http::Request;
-use dlock_http::{AccessToken, Bytes, HttpClient, TokenCache, is_unknown_host};
+use dlock_core::input::private_key;
+use dlock_core::{Clock, Error, ErrorKind, Result};
+use dlock_credentials::google::{CredentialsFile, metadata_tokens};
+use dlock_http::{AccessToken, CredentialCache, Fetched};
 use ring::rand::SystemRandom;
 use ring::signature::{RSA_PKCS1_SHA256, RsaKeyPair};
-use serde::Deserialize;
 use serde_json::json;
+use std::future::ready;
 use std::time::{Duration, SystemTime};
 
 const EMULATOR_TOKEN: &str = "owner";
@@ -18,32 +18,8 @@ const EMULATOR_TOKEN: &str = "owner";
 const AUDIENCE: &str = "https://firestore.googleapis.com/";
 /// The lifetime of the tokens that the client signs. Google accepts a token lifetime of at most one hour.
 const LIFETIME: Duration = Duration::from_secs(3600);
-
-#[derive(Debug)]
-pub(crate) struct Credentials {
-    source: Source,
-    token: TokenCache,
-}
-
-#[derive(Debug)]
-enum Source {
-    Emulator,
-    ServiceAccount(Box<ServiceAccount>),
-    /// The URL at which the metadata server issues tokens.
-    Metadata(String),
-}
-
-#[derive(Deserialize)]
-struct KeyFile {
-    #[serde(rename = "type")]
-    kind: String,
-    #[serde(default)]
-    client_email: String,
-    #[serde(default)]
-    private_key_id: String,
-    #[serde(default)]
-    private_key: String,
-}
+/// A token is dated back by this time, as in Google's library. The service refuses a token from the future.
+const CLOCK_SKEW: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 struct ServiceAccount {
@@ -52,91 +28,45 @@ struct ServiceAccount {
     key: RsaKeyPair,
 }
 
-impl Credentials {
-    pub(crate) fn new(settings: &Settings) -> Result<Self> {
-        let source = if let Some(file) = &settings.credentials {
-            Source::ServiceAccount(Box::new(ServiceAccount::read(file)?))
-        } else if settings.is_emulator() {
-            Source::Emulator
-        } else {
-            let host = &settings.metadata_host;
-            Source::Metadata(format!("http://{host}/computeMetadata/v1/instance/service-accounts/default/token"))
-        };
-        Ok(Self { source, token: TokenCache::default() })
-    }
-
-    pub(crate) async fn token(&self, http: &HttpClient, clock: &Clock, answer_by: Moment) -> Result<String> {
-        let fetch = async {
-            match &self.source {
-                Source::Emulator => Ok(AccessToken::new(EMULATOR_TOKEN.to_owned(), LIFETIME)),
-                Source::ServiceAccount(account) => account.sign_token(SystemTime::now()),
-                Source::Metadata(address) => fetch_token(http, address, answer_by).await,
-            }
-        };
-        // If fetching the token fails, the request never reaches the database.
-        self.token.get(clock, answer_by, fetch).await.map_err(|error| error.with_effect(Effect::NotApplied))
-    }
-
-    /// Removes a token that the service has rejected.
-    pub(crate) fn remove(&self, rejected: &str) {
-        self.token.remove(rejected);
-    }
-}
-
-/// Gets a token from the metadata server.
-async fn fetch_token(http: &HttpClient, address: &str, answer_by: Moment) -> Result<AccessToken> {
-    let missing = |error: Error| {
-        let message = "there are no Google credentials; set GOOGLE_APPLICATION_CREDENTIALS to the key file of a service account, \
-                       or run on Google Cloud with a service account";
-        Error::new(ErrorKind::Unauthorized, message).with_source(error)
+/// Returns the tokens, and the project that pays for the quota if it is not the database's.
+pub(crate) fn find(settings: &Settings) -> Result<(CredentialCache<String>, Option<String>)> {
+    let Some(path) = &settings.credentials else {
+        let emulator = |_| ready(Ok(Fetched::check_after(EMULATOR_TOKEN.to_owned(), LIFETIME)));
+        return Ok(match settings.is_emulator() {
+            true => (CredentialCache::new(Clock::system(), emulator), None),
+            false => (metadata_tokens(settings.metadata_host.clone(), None)?, None),
+        });
     };
-    let unavailable = |error: Error| {
-        let message = "the metadata server of Google Cloud can't issue a token now; try again later";
-        Error::new(ErrorKind::Unavailable, message).with_source(error)
+    let file = CredentialsFile::read(path)?;
+    if file.field("type") != "service_account" {
+        let of_file = Some(file.field("quota_project_id").to_owned()).filter(|project| !project.is_empty());
+        return Ok((file.into_tokens()?, dlock_credentials::variable("GOOGLE_CLOUD_QUOTA_PROJECT").or(of_file)));
+    }
+    ServiceAccount::new(&file)?;
+    let sign = move |_| {
+        // The key may have been rotated.
+        let token = ServiceAccount::new(&file.reread()).and_then(|account| account.sign_token(SystemTime::now()));
+        ready(token.map(Fetched::from))
     };
-    let request = Request::get(address).header("metadata-flavor", "Google").body(Bytes::new());
-    let request =
-        request.map_err(|error| Error::invalid_config("GCE_METADATA_HOST is not a host").with_source(error))?;
-    let reply = http.send(request, answer_by).await.map_err(|error| {
-        // The metadata server's name can be resolved only on Google Cloud. Other errors may be temporary.
-        if is_unknown_host(&error) { missing(error) } else { unavailable(error) }
-    })?;
-    AccessToken::from_reply(&reply).map_err(|error| match error.kind() {
-        ErrorKind::Unavailable => unavailable(error),
-        _ => missing(error),
-    })
+    Ok((CredentialCache::new(Clock::system(), sign), None))
 }
 
 impl ServiceAccount {
-    fn read(path: &str) -> Result<Self> {
-        let text = read_file("the credentials file", path)?;
-        // The errors of the parsers are left out, because they may contain a part of the key.
-        let file: KeyFile = serde_json::from_str(&text).map_err(|error| {
-            Error::invalid_config(format!(
-                "the credentials file {path} is not the key file of a service account (see its line {}); use the JSON file as Google \
-                 issued it",
-                error.line()
-            ))
-        })?;
-        if file.kind != "service_account" {
-            let kind = file.kind;
-            let message =
-                format!("the credentials file {path} has the type {kind:?}; use the key file of a service account");
-            return Err(Error::invalid_config(message));
-        }
+    fn new(file: &CredentialsFile) -> Result<Self> {
+        let path = file.path();
         let unusable = || {
             Error::invalid_config(format!("the credentials file {path} has no usable private key; create a new key"))
         };
-        let der =
-            private_key("the field private_key", &file.private_key).map_err(|error| unusable().with_source(error))?;
+        let der = private_key("the field private_key", file.field("private_key"))
+            .map_err(|error| unusable().with_source(error))?;
         let key =
             RsaKeyPair::from_pkcs8(der.secret_der()).map_err(|error| unusable().with_source(error.to_string()))?;
-        Ok(Self { email: file.client_email, key_id: file.private_key_id, key })
+        Ok(Self { email: file.field("client_email").to_owned(), key_id: file.field("private_key_id").to_owned(), key })
     }
 
     /// Google's services accept tokens that a service account has signed itself.
     fn sign_token(&self, now: SystemTime) -> Result<AccessToken> {
-        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = (now - CLOCK_SKEW).duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let header = json!({ "alg": "RS256", "typ": "JWT", "kid": self.key_id });
         let claims = json!({
             "iss": self.email,
@@ -151,7 +81,7 @@ impl ServiceAccount {
         self.key
             .sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), signed.as_bytes(), &mut signature)
             .map_err(|_| Error::new(ErrorKind::Unexpected, "the service account's key can't sign a token"))?;
-        Ok(AccessToken::new(format!("{signed}.{}", encode(&signature)), LIFETIME))
+        Ok(AccessToken::new(format!("{signed}.{}", encode(&signature)), LIFETIME - CLOCK_SKEW))
     }
 }
 
@@ -164,14 +94,18 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    fn credentials(parameters: &str, metadata_host: &str) -> Result<Credentials> {
-        let settings = Settings::new(&format!("firestore://shop/locks?{parameters}").parse().unwrap()).unwrap();
-        Credentials::new(&Settings { metadata_host: metadata_host.to_owned(), ..settings })
+    fn credentials(parameters: &str, metadata_host: &str) -> Result<CredentialCache<String>> {
+        let url = format!("firestore://shop/locks?{parameters}").parse().unwrap();
+        let settings = Settings::with_environment(&url, |_| None).unwrap();
+        Ok(find(&Settings { metadata_host: metadata_host.to_owned(), ..settings })?.0)
     }
 
-    async fn token(credentials: &Credentials) -> Result<String> {
-        let clock = Clock::system();
-        credentials.token(&HttpClient::new(None).unwrap(), &clock, clock.now() + Duration::from_secs(10)).await
+    async fn token(credentials: &CredentialCache<String>) -> Result<String> {
+        credentials.get(Clock::system().now() + Duration::from_secs(10)).await
+    }
+
+    fn read_account(path: &str) -> ServiceAccount {
+        ServiceAccount::new(&CredentialsFile::read(path).unwrap()).unwrap()
     }
 
     fn key_file(folder: &std::path::Path, kind: &str) -> String {
@@ -193,12 +127,21 @@ mod tests {
 
         let (signed, signature) = token.rsplit_once('.').unwrap();
         let decode = |part| BASE64_URL_SAFE_NO_PAD.decode(part).unwrap();
-        let Source::ServiceAccount(account) = &credentials.source else { panic!("{credentials:?}") };
+        let account = read_account(&path);
         let public = UnparsedPublicKey::new(&RSA_PKCS1_2048_8192_SHA256, account.key.public().as_ref());
         public.verify(signed.as_bytes(), &decode(signature)).unwrap();
         let claims: Value = serde_json::from_slice(&decode(signed.split_once('.').unwrap().1)).unwrap();
         assert_eq!((claims["iss"].as_str(), claims["aud"].as_str()), (Some("a@shop"), Some(AUDIENCE)));
         assert_eq!(claims["exp"].as_u64().unwrap() - claims["iat"].as_u64().unwrap(), 3600);
+        let issued = SystemTime::UNIX_EPOCH + Duration::from_secs(claims["iat"].as_u64().unwrap());
+        assert!(issued.elapsed().unwrap() >= CLOCK_SKEW);
+
+        let mut file: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        file["private_key_id"] = "rotated".into();
+        std::fs::write(&path, file.to_string()).unwrap();
+        let next = credentials.replace(Clock::system().now(), dlock_core::Moment::MAX).await.unwrap();
+        let header = BASE64_URL_SAFE_NO_PAD.decode(next.split('.').next().unwrap()).unwrap();
+        assert!(String::from_utf8(header).unwrap().contains("rotated"));
     }
 
     #[test]
@@ -206,7 +149,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = key_file(folder.path(), "service_account");
         let file: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
-        let public_key = || ServiceAccount::read(&path).unwrap().key.public().as_ref().to_vec();
+        let public_key = || read_account(&path).key.public().as_ref().to_vec();
         let clean = public_key();
         for form in dlock_fixtures::saved_forms(&format!("{file:#}\n")) {
             std::fs::write(&path, form).unwrap();

@@ -3,6 +3,8 @@
 use dlock_core::{Effect, Error, ErrorKind};
 use dlock_http::Reply;
 use serde::Deserialize;
+use serde_json::Value;
+use std::time::Duration;
 
 /// An error returned by the service. With some of these errors, the request may still have taken effect.
 #[derive(Debug)]
@@ -11,6 +13,8 @@ pub(crate) struct Refusal {
     /// The name of the error, such as `NOT_FOUND`. Empty if the reply comes from a proxy.
     status: String,
     message: String,
+    /// How long the service asks the client to wait before it retries.
+    pub(crate) pause: Option<Duration>,
 }
 
 #[derive(Deserialize)]
@@ -22,6 +26,8 @@ struct Body {
 struct Status {
     status: String,
     message: String,
+    #[serde(default)]
+    details: Vec<Value>,
 }
 
 impl Refusal {
@@ -31,8 +37,17 @@ impl Refusal {
         // this list.
         let body = serde_json::from_slice::<[Body; 1]>(&reply.body).map(|[body]| body);
         match body.or_else(|_| serde_json::from_slice::<Body>(&reply.body)) {
-            Ok(Body { error: Status { status, message } }) => Self { code, status, message },
-            Err(_) => Self { code, status: String::new(), message: format!("HTTP status {code}") },
+            Ok(Body { error: Status { status, message, details } }) => {
+                let seconds =
+                    details.iter().find_map(|detail| detail["retryDelay"].as_str()?.strip_suffix('s')?.parse().ok());
+                Self {
+                    code,
+                    status,
+                    message,
+                    pause: seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()),
+                }
+            }
+            Err(_) => Self { code, status: String::new(), message: format!("HTTP status {code}"), pause: None },
         }
     }
 
@@ -72,11 +87,14 @@ impl Refusal {
             _ if self.is_throttled() => {
                 "the service throttles the lock's document or the project; use fewer clients per lock, or check the quota"
             }
+            ("PERMISSION_DENIED", _) if self.message.contains("serviceusage.services.use") => {
+                "these credentials may not use their quota project; grant roles/serviceusage.serviceUsageConsumer on it"
+            }
             ("PERMISSION_DENIED", _) => {
-                "these credentials may not use the database; locks need the role roles/datastore.user"
+                "these credentials may not use the database; locks need the role roles/datastore.user, or roles/datastore.viewer to list them"
             }
             (_, ErrorKind::Unauthorized) => {
-                "the service refused the credentials; check the service account's key and this machine's clock"
+                "the service refused the credentials; check the credentials file and this machine's clock"
             }
             (_, ErrorKind::InvalidConfig) => {
                 "the database does not exist, or is not in native mode; create it with: gcloud firestore databases create \
@@ -117,7 +135,7 @@ mod tests {
             (400, "FAILED_PRECONDITION", ErrorKind::InvalidConfig, Effect::NotApplied),
             (418, "SOMETHING_ELSE", ErrorKind::Unexpected, Effect::NotApplied),
         ] {
-            let refusal = Refusal { code, status: status.to_owned(), message: String::new() };
+            let refusal = Refusal { code, status: status.to_owned(), message: String::new(), pause: None };
             assert_eq!(refusal.classify(), (kind, effect), "{code} {status}");
             assert_eq!(refusal.into_error().kind(), kind);
         }

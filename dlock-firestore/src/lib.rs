@@ -8,4 +8,5 @@ mod error;
 mod store;
 
 pub use config::{FIRESTORE_CAPABILITIES, driver};
+pub use dlock_http::AccessToken;
 pub use store::{FirestoreBackend, FirestoreStore};

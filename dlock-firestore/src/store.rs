@@ -8,11 +8,13 @@ use async_trait::async_trait;
 use dlock_core::record::{
     Change, ClockReading, Connect, MAX_QUEUE, Polling, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
 };
-use dlock_core::{Capabilities, Clock, Error, ErrorKind, HolderId, LockKey, Moment, Result, StoreUrl};
+use dlock_core::{Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result, StoreUrl};
+use dlock_http::{AccessToken, CredentialCache};
 use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use serde_json::json;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Locks in Firestore.
@@ -26,6 +28,8 @@ pub struct FirestoreStore(Arc<StoreInner>);
 struct StoreInner {
     service: Service,
     settings: Settings,
+    /// Whether the service has shown that it checks the conditions of writes.
+    is_checked: AtomicBool,
 }
 
 const PAGE: usize = 300;
@@ -43,10 +47,39 @@ impl FirestoreStore {
     /// Fails if the URL is invalid or the database does not exist. Also fails if the service rejects the credentials or does not reply
     /// within `op_timeout`.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
+        Self::open(url, None).await
+    }
+
+    /// Like [`FirestoreStore::connect`], but with the program's own OAuth 2.0 access tokens. A background task calls `fetch` before the last
+    /// token expires, and after the service has rejected it. `fetch` must not block, and reports a failure that may pass as
+    /// [`ErrorKind::Unavailable`].
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The errors of [`FirestoreStore::connect`] and of `fetch`.
+    pub async fn connect_with_tokens<F>(url: &StoreUrl, fetch: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
+    where
+        F: Future<Output = Result<AccessToken>> + Send + 'static,
+    {
+        Self::open(url, Some(CredentialCache::new(Clock::system(), move |_| fetch().ok_into()))).await
+    }
+
+    async fn open(url: &StoreUrl, tokens: Option<CredentialCache<String>>) -> Result<Self> {
         let settings = Settings::new(url)?;
-        let store = Self(Arc::new(StoreInner { service: Service::new(&settings)?, settings }));
-        store.check_conditions().await?;
-        Ok(store)
+        let service = Service::new(&settings, tokens)?;
+        let store = Self(Arc::new(StoreInner { service, settings, is_checked: AtomicBool::new(false) }));
+        store.0.service.tokens.get(store.default_answer_by()).await?;
+        let answer_by = store.default_answer_by();
+        // This read fails if the database is missing. Writes return the same error for a missing database and a missing document.
+        let name = store.probe_name();
+        store.0.service.pauses.repeat(answer_by, || store.get(&name, answer_by)).await?;
+        match store.check_once(answer_by).await {
+            // A client that may only read can list locks. Each of its writes tries the check again.
+            Err(error) if error.kind() != ErrorKind::Unauthorized => Err(error),
+            _ => Ok(store),
+        }
     }
 
     /// Checks that the collection named in a `firestore://` URL can store locks. Returns a message for `dlock init`.
@@ -58,19 +91,28 @@ impl FirestoreStore {
     /// The errors of [`FirestoreStore::connect`].
     pub async fn init(url: &StoreUrl) -> Result<String> {
         let store = Self::connect(url).await?;
+        store.check_once(store.default_answer_by()).await?;
         let Settings { collection, project, .. } = &store.0.settings;
         Ok(format!("the collection {collection} of the project {project} is ready"))
     }
 
+    /// Each client writes to one of 256 documents, chosen at random, because many clients may start at the same time.
+    fn probe_name(&self) -> String {
+        self.name(&format!("{PROBE} {:02x}", dlock_core::backend::random_id() % 256))
+    }
+
+    async fn check_once(&self, answer_by: Moment) -> Result<()> {
+        if !self.0.is_checked.load(Ordering::Relaxed) {
+            let checked = self.0.service.pauses.repeat(answer_by, || self.check_conditions(answer_by)).await;
+            checked.map_err(|error| error.with_effect(Effect::NotApplied))?;
+            self.0.is_checked.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
     /// Checks that the service refuses writes whose conditions are not met. Otherwise, two clients could hold the same lock.
-    ///
-    /// Each client writes to one of 256 documents, chosen at random. Many clients may start at the same time, and the service
-    /// accepts only about one write per second for each document.
-    async fn check_conditions(&self) -> Result<()> {
-        let name = self.name(&format!("{PROBE} {:02x}", dlock_core::backend::random_id() % 256));
-        let answer_by = self.default_answer_by();
-        // This read fails if the database is missing. Writes return the same error for a missing database and a missing document.
-        self.get(&name, answer_by).await?;
+    async fn check_conditions(&self, answer_by: Moment) -> Result<()> {
+        let name = self.probe_name();
         let creates_twice =
             self.accepts_write(&name, None, answer_by).await? && self.accepts_write(&name, None, answer_by).await?;
         if creates_twice || self.accepts_write(&name, Some(NO_VERSION), answer_by).await? {
@@ -111,7 +153,12 @@ impl FirestoreStore {
     /// Returns one page of documents in the order of their ids. The page starts at `id`, or after `id` if `is_included` is
     /// `false`.
     async fn page(&self, (id, is_included): (&str, bool)) -> Result<Answer<Vec<Listed>>> {
-        let mut query = json!({ "from": [{ "collectionId": self.0.settings.collection }], "limit": PAGE });
+        let mut query = json!({
+            "from": [{ "collectionId": self.0.settings.collection }],
+            // The Enterprise edition sorts only on request.
+            "orderBy": [{ "field": { "fieldPath": "__name__" }, "direction": "ASCENDING" }],
+            "limit": PAGE,
+        });
         if !id.is_empty() {
             query["where"] = json!({ "fieldFilter": {
                 "field": { "fieldPath": "__name__" },
@@ -144,12 +191,11 @@ impl RecordStore for FirestoreStore {
 
     fn capabilities(&self) -> Capabilities {
         let Settings { polling, .. } = &self.0.settings;
-        if self.0.settings.is_emulator() { polling.capabilities() } else { polling.slow_capabilities() }
+        if self.0.settings.has_slow_writes { polling.slow_capabilities() } else { polling.capabilities() }
     }
 
-    /// The service accepts only about one write per second for each document, but an emulator accepts more.
     fn max_queue(&self) -> usize {
-        if self.0.settings.is_emulator() { MAX_QUEUE } else { Polling::SLOW_MAX_QUEUE }
+        if self.0.settings.has_slow_writes { Polling::SLOW_MAX_QUEUE } else { MAX_QUEUE }
     }
 
     fn clock(&self) -> Clock {
@@ -172,6 +218,7 @@ impl RecordStore for FirestoreStore {
     }
 
     async fn swap(&self, change: &Change<String>) -> Result<SwapOutcome<String>> {
+        self.check_once(change.answer_by).await?;
         let name = self.name(&id_of(&change.key));
         let id = dlock_core::backend::random_id();
         let sent = self.0.service.clock.now();

@@ -1,6 +1,7 @@
 //! [`Pauses`]: follows a service's advice on when to retry.
 
-use dlock_core::{Clock, Effect, Moment, Result, backoff, locked};
+use dlock_core::backend::retry_connect;
+use dlock_core::{Clock, Effect, Error, Moment, Result, locked};
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
@@ -57,24 +58,24 @@ impl Pauses {
     ///
     /// # Errors
     /// The last error of `check`.
-    pub async fn repeat<T, F>(&self, answer_by: Moment, mut check: impl FnMut() -> F) -> Result<T>
+    pub async fn repeat<T, F>(&self, answer_by: Moment, mut check: impl FnMut() -> F + Send) -> Result<T>
     where
-        F: Future<Output = Result<T>>,
+        T: Send,
+        F: Future<Output = Result<T>> + Send,
     {
-        let last_try = self.last_try(answer_by);
-        let mut pauses = backoff();
-        loop {
-            let error = match check().await {
-                Err(error) if error.is_retryable() && error.effect() == Effect::Unknown => error,
-                result => return result,
-            };
-            let next_try = self.last_end().max(self.clock.now() + pauses.next().unwrap_or_default());
-            if next_try >= last_try {
-                return Err(error);
+        let mut is_first = true;
+        let attempt = || {
+            let start = if std::mem::take(&mut is_first) { self.clock.now() } else { self.last_end() };
+            let checking = check();
+            async move {
+                self.clock.sleep_until(start).await;
+                match checking.await {
+                    Err(error) if self.end_in_time(answer_by) => Err(error),
+                    result => Ok(result),
+                }
             }
-            tracing::debug!(error = error.chain(), "the store failed while connecting; trying again");
-            self.clock.sleep_until(next_try).await;
-        }
+        };
+        retry_connect(&self.clock, answer_by, |error: &Error| error.effect() == Effect::Unknown, attempt).await?
     }
 
     fn last_end(&self) -> Moment {

@@ -1,58 +1,177 @@
 //! Azure Blob Storage.
 
-use crate::bucket::{OpenedBucket, invalid, no_credentials, no_retries, uri};
-use crate::config::Settings;
-use crate::credentials::Credentials;
-use crate::requester::Connector;
-use dlock_core::{Error, ErrorKind, Result, StoreUrl};
+use crate::bucket::{OpenedBucket, invalid, no_retries, uri};
+use crate::config::{Settings, is_true};
+use crate::connector::Connector;
+use crate::credentials::Login;
+use async_trait::async_trait;
+use dlock_core::{Error, Result, StoreUrl};
+use dlock_credentials::azure::ConnectionString;
+use dlock_credentials::variable;
 use http::Method;
 use http::header::{CONTENT_LENGTH, HeaderValue};
-use object_store::azure::{AzureAccessKey, AzureAuthorizer, AzureConfigKey, AzureCredential, MicrosoftAzureBuilder};
+use object_store::azure::AzureConfigKey as Key;
+use object_store::azure::{
+    AzureAccessKey, AzureAuthorizer, AzureCredential, AzureCredentialProvider, MicrosoftAzureBuilder as Builder,
+};
 use object_store::client::HttpRequest;
 use object_store::{CredentialProvider, StaticCredentialProvider};
 use std::sync::Arc;
 
-pub(crate) async fn open(url: &StoreUrl, settings: &Settings, connector: Connector) -> Result<OpenedBucket> {
-    let mut builder = MicrosoftAzureBuilder::from_env();
+/// Azurite's account, with its published key.
+const EMULATOR: &str = "AccountName=devstoreaccount1;BlobEndpoint=http://127.0.0.1:10000/devstoreaccount1;\
+    AccountKey=Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
+const CONNECTION_STRING: &str = "AZURE_STORAGE_CONNECTION_STRING";
+
+pub(crate) async fn open(
+    url: &StoreUrl,
+    settings: &Settings,
+    connector: Connector,
+    mut given: Option<AzureCredentialProvider>,
+) -> Result<OpenedBucket> {
+    let mut builder = Builder::from_env();
     // `object_store` does not read these environment variables of the Azure CLI.
-    for (name, key) in
-        [("AZURE_STORAGE_ACCOUNT", AzureConfigKey::AccountName), ("AZURE_STORAGE_KEY", AzureConfigKey::AccessKey)]
-    {
-        if let (None, Ok(value)) = (builder.get_config_value(&key), std::env::var(name)) {
-            builder = builder.with_config(key, value);
-        }
+    for (name, key) in [
+        ("AZURE_STORAGE_ACCOUNT", Key::AccountName),
+        ("AZURE_STORAGE_KEY", Key::AccessKey),
+        ("AZURE_STORAGE_SERVICE_ENDPOINT", Key::Endpoint),
+    ] {
+        builder = with_default(builder, key, variable(name).as_deref());
     }
     if let Some(account) = settings.account.as_deref().or(url.username()) {
         builder = builder.with_account(account);
     }
-    if let Some(key) = url.password() {
-        let credential =
-            AzureCredential::AccessKey(AzureAccessKey::try_new(key).map_err(|error| invalid(error.into()))?);
-        builder = builder.with_credentials(Arc::new(StaticCredentialProvider::new(credential)));
-    }
-    let Some(account) = builder.get_config_value(&AzureConfigKey::AccountName) else {
-        let message = "there is no storage account; add account=NAME to the URL, or set AZURE_STORAGE_ACCOUNT";
-        return Err(Error::new(ErrorKind::InvalidConfig, message));
-    };
     if let Some(endpoint) = &settings.endpoint {
         builder = builder.with_endpoint(endpoint.clone());
     }
-    let endpoint = builder.get_config_value(&AzureConfigKey::Endpoint);
+    if let (None, Some(key)) = (&given, url.password()) {
+        let key = AzureAccessKey::try_new(key).map_err(|error| invalid(error.into()))?;
+        given = Some(Arc::new(StaticCredentialProvider::new(AzureCredential::AccessKey(key))));
+    }
+    if let Some(text) = variable(CONNECTION_STRING) {
+        match ConnectionString::parse(CONNECTION_STRING, &text) {
+            Ok(connection) => builder = with_connection_string(builder, connection)?,
+            Err(error) if given.is_none() && !has_login(&builder) => return Err(error),
+            Err(_) => {}
+        }
+    }
+    let account = builder.get_config_value(&Key::AccountName).ok_or_else(|| {
+        Error::invalid_config("there is no storage account; add account=NAME to the URL, or set AZURE_STORAGE_ACCOUNT")
+    })?;
+    let endpoint = builder.get_config_value(&Key::Endpoint);
     let endpoint = endpoint.unwrap_or_else(|| format!("https://{account}.blob.core.windows.net"));
-    let clock = connector.clock.clone();
     let builder = builder.with_container_name(&settings.bucket).with_retry(no_retries()).with_http_connector(connector);
-    let create = {
-        let builder = builder.clone();
-        move || Ok(builder.clone().build()?.credentials().clone())
-    };
-    let credentials = Credentials::new(clock, create).map_err(invalid)?;
-    let bucket = builder.with_credentials(credentials.clone()).build().map_err(invalid)?;
-    let advice = "set AZURE_STORAGE_KEY, or AZURE_USE_AZURE_CLI=true after `az login`";
-    let credential = credentials.get_credential().await.map_err(|error| no_credentials(error, advice))?;
+    let login = given.map_or_else(|| standard_login(builder.clone()), |given| Ok(Login::from_provider(given)))?;
+    let bucket = builder.with_credentials(login.provider.clone()).build().map_err(invalid)?;
+    let credential = login.first(settings.op_timeout).await?;
     let mut creation = HttpRequest::new(String::new().into());
     *creation.method_mut() = Method::PUT;
     *creation.uri_mut() = uri(&format!("{}/{}?restype=container", endpoint.trim_end_matches('/'), settings.bucket))?;
     creation.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     AzureAuthorizer::new(&credential, &account).try_authorize(&mut creation).map_err(invalid)?;
-    Ok(OpenedBucket { bucket: Arc::new(bucket), credentials, creation })
+    Ok(OpenedBucket { bucket: Arc::new(bucket), credentials: login.renewable, creation, plain_creation: None })
+}
+
+fn with_default(builder: Builder, key: Key, value: Option<&str>) -> Builder {
+    match (builder.get_config_value(&key), value) {
+        (None, Some(value)) => builder.with_config(key, value),
+        _ => builder,
+    }
+}
+
+/// Fills in what the URL and the other variables leave open. A connection string of another account is ignored, because it would select other
+/// locks.
+fn with_connection_string(mut builder: Builder, mut connection: ConnectionString) -> Result<Builder> {
+    if connection.get("UseDevelopmentStorage").is_some_and(is_true) {
+        connection = ConnectionString::parse(CONNECTION_STRING, EMULATOR)?;
+    }
+    let account = connection.get("AccountName").or(connection.account_in("BlobEndpoint"));
+    builder = with_default(builder, Key::AccountName, account);
+    let Some(account) = account.filter(|_| builder.get_config_value(&Key::AccountName).as_deref() == account) else {
+        return Ok(builder);
+    };
+    let scheme = connection.get("DefaultEndpointsProtocol").unwrap_or("https");
+    let usual = format!("{scheme}://{account}.blob.{}", connection.get("EndpointSuffix").unwrap_or("core.windows.net"));
+    builder = with_default(builder, Key::Endpoint, connection.get("BlobEndpoint").or(Some(&usual)));
+    if !has_login(&builder) {
+        builder = with_default(builder, Key::AccessKey, connection.get("AccountKey"));
+        builder = with_default(builder, Key::SasKey, connection.get("SharedAccessSignature"));
+    }
+    Ok(builder)
+}
+
+fn is_on(builder: &Builder, key: Key) -> bool {
+    builder.get_config_value(&key).is_some_and(|value| is_true(&value))
+}
+
+/// Whether the variables select one of the ways to log in that `object_store` has.
+fn has_login(builder: &Builder) -> bool {
+    let has = |key| builder.get_config_value(&key).is_some();
+    let secrets = [Key::Token, Key::AccessKey, Key::SasKey, Key::FabricSessionToken];
+    let identities = [Key::ObjectId, Key::MsiResourceId, Key::MsiEndpoint, Key::CredentialType];
+    secrets.into_iter().chain(identities).any(has)
+        || (has(Key::ClientId) && has(Key::AuthorityId) && (has(Key::ClientSecret) || has(Key::FederatedTokenFile)))
+        || [Key::UseAzureCli, Key::UseEmulator, Key::SkipSignature].into_iter().any(|key| is_on(builder, key))
+}
+
+fn standard_login(builder: Builder) -> Result<Login<AzureCredential>> {
+    #[cfg(feature = "azure-credentials")]
+    if !has_login(&builder) {
+        let advice = "set AZURE_STORAGE_KEY or AZURE_STORAGE_CONNECTION_STRING";
+        let client_id = builder.get_config_value(&Key::ClientId);
+        let tokens = dlock_credentials::azure::tokens("https://storage.azure.com/.default", client_id, advice)?;
+        return Ok(Login::new(tokens, |token| Arc::new(AzureCredential::BearerToken(token))));
+    }
+    let uses_cli = is_on(&builder, Key::UseAzureCli)
+        || builder.get_config_value(&Key::CredentialType).as_deref() == Some("azure_cli");
+    let advice = "set AZURE_STORAGE_KEY, or AZURE_USE_AZURE_CLI=true after `az login`";
+    Ok(Login::from_providers(advice, move || {
+        let provider = builder.clone().build()?.credentials().clone();
+        Ok(if uses_cli { Arc::new(OnOwnThread(provider)) } else { provider })
+    }))
+}
+
+/// Asks a provider that blocks while `az` runs. A runtime that shuts down would wait for `spawn_blocking`, so this needs a thread of its own.
+#[derive(Debug)]
+struct OnOwnThread(AzureCredentialProvider);
+
+#[async_trait]
+impl CredentialProvider for OnOwnThread {
+    type Credential = AzureCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AzureCredential>> {
+        let failed = |source| object_store::Error::Generic { store: "MicrosoftAzure", source };
+        let provider = self.0.clone();
+        let runtime = tokio::runtime::Handle::current();
+        let (answer, answered) = tokio::sync::oneshot::channel();
+        let thread = std::thread::Builder::new().name("dlock-az".to_owned());
+        thread
+            .spawn(move || drop(answer.send(runtime.block_on(provider.get_credential()))))
+            .map_err(|error| failed(error.into()))?;
+        answered.await.map_err(|error| failed(error.into()))?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_string_fills_in_only_its_own_account() {
+        let china =
+            "DefaultEndpointsProtocol=https;AccountName=shop;AccountKey=a2V5==;EndpointSuffix=core.chinacloudapi.cn";
+        let signed = "'blobendpoint=https://shop.blob.core.windows.net/;SharedAccessSignature=sv=1&sig=a%3D'\n";
+        for (account, text, expected) in [
+            (None, china, "shop https://shop.blob.core.chinacloudapi.cn a2V5== -"),
+            (Some("shop"), signed, "shop https://shop.blob.core.windows.net/ - sv=1&sig=a%3D"),
+            (Some("other"), china, "other - - -"),
+            (None, "UseDevelopmentStorage=true", "devstoreaccount1 http://127.0.0.1:10000/devstoreaccount1 Eby8"),
+        ] {
+            let builder = with_default(Builder::new(), Key::AccountName, account);
+            let builder = with_connection_string(builder, ConnectionString::parse("", text).unwrap()).unwrap();
+            let found = [Key::AccountName, Key::Endpoint, Key::AccessKey, Key::SasKey]
+                .map(|key| builder.get_config_value(&key).unwrap_or_else(|| "-".to_owned()));
+            assert!(found.join(" ").starts_with(expected), "{found:?}");
+        }
+    }
 }

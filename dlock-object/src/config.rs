@@ -26,16 +26,21 @@ pub(crate) struct Settings {
     pub(crate) region: Option<String>,
     #[cfg_attr(not(feature = "azure"), allow(dead_code, reason = "only Azure has accounts"))]
     pub(crate) account: Option<String>,
+    #[cfg_attr(not(feature = "gcs"), allow(dead_code, reason = "only Google has locations"))]
+    pub(crate) location: Option<String>,
+    /// The client's prefix for all keys. A policy may allow only objects that begin with it.
+    pub(crate) prefix: Option<String>,
     pub(crate) endpoint: Option<String>,
+    /// Whether neither the store nor an identity service needs TLS.
+    pub(crate) is_without_tls: bool,
     /// The CA certificate in PEM format.
     pub(crate) authority: Option<String>,
-    /// The file that `authority` was read from, for error messages.
-    pub(crate) authority_file: Option<String>,
     pub(crate) polling: Polling,
     pub(crate) op_timeout: Duration,
 }
 
-const PARAMETERS: &[&str] = &["region", "account", "endpoint", "ca", "create", "poll", "clock_margin", "slow_writes"];
+const PARAMETERS: &[&str] =
+    &["region", "account", "location", "endpoint", "ca", "create", "poll", "clock_margin", "slow_writes"];
 
 /// The default folder, used if the URL names only a bucket. Listing the whole bucket could be slow.
 const DEFAULT_FOLDER: &str = "locks";
@@ -51,18 +56,24 @@ pub(crate) const POLLING: Polling = Polling {
 /// The capabilities of this backend with the default settings.
 pub const OBJECT_CAPABILITIES: Capabilities = POLLING.capabilities();
 
+/// Reads a switch as `object_store` does.
+#[cfg(any(feature = "s3", feature = "azure"))]
+pub(crate) fn is_true(value: &str) -> bool {
+    ["1", "true", "on", "yes", "y"].contains(&&*value.to_ascii_lowercase())
+}
+
 impl Settings {
     pub(crate) fn new(url: &StoreUrl) -> Result<Self> {
         let url = &driver().translate(url)?;
         let scheme = url.scheme();
         let (provider, own_parameter) = match scheme {
-            "s3" => (Provider::S3, Some("region")),
-            "gs" => (Provider::Gcs, None),
-            "az" => (Provider::Azure, Some("account")),
+            "s3" => (Provider::S3, "region"),
+            "gs" => (Provider::Gcs, "location"),
+            "az" => (Provider::Azure, "account"),
             _ => return Err(Error::invalid_config(format!("{scheme} is not an object store; use s3, gs or az"))),
         };
-        for name in ["region", "account"] {
-            if url.param(name).is_some() && own_parameter != Some(name) {
+        for name in ["region", "account", "location"] {
+            if url.param(name).is_some() && own_parameter != name {
                 return Err(Error::invalid_config(format!("{scheme} URLs have no parameter {name:?}; remove it")));
             }
         }
@@ -89,15 +100,19 @@ impl Settings {
         if url.param("ca").is_some() && endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://")) {
             return Err(Error::invalid_config("the parameter ca is for TLS; write an endpoint with https://"));
         }
+        let is_plain = endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
+        let aws_bundle = dlock_credentials::variable("AWS_CA_BUNDLE").filter(|_| provider == Provider::S3);
         Ok(Self {
             provider,
             bucket: bucket.name.clone(),
             folder: folder.to_owned(),
             region: url.param("region").map(str::to_owned),
             account: url.param("account").map(str::to_owned),
+            location: url.param("location").map(str::to_owned),
+            prefix: url.param("prefix").filter(|prefix| !prefix.is_empty()).map(str::to_owned),
             endpoint,
-            authority: TlsOptions::from_files(url.param("ca"), None, None)?.ca_pem(),
-            authority_file: url.param("ca").map(str::to_owned),
+            is_without_tls: is_plain && (url.password().is_some() || provider == Provider::Gcs),
+            authority: TlsOptions::from_files(url.param("ca").or(aws_bundle.as_deref()), None, None)?.ca_pem(),
             polling: POLLING.with_url(url)?,
             op_timeout: Config::op_timeout_of(url)?,
         })

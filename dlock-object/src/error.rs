@@ -1,7 +1,8 @@
 //! Converts the service's errors to [`Error`]s.
 
+use crate::config::Provider;
 use dlock_core::{Effect, Error, ErrorKind};
-use std::error::Error as StdError;
+use dlock_credentials::text_of;
 
 /// An error reply from the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,6 +13,8 @@ pub(crate) struct Refusal {
     /// The service's explanation. Empty if the reply has none.
     message: String,
 }
+
+const DENIED: &str = "denies access; check the credentials, which need";
 
 impl Refusal {
     /// All supported services reply with XML.
@@ -30,6 +33,11 @@ impl Refusal {
             || self.status == 503
                 && (self.code.starts_with("SlowDown")
                     || matches!(&*self.code, "ServerBusy" | "TooManyRequests" | "RequestLimitExceeded"))
+    }
+
+    /// Whether the service did not carry out the request, and may accept it after a pause.
+    pub(crate) fn is_worth_repeating(&self) -> bool {
+        self.is_throttled() || self.code == "RequestTimeout"
     }
 
     /// Whether a conditional write failed because of a conflict with another client's write. That write may be earlier or concurrent.
@@ -53,7 +61,8 @@ impl Refusal {
 
     /// Whether the service rejected the credentials. If so, a retry with new credentials may succeed.
     pub(crate) fn is_rejected_credential(&self) -> bool {
-        self.status == 401 || matches!(&*self.code, "ExpiredToken" | "InvalidToken" | "InvalidAccessKeyId")
+        self.status == 401
+            || matches!(&*self.code, "ExpiredToken" | "InvalidToken" | "InvalidAccessKeyId" | "TokenRefreshRequired")
     }
 
     pub(crate) fn is_existing_bucket(&self) -> bool {
@@ -78,11 +87,9 @@ impl Refusal {
             _ if self.is_bad_signature() => {
                 (ErrorKind::Unauthorized, "refused the signature; check the credentials and this machine's clock")
             }
-            (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken") => (
-                ErrorKind::Unauthorized,
-                "denies access; check the credentials, which need the rights to read, write and list objects (in S3: s3:GetObject, \
-                 s3:PutObject and s3:ListBucket)",
-            ),
+            (401 | 403, _) | (_, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired") => {
+                (ErrorKind::Unauthorized, DENIED)
+            }
             // A redirect without an error code may come from a proxy, for example during maintenance.
             (300..400, "") | (400, "RequestTimeout") => {
                 (ErrorKind::Unavailable, "can't serve requests now; try again later")
@@ -108,36 +115,29 @@ pub(crate) fn from_store(
     refusal: Option<&Refusal>,
     was_sent: bool,
     bucket_description: &str,
+    provider: Provider,
 ) -> Error {
     let (kind, effect, advice) = match refusal {
         Some(refusal) => refusal.classify(),
         None if was_sent => (ErrorKind::Unavailable, Effect::Unknown, "did not answer; check the network"),
-        None => (
-            ErrorKind::Unavailable,
-            Effect::NotApplied,
-            "can't be reached, or there are no new credentials; check the network and the endpoint",
-        ),
+        None => (ErrorKind::Unavailable, Effect::NotApplied, "can't be reached; check the network and the endpoint"),
     };
     // Don't show the whole reply, because S3 repeats the client's session token in some errors.
     let details = match refusal.filter(|refusal| !refusal.code.is_empty()) {
         Some(Refusal { status, code, message }) => format!("status {status}, {code}: {message}"),
         None => text_of(&error),
     };
-    Error::new(kind, format!("{bucket_description} {advice}")).with_effect(effect).with_source(details)
-}
-
-/// Joins the messages of an error and its sources, without repetitions.
-pub(crate) fn text_of(error: &(dyn StdError + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(source) = next {
-        let added = source.to_string();
-        if !text.contains(&added) {
-            text = format!("{text}: {added}");
+    let rights = match provider {
+        _ if advice != DENIED => "",
+        Provider::S3 => {
+            " s3:GetObject, s3:PutObject and s3:ListBucket, and for a bucket with a KMS key also kms:GenerateDataKey and kms:Decrypt"
         }
-        next = source.source();
-    }
-    text
+        Provider::Gcs => " the role roles/storage.objectUser, because replacing an object takes storage.objects.delete",
+        Provider::Azure => {
+            " the role Storage Blob Data Contributor, or a SAS with the permissions read, create, write and list"
+        }
+    };
+    Error::new(kind, format!("{bucket_description} {advice}{rights}")).with_effect(effect).with_source(details)
 }
 
 pub(crate) fn no_answer(was_sent: bool) -> Error {
@@ -186,7 +186,8 @@ mod tests {
         let body =
             "<Error><Code>ExpiredToken</Code><Message>It has expired.</Message><Token-0>hunter2</Token-0></Error>";
         let error = object_store::Error::Generic { store: "S3", source: body.into() };
-        let text = from_store(error, Some(&Refusal::new(400, body.as_bytes())), true, "the bucket").chain();
+        let text =
+            from_store(error, Some(&Refusal::new(400, body.as_bytes())), true, "the bucket", Provider::S3).chain();
         assert!(text.ends_with("status 400, ExpiredToken: It has expired.") && !text.contains("hunter2"), "{text}");
     }
 

@@ -7,19 +7,7 @@ use rustls::pki_types::pem::PemObject;
 use serde_json::Value;
 use std::path::Path;
 
-pub(crate) fn check() -> Result<()> {
-    for name in ["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT", "GOOGLE_SERVICE_ACCOUNT_PATH"] {
-        if let Ok(path) = std::env::var(name) {
-            check_file(&format!("the {name} file"), &path)?;
-        }
-    }
-    match std::env::var("GOOGLE_SERVICE_ACCOUNT_KEY") {
-        Ok(text) => check_text("GOOGLE_SERVICE_ACCOUNT_KEY", &text),
-        Err(_) => Ok(()),
-    }
-}
-
-fn check_file(what: &str, path: &str) -> Result<()> {
+pub(crate) fn check_file(what: &str, path: &str) -> Result<()> {
     let file = describe(what, path);
     // A pipe can be read only once, and `object_store` reports a missing file by its name.
     if path.is_empty() || (file != what && !Path::new(path).is_file()) {
@@ -34,7 +22,7 @@ fn check_file(what: &str, path: &str) -> Result<()> {
     check_text(&file, &text)
 }
 
-fn check_text(what: &str, text: &str) -> Result<()> {
+pub(crate) fn check_text(what: &str, text: &str) -> Result<()> {
     let problem = match serde_json::from_str::<Value>(text) {
         Ok(Value::Object(fields)) => match fields.get("private_key").and_then(Value::as_str) {
             Some(key) if PrivateKeyDer::from_pem_slice(key.as_bytes()).is_err() => {

@@ -2,6 +2,7 @@
 
 mod bucket;
 mod config;
+mod connector;
 mod credentials;
 mod error;
 mod object;
@@ -9,8 +10,6 @@ mod probe;
 mod requester;
 mod store;
 
-#[cfg(all(feature = "s3", feature = "aws-config"))]
-mod aws_credentials;
 #[cfg(feature = "azure")]
 mod azure;
 #[cfg(feature = "gcs")]
@@ -21,4 +20,6 @@ mod google_key;
 mod s3;
 
 pub use config::{OBJECT_CAPABILITIES, driver};
+pub use credentials::ObjectCredentials;
+pub use object_store;
 pub use store::{ObjectBackend, ObjectRecordStore};

@@ -5,8 +5,8 @@ use crate::bucket::Bucket;
 use crate::config::Settings;
 use crate::error::Refusal;
 use crate::requester::Requester;
-use dlock_core::{Error, ErrorKind, Moment, Result};
-use futures_util::future::try_join;
+use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
+use futures_util::future::join;
 use object_store::path::Path;
 use object_store::{GetOptions, PutMode, PutOptions, UpdateVersion};
 
@@ -17,16 +17,36 @@ fn wrong_version() -> UpdateVersion {
     UpdateVersion { e_tag: Some("\"00000000000000000000000000000000\"".to_owned()), version: Some("1".to_owned()) }
 }
 
-/// Returns a path that no lock uses. Lock objects never have such a name, because a leading `+` in a key is escaped.
+/// Returns a path under the client's prefix that no lock uses. Lock objects never have such a name, because a `+` in a key is escaped.
 fn path(settings: &Settings, name: &str) -> Result<Path> {
-    Path::parse(format!("{}/+{name}", settings.folder))
+    let prefix = settings.prefix.as_ref().and_then(|prefix| LockKey::new(format!("{prefix}/")).ok());
+    let start = prefix.map_or_else(
+        || format!("{}/", settings.folder),
+        |prefix| crate::object::path_of(&settings.folder, &prefix).to_string(),
+    );
+    Path::parse(format!("{start}+{name}"))
         .map_err(|error| Error::new(ErrorKind::InvalidConfig, "the URL's folder is not valid").with_source(error))
 }
 
-pub(crate) async fn probe(bucket: &dyn Bucket, requester: &Requester, settings: &Settings) -> Result<()> {
+/// Returns `false` if the client may only read. Such a client can list locks, and must call [`probe_writes`] before each write.
+pub(crate) async fn probe(bucket: &dyn Bucket, requester: &Requester, settings: &Settings) -> Result<bool> {
     let answer_by = requester.clock.now() + settings.op_timeout;
-    let rights = check_rights(bucket, requester, settings, answer_by);
-    try_join(rights, check_conditions(bucket, requester, settings, answer_by)).await.map(drop)
+    let reads = requester.connector.pauses.repeat(answer_by, || check_rights(bucket, requester, settings, answer_by));
+    match join(reads, probe_writes(bucket, requester, settings, answer_by)).await {
+        (Ok(()), Err(error)) if error.kind() == ErrorKind::Unauthorized => Ok(false),
+        (reads, writes) => reads.and(writes).map(|()| true),
+    }
+}
+
+pub(crate) async fn probe_writes(
+    bucket: &dyn Bucket,
+    requester: &Requester,
+    settings: &Settings,
+    answer_by: Moment,
+) -> Result<()> {
+    let checked =
+        requester.connector.pauses.repeat(answer_by, || check_conditions(bucket, requester, settings, answer_by));
+    Box::pin(checked).await.map_err(|error| error.with_effect(Effect::NotApplied))
 }
 
 /// Reads an object that does not exist. The store denies access if the client lacks permission to list objects.

@@ -1,10 +1,12 @@
 //! [`ObjectRecordStore`].
 
-use crate::bucket::{Bucket, create, http_client, open};
+use crate::bucket::{Bucket, create, open};
 use crate::config::Settings;
+use crate::connector::Connector;
+use crate::credentials::ObjectCredentials;
 use crate::error::Refusal;
 use crate::object::{content, key_of, path_of};
-use crate::probe::probe;
+use crate::probe::{probe, probe_writes};
 use crate::requester::Requester;
 use async_trait::async_trait;
 use dlock_core::record::{Change, Connect, MAX_QUEUE, Polling, RecordBackend, RecordStore, Snapshot, SwapOutcome};
@@ -15,6 +17,7 @@ use object_store::list::{PaginatedListOptions, PaginatedListResult};
 use object_store::{Attribute, Attributes, GetOptions, PutMode, PutOptions, UpdateVersion};
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Locks in an object store.
@@ -31,6 +34,8 @@ struct StoreInner {
     bucket_description: String,
     /// Whether the service accepts only one write per second for each object.
     has_slow_writes: bool,
+    /// Whether the service has shown that it checks the conditions of writes.
+    is_checked: AtomicBool,
 }
 
 impl fmt::Debug for StoreInner {
@@ -56,7 +61,18 @@ impl ObjectRecordStore {
     /// Fails if the URL is wrong, if there are no credentials, if the store does not reply within `op_timeout`, or if the bucket
     /// does not exist. If the store does not support conditional writes, the error is [`ErrorKind::Unsupported`].
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
-        Ok(Self::open(url, url.flag("create")?).await?.0)
+        Ok(Self::open(url, None, url.flag("create")?).await?.0)
+    }
+
+    /// Like [`ObjectRecordStore::connect`], but with the program's own credentials.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The same errors as [`ObjectRecordStore::connect`]. Also fails if `credentials` are for another cloud than the URL.
+    pub async fn connect_with_credentials(url: &StoreUrl, credentials: ObjectCredentials) -> Result<Self> {
+        Ok(Self::open(url, Some(credentials), url.flag("create")?).await?.0)
     }
 
     /// Creates the bucket named in the URL if it does not exist. Returns a message for `dlock init`.
@@ -67,29 +83,42 @@ impl ObjectRecordStore {
     /// # Errors
     /// The same errors as [`ObjectRecordStore::connect`] with `create=true`.
     pub async fn init(url: &StoreUrl) -> Result<String> {
-        let (store, is_new) = Self::open(url, true).await?;
+        let (store, is_new) = Self::open(url, None, true).await?;
+        store.check_once(store.default_answer_by()).await?;
         let done = if is_new { "created" } else { "found" };
         Ok(format!("{done} {}; it honours conditional writes and is ready", store.0.bucket_description))
     }
 
     /// Returns the store, and whether the bucket is new.
-    async fn open(url: &StoreUrl, may_create: bool) -> Result<(Self, bool)> {
+    async fn open(url: &StoreUrl, given: Option<ObjectCredentials>, may_create: bool) -> Result<(Self, bool)> {
         let settings = Settings::new(url)?;
-        let mut requester = Requester::new(http_client(&settings)?);
-        let opened = open(url, &settings, &requester).await?;
-        requester.credentials = Some(opened.credentials);
+        let connector = Connector::new(&settings)?;
+        let opened = Box::pin(open(url, &settings, connector.clone(), given)).await?;
+        let credentials = opened.credentials.clone();
+        let requester = Requester { clock: Clock::default(), connector, credentials, provider: settings.provider };
         let mut is_new = false;
-        match probe(&*opened.bucket, &requester, &settings).await {
+        let is_checked = match probe(&*opened.bucket, &requester, &settings).await {
             Err(error) if may_create && error.kind() == ErrorKind::InvalidConfig => {
-                is_new = create(&opened.creation, &settings, &requester).await?;
-                probe(&*opened.bucket, &requester, &settings).await?;
+                is_new = create(&opened, &settings, &requester).await?;
+                probe(&*opened.bucket, &requester, &settings).await?
             }
             result => result?,
-        }
+        };
+        let is_checked = AtomicBool::new(is_checked);
         let bucket_description = settings.bucket_description();
         let has_slow_writes = url.flag("slow_writes")? || opened.creation.uri().host().is_some_and(has_slow_writes);
-        let shared = StoreInner { bucket: opened.bucket, requester, settings, bucket_description, has_slow_writes };
+        let shared =
+            StoreInner { bucket: opened.bucket, requester, settings, bucket_description, has_slow_writes, is_checked };
         Ok((Self(Arc::new(shared)), is_new))
+    }
+
+    async fn check_once(&self, answer_by: Moment) -> Result<()> {
+        let this = &*self.0;
+        if !this.is_checked.load(Ordering::Relaxed) {
+            probe_writes(&*this.bucket, &this.requester, &this.settings, answer_by).await?;
+            this.is_checked.store(true, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     fn default_answer_by(&self) -> Moment {
@@ -158,6 +187,7 @@ impl RecordStore for ObjectRecordStore {
     }
 
     async fn swap(&self, change: &Change<UpdateVersion>) -> Result<SwapOutcome<UpdateVersion>> {
+        self.check_once(change.answer_by).await?;
         let this = &*self.0;
         let path = path_of(&this.settings.folder, &change.key);
         let content = content(&change.key, &change.next);

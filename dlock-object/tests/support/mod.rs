@@ -10,6 +10,8 @@ use object_store::{ObjectStore, parse_url_opts};
 
 /// Creates an `object_store` client for the bucket in a dlock URL.
 pub(crate) fn raw(url: &StoreUrl) -> Box<dyn ObjectStore> {
+    // The HTTP client of `object_store` needs a default cryptography provider.
+    let _ = rustls::crypto::ring::default_provider().install_default();
     let cloud = match url.scheme() {
         "s3" => "AWS_",
         "gs" => "GOOGLE_",

@@ -6,6 +6,9 @@ use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
 use std::process::Command;
 
+/// Some features of these packages need a newer version of Rust than the package itself.
+const WITH_NEWER_FEATURES: [&str; 5] = ["dlocks", "dlock-cli", "dlock-credentials", "dlock-firestore", "dlock-cosmos"];
+
 /// Checks that no dependency needs a newer version of Rust than the package that uses it. This function reads only manifests.
 pub(crate) fn check_dependencies() -> TaskResult {
     let metadata = metadata(&["--all-features"])?;
@@ -15,7 +18,8 @@ pub(crate) fn check_dependencies() -> TaskResult {
     let nodes = metadata["resolve"]["nodes"].as_array().into_iter().flatten();
     let nodes: HashMap<&str, &Value> = nodes.filter_map(|node| Some((node["id"].as_str()?, node))).collect();
     let mut problems = Vec::new();
-    for package in published()? {
+    // The clouds' libraries need a newer Rust. Without its features, `dlock-credentials` has only the dependencies of `dlock-http`.
+    for package in published()?.into_iter().filter(|package| package.name != "dlock-credentials") {
         let mut pending = vec![package.id.as_str()];
         let mut seen = pending.clone();
         while let Some(id) = pending.pop() {
@@ -53,8 +57,7 @@ pub(crate) fn compile() -> TaskResult {
         for package in packages {
             let mut check = Command::new("rustup");
             check.args(["run", &version, "cargo", "check", "--target-dir", "target/minimum-rust", "-p", &package]);
-            // Some features of these two packages need a newer version of Rust.
-            if !["dlocks", "dlock-cli"].contains(&package.as_str()) {
+            if !WITH_NEWER_FEATURES.contains(&package.as_str()) {
                 check.arg("--all-features");
             }
             run(check.current_dir(root()))?;
