@@ -34,6 +34,22 @@ pub(crate) fn is_from_server(error: &Error) -> bool {
     std::error::Error::source(error).is_some_and(|source| source.is::<ServerError>())
 }
 
+/// Names the address from `CONSUL_HTTP_ADDR` in the error of a first connection. `dlock-core` knows only the hosts of a URL.
+pub(crate) fn with_address(error: Error, address: &str) -> Error {
+    let chain = error.chain();
+    let message = if chain.contains("InvalidContentType") {
+        format!("the port of {address} has no TLS; write http:// in CONSUL_HTTP_ADDR, and unset CONSUL_HTTP_SSL")
+    } else if chain.contains("HTTP request to an HTTPS server") {
+        format!("the port of {address} speaks TLS; write https:// in CONSUL_HTTP_ADDR")
+    } else if error.is_retryable() {
+        let message = format!("the server {address} in CONSUL_HTTP_ADDR can't be used");
+        return Error::new(error.kind(), message).with_effect(error.effect()).with_source(error);
+    } else {
+        return error;
+    };
+    Error::invalid_config(message).with_effect(Effect::NotApplied)
+}
+
 /// The error for a status 404 that Consul did not send. A proxy may send it while Consul restarts.
 pub(crate) fn not_from_consul() -> Error {
     let message =
@@ -118,6 +134,14 @@ fn classify(status: u16, text: &str, scope: &Scope) -> (ErrorKind, Effect, Strin
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_names_the_address_of_the_environment() {
+        for (cause, kind) in [("InvalidContentType", ErrorKind::InvalidConfig), ("refused", ErrorKind::Unavailable)] {
+            let error = with_address(Error::new(ErrorKind::Unavailable, "failed").with_source(cause), "https://h:8500");
+            assert!(error.kind() == kind && error.to_string().contains("https://h:8500"), "{error}");
+        }
+    }
 
     #[test]
     fn each_reply_has_its_kind_and_effect() {

@@ -2,7 +2,7 @@
 
 use crate::config::{SHORTEST_TTL, Settings};
 use crate::consul_lock;
-use crate::error::{from_reply, is_from_server};
+use crate::error::{from_reply, is_from_server, with_address};
 use crate::queues::Queues;
 use crate::session::ConsulSession;
 use async_trait::async_trait;
@@ -165,7 +165,11 @@ impl SessionStore for ConsulStore {
         }
         // A token that may only read, or that is limited to some of the locks, may read this key too.
         let mark = queues.names.mark("connect");
-        retry_connect(&clock, answer_by, is_from_server, || queues.client.check(&mark, answer_by)).await?;
+        let checked = retry_connect(&clock, answer_by, is_from_server, || queues.client.check(&mark, answer_by)).await;
+        checked.map_err(|error| match settings.servers.first().filter(|_| url.hosts().is_empty()) {
+            Some(address) => with_address(error, address),
+            None => error,
+        })?;
         Ok(Self { queues, capabilities, blocking_queries: Arc::new(Semaphore::new(MOST_QUERIES)) })
     }
 

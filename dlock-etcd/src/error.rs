@@ -118,6 +118,10 @@ fn is_untrusted_certificate(error: &(dyn StdError + 'static)) -> bool {
     error.to_string().contains("invalid peer certificate")
 }
 
+fn is_connect(error: &(dyn StdError + 'static)) -> bool {
+    matches!(error.to_string().as_str(), "tcp connect error" | "dns error")
+}
+
 fn is_never_sent(error: &(dyn StdError + 'static)) -> bool {
     is_refused(error) || is_untrusted_certificate(error)
 }
@@ -157,7 +161,13 @@ pub(crate) fn from_etcd(error: EtcdError) -> Error {
         ErrorKind::Unavailable => "the server did not answer, or can't serve requests now",
         _ => "the server answered with an error",
     };
-    Error::new(kind, message).with_effect(effect).with_source(error)
+    // The driver prints its cause as a debug dump. If no connection was opened, the innermost cause says it all.
+    let innermost = std::iter::successors(source, |&cause| cause.source()).last().map(ToString::to_string);
+    let converted = Error::new(kind, message).with_effect(effect);
+    match innermost.filter(|_| has_cause(source, is_refused) || has_cause(source, is_connect)) {
+        Some(cause) => converted.with_source(cause),
+        None => converted.with_source(error),
+    }
 }
 
 #[cfg(test)]

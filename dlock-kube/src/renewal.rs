@@ -94,21 +94,20 @@ impl Renewal {
         Self { issuer: Arc::new(issuer), state: watch::Sender::new(state), run: Mutex::default() }
     }
 
-    /// Gets the first credentials. Only this run may read the terminal, which later belongs to the program. A plugin that fails
-    /// without a terminal is run again until `retry_until`, because the service behind it may not be up yet.
+    /// Gets the first credentials. Only this run may read the terminal, which later belongs to the program. If a plugin fails without a
+    /// terminal, it runs once more after a pause, because the service behind it may not be up yet.
     pub(crate) async fn log_in(&self, clock: &Clock, retry_until: Moment) -> Result<()> {
-        let is_interactive = matches!(&*self.issuer, Issuer::Plugin(plugin) if plugin.may_ask_user());
-        while self.state.borrow().current.is_none() {
-            match self.issuer.issue(clock, is_interactive).await {
-                Ok(login) => self.state.send_modify(|state| state.finish(Ok(login), clock.now())),
-                Err(error)
-                    if !is_interactive && crate::program::has_failed(&error) && clock.now() + PAUSE < retry_until =>
-                {
-                    clock.sleep(PAUSE).await;
-                }
-                Err(error) => return Err(error),
-            }
+        if self.state.borrow().current.is_some() {
+            return Ok(());
         }
+        let is_interactive = matches!(&*self.issuer, Issuer::Plugin(plugin) if plugin.may_ask_user());
+        let mut issued = self.issuer.issue(clock, is_interactive).await;
+        if !is_interactive && issued.as_ref().is_err_and(crate::program::has_failed) {
+            clock.sleep((retry_until.since(clock.now()) / 2).min(2 * PAUSE)).await;
+            issued = self.issuer.issue(clock, false).await;
+        }
+        let login = issued?;
+        self.state.send_modify(|state| state.finish(Ok(login), clock.now()));
         Ok(())
     }
 
