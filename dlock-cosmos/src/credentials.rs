@@ -78,6 +78,10 @@ impl Credentials {
             })?;
             return Ok(Self::Key(hmac::Key::new(hmac::HMAC_SHA256, &secret)));
         }
+        if application[2].is_some() && application.contains(&None) {
+            let message = "AZURE_CLIENT_SECRET is set without AZURE_TENANT_ID or AZURE_CLIENT_ID; set all three";
+            return Err(Error::new(ErrorKind::Unauthorized, message));
+        }
         let [Some(tenant), Some(client), Some(secret)] = application else {
             #[cfg(feature = "azure-credentials")]
             return dlock_credentials::azure::tokens(SCOPE, variable("AZURE_CLIENT_ID"), ADVICE).map(Self::Application);
@@ -219,6 +223,7 @@ mod tests {
                 assert!(error.to_string().contains("AZURE_COSMOS_KEY"), "{error}");
             }
         }
+        assert!(credentials(plain, &APPLICATION[1..]).unwrap_err().to_string().contains("without AZURE_TENANT_ID"));
         assert_eq!(credentials("cosmos://:key@shop/jobs/locks", &[]).unwrap_err().kind(), ErrorKind::InvalidConfig);
     }
 

@@ -73,7 +73,8 @@ pub(crate) fn refusal(reply: &Reply, settings: &Settings) -> Error {
         }
         Status::Unauthorized => {
             let message = "the service refused the credentials; check the key, the account's firewall, this machine's clock, and that \
-                           the identity has the role Cosmos DB Built-in Data Contributor (az cosmosdb sql role assignment create)";
+                           the identity has the role Cosmos DB Built-in Data Contributor (az cosmosdb sql role assignment create); \
+                           only a key can create the container";
             (ErrorKind::Unauthorized, message.to_owned())
         }
         Status::Behind | Status::Moved | Status::Unavailable => {

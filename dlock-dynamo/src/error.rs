@@ -81,8 +81,34 @@ pub(crate) fn is_server_failure<E>(error: &SdkError<E>) -> bool {
     !matches!(error, SdkError::ServiceError(error) if !matches!(error.raw().status().as_u16(), 408 | 500..))
 }
 
+/// Recognises a request that a proxy did not let through. The SDK reports a failed tunnel only as text.
+fn from_proxy<E: ServiceError>(error: &SdkError<E>) -> Option<Error> {
+    let text = text_of(error);
+    let status = error.raw_response().map(|reply| reply.status().as_u16());
+    let is_tunnel = matches!(error, SdkError::DispatchFailure(_)) && text.contains("tunnel error");
+    let (kind, message) = if status == Some(407) || (is_tunnel && text.contains("proxy authorization required")) {
+        (ErrorKind::Unauthorized, "the proxy refused the login; write its URL as http://user:password@host:port")
+    } else if status == Some(403) && code(error).is_empty() {
+        (
+            ErrorKind::Unauthorized,
+            "a proxy or a firewall refused the request; allow the service there, or add it to NO_PROXY",
+        )
+    } else if is_tunnel {
+        (
+            ErrorKind::Unavailable,
+            "could not connect through the proxy; check HTTPS_PROXY, or add the service to NO_PROXY",
+        )
+    } else {
+        return None;
+    };
+    Some(Error::new(kind, message).with_source(status.map_or(text, |status| format!("HTTP status {status}"))))
+}
+
 /// Converts an error from the AWS client.
 pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, table: &str) -> Error {
+    if let Some(refusal) = from_proxy(&error) {
+        return refusal;
+    }
     let (kind, effect) = match &error {
         SdkError::ServiceError(service) => classify(code(&error), service.raw().status().as_u16()),
         SdkError::ConstructionFailure(_) => (ErrorKind::Unexpected, Effect::NotApplied),
@@ -113,6 +139,9 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
         (ErrorKind::InvalidConfig, _) => format!("the table does not have the expected keys; {}", advice(table)),
         (ErrorKind::Unavailable, code) if is_throttled(code) => {
             format!("the service throttles the table {table}; give the table on-demand capacity or more write units")
+        }
+        (ErrorKind::Unavailable, _) if is_connection_refused(&error) => {
+            "the service did not answer; check the endpoint, and the proxy if HTTP_PROXY is set".to_owned()
         }
         (ErrorKind::Unavailable, _) => "the service did not answer, or can't serve requests now".to_owned(),
         _ => "the service answered with an error".to_owned(),

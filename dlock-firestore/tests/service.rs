@@ -67,7 +67,9 @@ impl Service {
     async fn query(&self, op: &str, id: &str, limit: u32) -> Vec<String> {
         let value = json!({ "referenceValue": self.name(id) });
         let filter = json!({ "fieldFilter": { "field": { "fieldPath": "__name__" }, "op": op, "value": value } });
-        let query = json!({ "from": [{ "collectionId": self.collection }], "where": filter, "limit": limit });
+        let order = json!([{ "field": { "fieldPath": "__name__" }, "direction": "ASCENDING" }]);
+        let from = json!([{ "collectionId": self.collection }]);
+        let query = json!({ "from": from, "where": filter, "orderBy": order, "limit": limit });
         let (status, answer) = self.database.call("runQuery", &json!({ "structuredQuery": query })).await;
         assert_eq!(status, 200, "{answer}");
         assert!(answer[0]["readTime"].is_string(), "even an empty result has a time: {answer}");

@@ -126,3 +126,15 @@ fn init_sends_the_region_or_the_location() {
         assert!(store.front.take_requests().iter().any(|request| request.text().contains(sent)), "{cloud:?}");
     }
 }
+
+#[test]
+fn dynamodb_reports_a_proxy_that_refuses_the_request() {
+    for (scheme, status) in [("http", 407), ("http", 403), ("https", 407)] {
+        let proxy = HttpProxy::start(0);
+        proxy.refuse(move |_| Some((status, "<html>".to_owned())));
+        let mut client = Client::new(&Cloud::Dynamo.url(&format!("{scheme}://store.invalid")));
+        client.env("AWS_ACCESS_KEY_ID", "a").env("AWS_SECRET_ACCESS_KEY", "b");
+        let error = client.env("ALL_PROXY", format!("http://{}", proxy.address())).lock_and_release().unwrap_err();
+        assert!(error.starts_with("Unauthorized") && error.contains("proxy"), "{scheme} {status}: {error}");
+    }
+}

@@ -40,6 +40,12 @@ fn from_provider(error: &CredentialsError) -> Error {
     } else {
         "can't fetch the credentials now; try again later, or run `aws login` or `aws sso login` if your session has expired"
     };
+    let message = match crate::variable("AWS_PROFILE").filter(|_| kind == ErrorKind::Unauthorized) {
+        Some(profile) => format!(
+            "the AWS profile {profile:?} does not exist or has no credentials; run `aws login`, or correct AWS_PROFILE"
+        ),
+        None => message.to_owned(),
+    };
     Error::new(kind, message).with_source(crate::text_of(error))
 }
 
