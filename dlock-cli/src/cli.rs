@@ -148,7 +148,7 @@ pub(crate) struct MoveArgs {
     /// Make the switch to the new store's fencing tokens; run this between the two rollouts
     #[arg(long)]
     pub(crate) switch: bool,
-    /// With --switch: don't look for locks that are held only in the old store
+    /// With --switch: don't look for locks that are held only in the old store, and allow a second token_offset
     #[arg(long, requires = "switch")]
     pub(crate) force: bool,
     /// Print JSON with the URL of each step

@@ -82,8 +82,10 @@ Steps:
 Exit status:
   0   done
   69  a store is down
-  75  locks are held only in the old store; the message says what to do
-  78  a store can't be used, or both URLs lead to the same locks";
+  75  locks are held only in the old store; the switch may have been made, but
+      don't begin the last step until --switch exits with 0
+  78  a store can't be used, both URLs lead to the same locks, or the old store
+      was switched with another token_offset";
 
 pub(crate) const EXPORTER: &str = "\
 Examples:

@@ -12,6 +12,7 @@ mod signals;
 mod store;
 #[cfg(unix)]
 mod supervisor;
+mod switches;
 mod text;
 mod usage;
 

@@ -2,7 +2,7 @@
 
 use crate::cli::StoreArgs;
 use crate::exit::{CONFIG, Failure, USAGE};
-use crate::{store, text};
+use crate::{store, switches, text};
 use dlocks::{Config, Diagnosis, Locks, Severity, StoreUrl};
 use futures_util::StreamExt;
 use std::process::ExitCode;
@@ -73,6 +73,19 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
     let server = version.as_deref().unwrap_or(locks.backend().name());
     examination.diagnosis.ok("connection", format!("connected to {server}"));
     examination.diagnosis.version = version;
+    if locked.is_ok() && url.stores_of_move().is_none() {
+        let stored = switches::stored(&**locks.backend(), limit / 2).await;
+        let own = switches::offset_of(url);
+        if let Some(offset) = stored.iter().map(|switch| switch.new).max()
+            && stored.iter().all(|switch| switch.new != own)
+        {
+            let message = format!(
+                "locks have moved from or to this store with token_offset={offset}, which this URL lacks, so resources may refuse its \
+                 tokens; if your program took part, use the URL of the move's last step"
+            );
+            examination.diagnosis.warn("move", message);
+        }
+    }
     match locked {
         Err(failure) => examination.fail("lock", failure),
         // A listing reads many keys, so in a large store it may take long.

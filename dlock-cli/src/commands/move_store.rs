@@ -2,7 +2,7 @@
 
 use crate::cli::{MoveArgs, StoreArgs};
 use crate::exit::{CONFIG, Failure, HELD_BY_OTHERS, LOST, USAGE, print_message};
-use crate::{store, text};
+use crate::{store, switches, text};
 use dlocks::{HolderInfo, LockGuard, LockInfo, Severity, StoreMove, StoreUrl, Switch};
 use std::process::ExitCode;
 
@@ -43,6 +43,27 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
         let separator = if new.shown.contains('?') { '&' } else { '?' };
         new.shown = format!("{}{separator}token_offset={}", new.shown, plan.token_offset());
     }
+    let others = other_switches(&old.url, plan.token_offset()).await?;
+    if !others.is_empty() && !plan.is_switched().await? {
+        let message = format!(
+            "the old store has already been switched with token_offset={}; if that was this move, put that number into the new URL, \
+             because clients with another number would get smaller tokens",
+            others.join(" and token_offset=")
+        );
+        if args.switch && !args.force {
+            let _ = plan.backend().close().await;
+            return Err(Failure::new(
+                CONFIG,
+                format!("{message}; for the separate move of another program, add --force"),
+            ));
+        }
+        print_message(&format!("warning: {message}"));
+    }
+    if !has_offset {
+        print_message(
+            "this token_offset is new, and each run chooses another; if clients already have a move: URL, pass that URL instead",
+        );
+    }
     let done = match args.switch {
         true => switch(&plan, store, &args, [&old, &new]).await,
         false => check(&plan, &args, [&old, &new]).await,
@@ -50,6 +71,19 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
     // The command holds no lock any more, so a failure here changes nothing.
     let _ = plan.backend().close().await;
     done.map(|()| ExitCode::SUCCESS)
+}
+
+/// The offsets with which other moves from the old URL have been switched.
+async fn other_switches(old: &StoreUrl, own: u64) -> Result<Vec<String>, Failure> {
+    let backend = dlocks::registry().connect_backend(old).await?;
+    let found = switches::stored(&*backend, dlocks::Config::op_timeout_of(old)?).await;
+    let _ = backend.close().await;
+    let from = switches::offset_of(old);
+    Ok(found
+        .iter()
+        .filter(|switch| switch.old == from && switch.new != own)
+        .map(|switch| switch.new.to_string())
+        .collect())
 }
 
 /// The command line has no key or TTL, so only a URL can be wrong.
@@ -99,7 +133,7 @@ async fn check(plan: &StoreMove, args: &MoveArgs, [old, new]: [&Named; 2]) -> Re
     let state = if is_switched {
         "The switch has been made. When step 2 succeeds, continue with step 3."
     } else {
-        "The switch is not made yet."
+        "The switch for this token_offset is not made yet."
     };
     let secrets = if both.contains(HIDDEN) { "\nIn each URL, put back what *** hides.\n" } else { "" };
     let stores = diagnosis.version.unwrap_or_default();
@@ -150,8 +184,8 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
         locks.retain(|lock| lock.holders.iter().any(is_running));
         if !locks.is_empty() {
             let message = format!(
-                "the switch was not made, because these locks are held only in the old store; finish step 1, or if they don't move, add \
-                 --prefix or --force{}",
+                "the switch was not made, because these locks are held only in the old store; finish step 1, or if their clients never get \
+                 this token_offset, add --prefix or --force{}",
                 describe(&locks)
             );
             return Err(Failure::new(HELD_BY_OTHERS, message));
@@ -168,7 +202,10 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
         (true, _) if args.json => print_json(plan, stores, true)?,
         (true, _) => {
             let url = text::printable(&quoted(&stores[1].shown));
-            text::print(&format!("The switch is made. Now roll out this URL:\n\n     DLOCK_URL={url}\n"))?;
+            text::print(&format!(
+                "The switch is made for all clients that have this token_offset. Check that yours do, and then roll out this URL:\n\n     \
+                 DLOCK_URL={url}\n"
+            ))?;
         }
         (false, Switch::Held(_)) => print_message(&wait),
         (false, _) => return Err(Failure::new(HELD_BY_OTHERS, wait)),

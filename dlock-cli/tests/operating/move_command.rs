@@ -152,3 +152,28 @@ fn command_holds_the_switch_if_neither_store_can_keep_it() {
     rustix::process::kill_process(rustix::process::Pid::from_child(&switch), rustix::process::Signal::TERM).unwrap();
     assert!(switch.wait().unwrap().success());
 }
+
+#[test]
+fn second_or_missing_offset_is_noticed() {
+    let (old, new) = (TestStore::local(), TestStore::local());
+    let first = Steps::of(&old.url, &new.url);
+    let second = Steps::of(&old.url, &new.url);
+    succeeds(&first.switch());
+    let offset = first.new.rsplit_once('?').unwrap().1;
+    assert!(fails(78, &second.switch()).contains(offset));
+    assert!(fails(0, &["move", &old.url, &new.url]).contains(offset));
+    for (url, is_warned) in [(&old.url, true), (&new.url, true), (&first.new, false), (&first.both, false)] {
+        let report = dlock(&["--url", url, "doctor"]).output().unwrap().stdout;
+        assert_eq!(String::from_utf8_lossy(&report).contains("which this URL lacks"), is_warned, "{url}");
+    }
+    succeeds(&["move", "--switch", "--force", &second.both]);
+}
+
+#[test]
+fn run_takes_its_label_from_the_url() {
+    let store = TestStore::local();
+    let url = format!("{}?label=from-the-url", store.url);
+    let holder = hold(&url, "a");
+    assert!(succeeds(&["--url", &store.url, "show", "a"]).contains("from-the-url"));
+    assert!(holder.wait_with_output().unwrap().status.success());
+}

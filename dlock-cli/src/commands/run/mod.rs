@@ -39,7 +39,8 @@ async fn run_under_lock(store: &StoreArgs, args: &RunArgs, signals: &mut Signals
     warn(store, args)?;
     let clock = Clock::system();
     let asked = clock.now();
-    let label = args.label.clone().unwrap_or_else(|| acquire::default_label(args));
+    let label_of_url = crate::store::given_url(store)?.and_then(|url| url.param("label").map(str::to_owned));
+    let label = args.label.clone().or(label_of_url).unwrap_or_else(|| acquire::default_label(args));
     let wait_until = args.wait.map(|limit| asked + limit);
     let locks = tokio::select! {
         locks = acquire::connect(store, &label, wait_until) => locks?,
