@@ -10,6 +10,7 @@ use crate::slot_map::SlotMap;
 use dlock_core::{ErrorKind, HolderId, LockInfo, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use redis::Value;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,6 +18,9 @@ use std::sync::Arc;
 /// A lock can move from a server that the scan has not reached to one that it has passed. So the scan of a cluster is repeated if slots
 /// have moved in the meantime, up to this many times.
 const MOST_SCANS: u32 = 3;
+
+/// The number of locks that `list` reads at the same time.
+const READ_AT_ONCE: usize = 100;
 
 pub(crate) async fn inspect(connection: &Connection, key: &LockKey) -> Result<LockInfo> {
     let call = Call { key: key.clone(), id: HolderId::from_store(""), operation: Operation::Inspect };
@@ -36,20 +40,16 @@ pub(crate) fn list(connection: Arc<Connection>, prefix: &str) -> BoxStream<'stat
     };
     let locks = futures_util::stream::unfold(Some(listing), |listing| async {
         let mut listing = listing?;
-        loop {
-            while let Some((key, evidence)) = listing.found.pop() {
-                if let Some(lock) = listing.describe(&key, evidence).await {
-                    return Some((lock, Some(listing)));
-                }
-            }
+        while listing.found.is_empty() {
             match listing.scan().await {
                 Ok(true) => {}
                 Ok(false) => return None,
-                Err(error) => return Some((Err(error), None)),
+                Err(error) => return Some((vec![Err(error)], None)),
             }
         }
+        Some((listing.describe_some().await, Some(listing)))
     });
-    locks.boxed()
+    locks.flat_map(futures_util::stream::iter).boxed()
 }
 
 struct Listing {
@@ -130,11 +130,16 @@ impl Listing {
         Ok(true)
     }
 
-    /// Returns `None` if the lock is free, is not a lock, or was listed before.
-    async fn describe(&mut self, key: &LockKey, evidence: Evidence) -> Option<Result<LockInfo>> {
-        if !self.known.insert(key.clone()) {
-            return None;
-        }
+    /// Reads some of the found locks at the same time, so that their calls share a request.
+    async fn describe_some(&mut self) -> Vec<Result<LockInfo>> {
+        let mut keys = self.found.split_off(self.found.len().saturating_sub(READ_AT_ONCE));
+        keys.retain(|(key, _)| self.known.insert(key.clone()));
+        let locks = join_all(keys.iter().map(|(key, evidence)| self.describe(key, *evidence))).await;
+        locks.into_iter().flatten().collect()
+    }
+
+    /// Returns `None` if the lock is free, or is not a lock.
+    async fn describe(&self, key: &LockKey, evidence: Evidence) -> Option<Result<LockInfo>> {
         match inspect(&self.connection, key).await {
             Ok(lock) => {
                 let is_waited_for = lock.waiters.as_ref().is_some_and(|waiters| !waiters.is_empty());
