@@ -421,7 +421,14 @@ impl Waiting {
         let Self { queue, reply, young, .. } = self;
         if let Some(mut request) = self.request.take() {
             let _runtime = queue.store.runtime().enter();
-            if request.as_mut().poll(context).is_pending() {
+            if request.as_mut().poll(context).is_ready() {
+                return;
+            }
+            if queue.store.clock.is_manual() {
+                // A test's clock may stand still, or pass a whole TTL within the request's youth.
+                queue.spawn_request(request);
+                self.stalled = Some(queue.stalled());
+            } else {
                 let youth = YOUTH.min(queue.store.settings.op_timeout / 4);
                 *young = Some(YoungRequest::new(request, context.waker().clone(), youth, queue.clone()));
             }
