@@ -10,7 +10,7 @@ use crate::database::Arg;
 use dlock_core::record::{Entry, Record, WaiterNotifier};
 use dlock_core::{Clock, HolderId, LockKey, Mode, Moment, locked};
 use sqlx::MySql;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -44,6 +44,8 @@ pub(crate) struct Bells {
     slots: Arc<Semaphore>,
     /// Whether bells can be used, and until when that is known.
     usable: Mutex<(bool, Moment)>,
+    /// How many writes the client has begun.
+    writes: AtomicU64,
     closed: CancellationToken,
 }
 
@@ -76,7 +78,16 @@ impl Bells {
         let slots = Arc::new(Semaphore::new(connections.pool.options().get_max_connections() as usize / 2));
         let usable = Mutex::new((false, Moment::MIN));
         let closed = CancellationToken::new();
-        Arc::new(Self { connections, notifier, origin, lines: Mutex::default(), slots, usable, closed })
+        Arc::new(Self {
+            connections,
+            notifier,
+            origin,
+            lines: Mutex::default(),
+            slots,
+            usable,
+            writes: AtomicU64::new(0),
+            closed,
+        })
     }
 
     /// See [`RecordStore::expect_turn`](dlock_core::record::RecordStore::expect_turn).
@@ -126,6 +137,10 @@ impl Bells {
         }
     }
 
+    pub(crate) fn count_write(&self) {
+        self.writes.fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(crate) fn close(&self) {
         self.closed.cancel();
     }
@@ -144,7 +159,8 @@ impl Bells {
         let slot = self.slots.clone().try_acquire_owned().ok()?;
         let (wish, wishes) = watch::channel(wish);
         let line = Line { key: key.clone(), id: id.clone(), wish, heard_nothing: Arc::default() };
-        self.connections.runtime.spawn(self.clone().run(id.clone(), wishes, line.heard_nothing.clone(), slot));
+        let writes = self.writes.load(Ordering::Relaxed);
+        self.connections.runtime.spawn(self.clone().run(id.clone(), wishes, line.heard_nothing.clone(), writes, slot));
         Some(line)
     }
 
@@ -163,8 +179,18 @@ impl Bells {
         id: HolderId,
         mut wishes: watch::Receiver<Wish>,
         heard_nothing: Arc<AtomicBool>,
+        writes_before: u64,
         _slot: OwnedSemaphorePermit,
     ) {
+        let clock = Clock::system();
+        if wishes.borrow().behind.is_none() {
+            let change = clock.timeout_at(clock.now() + SHORT_HOLD, wishes.changed()).await;
+            // A client that takes many locks can't give each a bell, and needs its connections.
+            let is_busy = || self.writes.load(Ordering::Relaxed) != writes_before;
+            if change.map_or_else(is_busy, |change| change.is_err()) {
+                return;
+            }
+        }
         match self.closed.run_until_cancelled(self.serve(&id, &mut wishes, &heard_nothing)).await {
             None | Some(Ok(true)) => return,
             Some(Ok(false)) => {}
@@ -185,10 +211,6 @@ impl Bells {
         heard_nothing: &AtomicBool,
     ) -> sqlx::Result<bool> {
         let clock = Clock::system();
-        let only_holds = wishes.borrow().behind.is_none();
-        if only_holds && matches!(clock.timeout_at(clock.now() + SHORT_HOLD, wishes.changed()).await, Some(Err(_))) {
-            return Ok(true);
-        }
         let has_room = match self.known_to_be_usable() {
             Some(known) => known,
             None => self.remember(!self.connections.run(HAS_ROOM, &[], Moment::MAX).await?.rows.is_empty()),

@@ -23,6 +23,8 @@ pub(crate) struct Connections<DB: SqlDatabase> {
     permits: Semaphore,
     /// Idle connections that the client keeps for its next statements instead of returning them to the pool: see [`KEEP`].
     kept: Mutex<Vec<Borrowed<DB>>>,
+    /// How many statements the server has answered.
+    answers: AtomicU32,
     /// The number of [`Reserved`] connections.
     reserved: AtomicU32,
     pub(crate) runtime: Handle,
@@ -117,6 +119,7 @@ impl<DB: SqlDatabase> Connections<DB> {
         Self {
             permits: Semaphore::new(pool.options().get_max_connections() as usize),
             kept: Mutex::default(),
+            answers: AtomicU32::new(0),
             reserved: AtomicU32::new(0),
             runtime: Handle::current(),
             has_sessions: AtomicBool::new(false),
@@ -146,10 +149,13 @@ impl<DB: SqlDatabase> Connections<DB> {
         // Leave a quarter of the time for the statement itself. Otherwise, in a long backlog, each statement would start just before its
         // time limit, time out, and close a healthy connection.
         let start_by = answer_by - answer_by.since(clock.now()) / 4;
+        let answers_before = self.answers.load(Ordering::Relaxed);
         let Some(_permit) = clock.timeout_at(start_by, self.permits.acquire()).await else {
             // Wait until the time limit. Otherwise, the caller would retry with too little time left.
             clock.sleep_until(answer_by).await;
-            return Err(self.no_connection());
+            // If the server has answered other statements, the size of the pool is the cause.
+            let is_healthy = self.answers.load(Ordering::Relaxed) != answers_before;
+            return Err(if is_healthy { pool_exhausted() } else { self.no_connection() });
         };
         // The application may use all of its pool. Report that before the caller's own time limit hides the cause.
         let borrow_by = if self.login.is_none() { answer_by - answer_by.since(start_by) / 2 } else { answer_by };
@@ -164,7 +170,10 @@ impl<DB: SqlDatabase> Connections<DB> {
             return Err(timed_out());
         };
         match &reply {
-            Ok(_) => self.keep(borrowed),
+            Ok(_) => {
+                self.answers.fetch_add(1, Ordering::Relaxed);
+                self.keep(borrowed);
+            }
             Err(error) if classify(error).0 == Problem::ReadOnly => {
                 drop(borrowed.connection.detach());
                 self.leave_server();

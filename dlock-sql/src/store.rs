@@ -265,6 +265,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     /// After a conflict with another transaction, the reply reports zero updated rows.
     pub(crate) async fn write(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> Result<Reply> {
+        self.0.bells.get().into_iter().for_each(|bells| bells.count_write());
         let error = match self.0.connections.run(sql, args, answer_by).await {
             Ok(reply) => return Ok(reply),
             Err(error) => error,
@@ -404,6 +405,8 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<i64>>>> {
+        // These records are about to be written.
+        self.0.bells.get().into_iter().for_each(|bells| bells.count_write());
         crate::many::read(self, keys, answer_by).await
     }
 

@@ -24,5 +24,6 @@ async fn statement_is_not_sent_if_too_little_time_is_left() {
     assert!((1..200).contains(&errors.len()), "{} of 200 requests failed", errors.len());
     for error in errors {
         assert_eq!(error.effect(), Effect::NotApplied, "a statement was sent and timed out: {}", error.chain());
+        assert!(error.chain().contains("connections of the pool"), "{}", error.chain());
     }
 }
