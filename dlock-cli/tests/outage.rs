@@ -32,6 +32,21 @@ const OUTAGES: [(Outage, &str); 4] = [
 ];
 
 impl Outage {
+    /// Starts the store, and the server from which it may load. All slow steps are here, so that an outage begins quickly.
+    fn servers(self) -> (RedisServer, RedisServer) {
+        let (server, other) = (RedisServer::start(), RedisServer::start());
+        if matches!(self, Outage::Loading) {
+            let url = server.url();
+            // The server must load 10,000 keys, which takes 2 ms per key.
+            let fill = "for i = 1, 10000 do redis.call('set', 'data:' .. i, string.rep('x', 1000)) end";
+            redis_cli(&other.url(), &["eval", fill, "0"]);
+            redis_cli(&other.url(), &["config", "set", "repl-diskless-sync-delay", "0"]);
+            redis_cli(&url, &["config", "set", "key-load-delay", "2000"]);
+            redis_cli(&url, &["config", "set", "loading-process-events-interval-bytes", "1024"]);
+        }
+        (server, other)
+    }
+
     fn begin(self, server: &mut RedisServer, other: &RedisServer) {
         let url = server.url();
         match self {
@@ -39,12 +54,6 @@ impl Outage {
             Outage::Silent => server.pause(),
             Outage::NoMemory => assert_eq!(redis_cli(&url, &["config", "set", "maxmemory", "1"]), "OK\n"),
             Outage::Loading => {
-                // The server must load 10,000 keys, which takes 2 ms per key.
-                let fill = "for i = 1, 10000 do redis.call('set', 'data:' .. i, string.rep('x', 1000)) end";
-                redis_cli(&other.url(), &["eval", fill, "0"]);
-                redis_cli(&other.url(), &["config", "set", "repl-diskless-sync-delay", "0"]);
-                redis_cli(&url, &["config", "set", "key-load-delay", "2000"]);
-                redis_cli(&url, &["config", "set", "loading-process-events-interval-bytes", "1024"]);
                 redis_cli(&url, &["replicaof", "127.0.0.1", &other.port().to_string()]);
                 wait_until("the server loads its data", SOON, || redis_cli(&url, &["ping"]).contains("LOADING"));
             }
@@ -55,8 +64,7 @@ impl Outage {
 #[test]
 fn outage_before_the_start_is_not_contention() {
     for (outage, reason) in OUTAGES {
-        let mut server = RedisServer::start();
-        let other = RedisServer::start();
+        let (mut server, other) = outage.servers();
         let store = TestStore::local();
         let url = server.url() + "?op_timeout=2s";
         outage.begin(&mut server, &other);
@@ -80,8 +88,7 @@ fn outage_before_the_start_is_not_contention() {
 fn outage_during_the_wait_is_not_contention() {
     // Skip `NoMemory`. Redis still reports the holder when it is out of memory, so `dlock` correctly reports the lock as held.
     for (outage, reason) in OUTAGES.into_iter().filter(|(outage, _)| !matches!(outage, Outage::NoMemory)) {
-        let mut server = RedisServer::start();
-        let other = RedisServer::start();
+        let (mut server, other) = outage.servers();
         let store = TestStore { url: server.url() + "?op_timeout=2s", ..TestStore::local() };
         let hold = ["run", "nightly", "--", "sh", "-c", "echo holds >> $J; sleep 60"];
         let mut holder = store.start(&hold, "holds");
