@@ -147,7 +147,11 @@ fn shown_rows(rows: &[&Row]) -> String {
             time(0.99),
             time(1.0)
         );
+        if row.workload == LONG_HOLDS {
+            text += "  each client holds the lock for 100 ms, so only the idle time matters\n";
+        }
         if row.tasks == 1 {
+            text += "  this share of the pairs took at most:\n";
             text += &histogram(row);
         }
         if row.overlaps > 0 {
