@@ -127,6 +127,9 @@ async fn renewed_ticket_outlives_its_first_time(context: CaseContext) {
     let expired = ticket("expired").await;
     let is_free = async || is_unused(&other, &context.key("expired")).await;
     eventually(context.expiry_limit(short) + SOON, "the lock of a ticket ends", is_free).await;
+    // Each client has its own estimate of the store's clock, so the adopter may see the end later.
+    let is_free = async || !locks.inspect(&context.name("expired")).await.expect("inspect").is_held();
+    eventually(SOON, "the adopter sees that the lock of a ticket has ended", is_free).await;
     let error = locks.adopt(&expired).await.expect_err("a ticket was adopted after its time");
     assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
     sleep(context.hand_over_limit()).await;
