@@ -65,10 +65,9 @@ pub struct Statements {
     /// Like `update`, but also notifies waiters, and returns the row after a conflict. The last argument is a JSON array of channels with
     /// their texts.
     pub update_and_notify: Option<String>,
-    /// Replaces the beginning of a record. The arguments are those of `update`, with the new and the old beginning in place of the record
-    /// and the expected version. PostgreSQL also takes the notifications, and returns the row. MySQL takes the old beginning again,
-    /// after the new one.
-    pub hand_over: String,
+    /// Replaces the beginning of a record, and returns the row. The arguments are those of `update_and_notify`, with the new and the old
+    /// beginning in place of the record and the expected version.
+    pub hand_over: Option<String>,
     /// Updates many locks, but skips rows that other transactions have locked. Argument: a JSON array with one object per lock.
     pub update_many: String,
     /// Inserts many rows. If a key already has a row, the statement skips that key or inserts nothing. Takes the same argument as

@@ -135,11 +135,8 @@ impl SqlDatabase for MySql {
                  last_token = ?, changed = UTC_TIMESTAMP(6) WHERE `key` = ? AND version = ? AND NOT {READ_ONLY}"
             ),
             update_and_notify: None,
-            hand_over: format!(
-                "UPDATE {table} SET version = IF({returns_time}, ?, NULL), \
-                 record = CONCAT(?, SUBSTRING(record, CHAR_LENGTH(?) + 1)), holders = ?, expires = {expires}, last_token = ?, \
-                 changed = UTC_TIMESTAMP(6) WHERE `key` = ? AND LOCATE(CAST(? AS BINARY), CAST(record AS BINARY)) = 1 AND NOT {READ_ONLY}"
-            ),
+            // After a conflict, a client needs two statements to join the queue, and would keep losing against releases that never conflict.
+            hand_over: None,
             // MySQL needs `OF l`, which MariaDB lacks, so it stands in a comment that only MySQL runs. Without the limit, MySQL would merge
             // the subquery into the update, and wait for locked rows.
             update_many: format!(

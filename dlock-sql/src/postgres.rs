@@ -157,9 +157,9 @@ impl SqlDatabase for Postgres {
                  {notify} FROM changed \
                  UNION ALL SELECT {MICROS}, version, record, 0 FROM {table} WHERE key = $6 AND version <> $7"
             )),
-            hand_over: format!(
+            hand_over: Some(format!(
                 "WITH changed AS ({hand_over}, version, record) SELECT number, version, record, {notify} FROM changed"
-            ),
+            )),
             update,
             update_many: format!(
                 "UPDATE {table} l SET version = c.next, record = c.record, holders = c.holders, \

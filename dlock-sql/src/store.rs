@@ -360,30 +360,19 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     fn can_hand_over(&self) -> bool {
-        true
+        self.0.sql.hand_over.is_some()
     }
 
     async fn hand_over(&self, change: &Change<i64>, front: &HandOver) -> Result<Option<Snapshot<i64>>> {
+        let Some(statement) = &self.0.sql.hand_over else { return Ok(None) };
         let sent = Clock::system().now();
         let columns = Columns::of(&change.next);
         let waiters = serde_json::json!(notifications(change)).to_string();
         let mut args = columns.args(dlock_core::backend::random_id().cast_signed(), &front.after, &change.key);
-        args.push(Arg::Text(&front.before));
-        match self.0.sql.update_and_notify {
-            Some(_) => args.push(Arg::Text(&waiters)),
-            None => args.insert(2, Arg::Text(&front.before)),
-        }
-        let reply = self.write(&self.0.sql.hand_over, &args, change.answer_by).await?;
-        if reply.affected == 0 {
-            return Ok(None);
-        }
-        self.0.bells.get().into_iter().for_each(|bells| bells.seen(&change.key, &change.next));
-        // MySQL's reply has no row. The next holder is already on its way, and this client needs the row if it joins the queue again.
-        let stored = match reply.rows.first() {
-            Some(row) => snapshot(row, sent),
-            None => self.read(&change.key, change.answer_by).await,
-        };
-        stored.map(Some).map_err(|error| error.with_effect(dlock_core::Effect::Unknown))
+        args.extend([Arg::Text(&front.before), Arg::Text(&waiters)]);
+        let reply = self.write(statement, &args, change.answer_by).await?;
+        let stored = reply.rows.first().map(|row| snapshot(row, sent)).transpose();
+        stored.map_err(|error| error.with_effect(dlock_core::Effect::Unknown))
     }
 
     fn max_batch_size(&self) -> usize {
