@@ -34,7 +34,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let status = status?;
     let memory = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap_or_default().trim();
     println!(
-        "{LOCKS} locks: median scrape {:.0?}, slowest {:.0?}, peak memory {memory}",
+        "{LOCKS} locks: median scrape {:.2?}, slowest {:.2?}, peak memory {memory}",
         times[SCRAPES / 2],
         times[SCRAPES - 1]
     );

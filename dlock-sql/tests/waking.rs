@@ -32,7 +32,7 @@ fn wait_for(server: &Server, query: &str, expected: &str) {
     block_in_place(|| wait_until(query, SOON, || server.sql(query) == expected));
 }
 
-fn has_bell(guard: &LockGuard) -> String {
+fn bell_query(guard: &LockGuard) -> String {
     format!("SELECT IS_USED_LOCK('dlock:{}') IS NOT NULL", guard.holder())
 }
 
@@ -71,7 +71,7 @@ async fn a_named_lock_wakes_the_next_waiter_but_never_grants_the_lock() {
     first.release().await.unwrap();
     for waiting in [second, third] {
         let guard = granted(waiting).await;
-        let has_bell = has_bell(&guard);
+        let has_bell = bell_query(&guard);
         wait_for(&server, &has_bell, "1");
         guard.release().await.unwrap();
         wait_for(&server, &has_bell, "0");
@@ -94,7 +94,7 @@ async fn a_named_lock_wakes_the_next_waiter_but_never_grants_the_lock() {
         let holder = clients[0].lock("k").acquire().await.unwrap();
         let waiting = queue_up(&clients[1]).await;
         tokio::time::sleep(Duration::from_millis(200)).await;
-        assert_eq!(server.sql(&has_bell(&holder)), "0", "{url}");
+        assert_eq!(server.sql(&bell_query(&holder)), "0", "{url}");
         holder.release().await.unwrap();
         granted(waiting).await.release().await.unwrap();
     }
