@@ -141,10 +141,11 @@ async fn wait(lock: CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
 async fn wait_in_queue(lock: &CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
     let CheckedLock { queue, terms } = lock;
     let clock = &queue.store.clock;
-    let asked = clock.now();
+    let mut first_asked = None;
     let mut expired_leases = 0;
     loop {
         let mut waiting = queue.enter(terms.label.clone(), limit.is_some())?;
+        let asked = *first_asked.get_or_insert(waiting.since);
         let mut time_up = limit.map_or(Moment::MAX, |limit| asked + limit);
         let mut claim = loop {
             match clock.timeout_at(time_up, &mut waiting).await {

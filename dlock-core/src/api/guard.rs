@@ -3,7 +3,6 @@
 use crate::client::call::Call;
 use crate::client::queue::{Claim, HoldRef};
 use crate::client::runtime::ClientRuntime;
-use crate::types::mutex::locked;
 use crate::{Clock, Error, FencingToken, HolderId, Lease, Lifetime, LockKey, LostCause, Mode, Moment, Release, Result};
 use std::fmt;
 use std::ops::Deref;
@@ -58,7 +57,7 @@ impl LockGuard {
 
     pub(crate) fn start_at_least(&self, at_least: Option<Duration>) {
         if let Some(least) = at_least {
-            *locked(&self.held.0.keep_until) = self.clock().now() + least;
+            self.held.0.keep_until(self.clock().now() + least);
         }
     }
 
@@ -272,9 +271,7 @@ impl Held {
     /// Lets the release free the lock at once, despite [`at_least`](crate::Lock::at_least). Call it if the job has failed, so that
     /// another machine tries.
     pub fn cancel_at_least(&self) {
-        if self.runtime().is_in_this_process() {
-            *locked(&self.0.keep_until) = Moment::MIN;
-        }
+        self.0.keep_until(Moment::MIN);
     }
 
     /// How much longer the lock stays held if no further renewal succeeds. Zero once the lock is lost.
@@ -329,7 +326,7 @@ impl Held {
                     return cause;
                 }
                 tokio::select! {
-                    _ = held.0.hold.ended.wait() => {}
+                    () = held.0.hold.ended.wait() => {}
                     _ = held.lease().deadline().ended() => {}
                     () = held.clock().sleep_until(held.valid_until()) => {}
                 }
@@ -344,14 +341,14 @@ impl Held {
     pub async fn renewed(&self, since: Moment) -> Moment {
         let mut deadline = self.lease().deadline().at();
         loop {
-            let has_ended = self.0.hold.ended.initialized();
+            let has_ended = self.0.hold.ended.is_set();
             let until = self.valid_until();
             if until != since {
                 return until;
             }
             tokio::select! {
                 moved = self.lease().deadline().moved(deadline) => deadline = moved,
-                _ = self.0.hold.ended.wait(), if !has_ended => {}
+                () = self.0.hold.ended.wait(), if !has_ended => {}
             }
         }
     }

@@ -103,7 +103,8 @@ impl LockOptions {
             let longest = humantime::format_duration(capabilities.ttl.max);
             return invalid(format!("a TTL of {ttl} is too long for this store; use at most {longest}"));
         }
-        let ttl = Ttl::new(ttl.get().max(capabilities.ttl.min))?.rounded_up_to(capabilities.ttl.step);
+        let ttl = if ttl.get() < capabilities.ttl.min { Ttl::new(capabilities.ttl.min)? } else { ttl };
+        let ttl = ttl.rounded_up_to(capabilities.ttl.step);
         if self.max_hold.is_some_and(|limit| limit.is_zero()) {
             return invalid(
                 "a max_hold of 0s would end the lock immediately; use a longer max_hold, or leave it out".to_owned(),
@@ -113,7 +114,7 @@ impl LockOptions {
         if let Some(least) = self.at_least.filter(|least| !least.is_zero() && self.client.is_connected()) {
             check_parking(&*self.client.store.backend, mode, least)?;
         }
-        if self.margin > ttl.get() / 3 {
+        if !self.margin.is_zero() && self.margin > ttl.get() / 3 {
             let margin = humantime::format_duration(self.margin);
             return invalid(format!("a margin of {margin} is more than a third of the TTL of {ttl}; use a longer TTL"));
         }

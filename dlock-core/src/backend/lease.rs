@@ -220,8 +220,14 @@ impl Deadline {
     }
 
     /// The deadline as a [`Moment`], or [`Moment::MIN`] if the store has ended the lease.
+    #[inline]
     pub fn at(&self) -> Moment {
         let own = Moment::from_nanos(self.0.at.load(Ordering::Acquire));
+        if self.0.others.is_empty() { own } else { self.earliest(own) }
+    }
+
+    #[inline(never)]
+    fn earliest(&self, own: Moment) -> Moment {
         self.0.others.iter().map(Self::at).fold(own, Moment::min)
     }
 

@@ -3,8 +3,9 @@
 use crate::types::mutex::locked;
 use crate::{Deadline, FencingToken, LostCause, Moment};
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
-use tokio::sync::SetOnce;
+use tokio::sync::Notify;
 
 /// Identifies a lease within its queue.
 pub(crate) type LeaseId = u64;
@@ -17,7 +18,37 @@ pub(crate) struct Hold {
     margin: Duration,
     state: Mutex<HoldState>,
     /// Set when the queue has seen that the hold is over. It only wakes the tasks that wait for that.
-    pub(crate) ended: SetOnce<()>,
+    pub(crate) ended: Ended,
+}
+
+/// A flag that tasks can wait for. Most holds end unwatched, and `SetOnce` would lock a mutex for each of them.
+#[derive(Debug, Default)]
+pub(crate) struct Ended {
+    state: AtomicU8,
+    watchers: Notify,
+}
+
+impl Ended {
+    const WATCHED: u8 = 1;
+    const SET: u8 = 2;
+
+    pub(super) fn set(&self) {
+        if self.state.swap(Self::SET, Ordering::AcqRel) == Self::WATCHED {
+            self.watchers.notify_waiters();
+        }
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.state.load(Ordering::Acquire) == Self::SET
+    }
+
+    pub(crate) async fn wait(&self) {
+        // This future receives each `notify_waiters` from its creation on.
+        let notified = self.watchers.notified();
+        if self.state.fetch_max(Self::WATCHED, Ordering::AcqRel) != Self::SET {
+            notified.await;
+        }
+    }
 }
 
 /// A hold only moves down this list.
@@ -34,7 +65,7 @@ pub(crate) enum HoldState {
 }
 
 /// How long a task may take to receive its guard. A task that is no longer polled must not keep the lock (rule T4).
-const LONGEST_HAND_OVER: Duration = Duration::from_secs(1);
+pub(super) const LONGEST_HAND_OVER: Duration = Duration::from_secs(1);
 
 impl HoldState {
     pub(crate) fn lost_cause(self) -> Option<LostCause> {
@@ -55,7 +86,7 @@ impl Hold {
         now: Moment,
     ) -> Self {
         let state = Mutex::new(HoldState::Offered { until: now + LONGEST_HAND_OVER });
-        Self { lease, token, deadline, margin, state, ended: SetOnce::new() }
+        Self { lease, token, deadline, margin, state, ended: Ended::default() }
     }
 
     /// The state at the moment `now`. The answer is remembered, so that a late renewal can't revive a lost lock (rule V3).

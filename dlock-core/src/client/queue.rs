@@ -20,7 +20,8 @@ use crate::{
 use futures_util::FutureExt;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
@@ -83,11 +84,11 @@ type Reply = oneshot::Sender<Result<Claim>>;
 impl Queues {
     pub(super) fn get(self: &Arc<Self>, store: &Arc<Store>, settings: QueueSettings, lifetime: Lifetime) -> Arc<Queue> {
         let mut keys = locked(&self.0);
-        let new = || QueuesOfKey { queues: FastMap::default(), entries: Arc::new(Semaphore::new(MAX_ENTRIES_PER_KEY)) };
-        let of_key = keys.entry(settings.key.clone()).or_insert_with(new);
-        if let Some(queue) = of_key.queues.get(&settings).and_then(Weak::upgrade) {
+        if let Some(queue) = keys.get(&settings.key).and_then(|of_key| of_key.queues.get(&settings)?.upgrade()) {
             return queue;
         }
+        let new = || QueuesOfKey { queues: FastMap::default(), entries: Arc::new(Semaphore::new(MAX_ENTRIES_PER_KEY)) };
+        let of_key = keys.entry(settings.key.clone()).or_insert_with(new);
         let rules = Rules {
             key: settings.key.clone(),
             mode: settings.mode,
@@ -152,10 +153,10 @@ impl Queue {
         // Waiting for the mutex can take time, so read the clock afterwards.
         let now = self.store.clock.now();
         let result = event(&mut state.machine, now);
-        let mut next_tick = state.machine.next_tick(now);
+        let mut next_tick = state.machine.next_tick();
         if next_tick <= now {
             state.machine.tick(now);
-            next_tick = state.machine.next_tick(now);
+            next_tick = state.machine.next_tick();
         }
         state.timer.take_if(|timer| timer.at() <= now);
         // An early tick does no harm, so the timer is only ever moved forward.
@@ -180,7 +181,7 @@ impl Queue {
             Action::Lasts { .. } if self.settings.is_open_ended => {}
             Action::Lasts { hold, since } => self.watch_for_stuck(hold, since),
             Action::Ended { hold, cause, held } => {
-                let _ = hold.ended.set(());
+                hold.ended.set();
                 let Some(held) = held else { return };
                 self.metrics().released(held);
                 if cause == LostCause::Released {
@@ -226,13 +227,12 @@ impl Queue {
     }
 
     /// Adds a task to the queue. A task with a time limit must call [`Waiting::time_up`].
-    pub(crate) fn enter(self: &Arc<Self>, label: Arc<str>, has_limit: bool) -> Result<Waiting> {
+    pub(crate) fn enter(self: &Arc<Self>, label: Arc<str>, has_limit: bool) -> Result<Waiting<'_>> {
         let (sender, reply) = oneshot::channel();
         // Check the client while the state is locked, so that `close` finds every waiter.
         let (entered, actions) = self.step(|machine, now| {
-            self.store
-                .check_open()
-                .map(|()| (machine.arrive(sender, label, has_limit, now), machine.waits_for_runtime()))
+            self.store.check_open()?;
+            Ok::<_, Error>((machine.arrive(sender, label, has_limit, now), now, machine.waits_for_runtime()))
         });
         let mut request = None;
         for action in actions {
@@ -241,9 +241,9 @@ impl Queue {
                 action => self.carry_out(action),
             }
         }
-        let (task, waits_for_runtime) = entered?;
+        let (task, since, waits_for_runtime) = entered?;
         let stalled = (waits_for_runtime && request.is_none()).then(|| self.stalled());
-        Ok(Waiting { queue: self.clone(), task: Some(task), reply, request, young: None, stalled })
+        Ok(Waiting { queue: self, since, task: Some(task), reply, request, young: None, stalled })
     }
 
     /// Resolves if the request has not begun after `op_timeout`, because the client's runtime is parked or blocked. The waiting task polls
@@ -403,8 +403,9 @@ impl Drop for PendingEnd {
 }
 
 /// The future of a waiting task. Dropping it removes the task from the queue.
-pub(crate) struct Waiting {
-    queue: Arc<Queue>,
+pub(crate) struct Waiting<'a> {
+    queue: &'a Arc<Queue>,
+    pub(crate) since: Moment,
     /// `None` once the task has its answer.
     task: Option<TaskId>,
     reply: oneshot::Receiver<Result<Claim>>,
@@ -415,7 +416,7 @@ pub(crate) struct Waiting {
     stalled: Option<crate::BoxFuture<()>>,
 }
 
-impl Waiting {
+impl Waiting<'_> {
     /// Polls the request that this task has caused, unless the client's runtime has taken over.
     fn poll_request(&mut self, context: &mut Context<'_>) {
         let Self { queue, reply, young, .. } = self;
@@ -430,7 +431,7 @@ impl Waiting {
                 self.stalled = Some(queue.stalled());
             } else {
                 let youth = YOUTH.min(queue.store.settings.op_timeout / 4);
-                *young = Some(YoungRequest::new(request, context.waker().clone(), youth, queue.clone()));
+                *young = Some(YoungRequest::new(request, context.waker().clone(), youth, Arc::clone(queue)));
             }
         } else if young.take_if(|young| !young.poll(queue.store.runtime(), context)).is_some() && reply.is_empty() {
             self.stalled = Some(queue.stalled());
@@ -443,7 +444,7 @@ impl Waiting {
     }
 }
 
-impl Future for Waiting {
+impl Future for Waiting<'_> {
     type Output = Result<Claim>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -465,7 +466,7 @@ impl Future for Waiting {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if !self.queue.store.runtime().is_in_this_process() {
             return std::mem::forget((self.request.take(), self.young.take(), self.stalled.take()));
@@ -483,35 +484,42 @@ pub(crate) struct HoldRef {
     pub(crate) hold: Arc<Hold>,
     pub(crate) granted: Granted,
     /// The end of `at_least`.
-    pub(crate) keep_until: Mutex<Moment>,
+    keep_until: AtomicU64,
+    /// The label of the task, unless it is the client's label.
+    label: OnceLock<Arc<str>>,
+    is_released: AtomicBool,
 }
 
 impl HoldRef {
+    /// Sets the end of `at_least`.
+    pub(crate) fn keep_until(&self, end: Moment) {
+        self.keep_until.store(end.as_nanos(), Ordering::Release);
+    }
+
     /// Moves the end of `max_hold`. `end` gets the present end and the present time.
     pub(crate) fn limit(&self, end: impl FnOnce(Moment, Moment) -> Moment) -> Result<(), LostCause> {
         self.queue.handle(|machine, now| machine.limit(&self.hold, |until| end(until, now), now))
     }
 }
 
-/// Owns a hold. Dropping the claim gives the hold back.
+/// Owns a hold. Dropping the claim gives the hold back. It is a single pointer, because each hand-over moves it many times.
 pub(crate) struct Claim {
     pub(crate) shared: Arc<HoldRef>,
-    /// The label of the task. `None` stands for the client's label.
-    label: Option<Arc<str>>,
-    is_released: bool,
 }
 
 impl Claim {
     fn new(queue: &Arc<Queue>, hold: Arc<Hold>, granted: Granted) -> Self {
-        let shared = Arc::new(HoldRef { queue: queue.clone(), hold, granted, keep_until: Mutex::new(Moment::MIN) });
-        Self { shared, label: None, is_released: false }
+        let (keep_until, label, is_released) = Default::default();
+        Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted, keep_until, label, is_released }) }
     }
 
     /// Call this when the task receives its guard. Fails if the lock was lost in the meantime.
     pub(crate) fn start(&mut self, asked: Moment, terms: &Terms) -> Result<(), LostCause> {
-        let HoldRef { queue, hold, .. } = &*self.shared;
+        let HoldRef { queue, hold, label, .. } = &*self.shared;
         let now = queue.handle(|machine, now| machine.start(hold, terms.max_hold, now).map(|()| now))?;
-        self.label = Some(&terms.label).filter(|label| !Arc::ptr_eq(label, &queue.store.settings.label)).cloned();
+        if !Arc::ptr_eq(&terms.label, &queue.store.settings.label) {
+            label.get_or_init(|| terms.label.clone());
+        }
         queue.metrics().acquired(now.since(asked));
         Ok(())
     }
@@ -519,17 +527,15 @@ impl Claim {
     /// Gives the hold back. Returns the cause if it was already over, and the lease if the caller must end it in the store.
     pub(crate) fn release(&mut self) -> (Option<LostCause>, Option<Ending>) {
         let HoldRef { queue, keep_until, .. } = &*self.shared;
-        let is_here = queue.store.runtime().is_in_this_process();
-        let until =
-            Some(keep_until).filter(|_| is_here).map(|until| *locked(until)).filter(|until| *until > Moment::MIN);
+        let until = Some(Moment::from_nanos(keep_until.load(Ordering::Acquire))).filter(|until| *until > Moment::MIN);
         let left = until.map(|until| until.since(queue.store.clock.now())).filter(|left| !left.is_zero());
         self.end(left.map(|left| (left, HolderInfo::FINISHED)))
     }
 
     /// Like [`release`](Self::release). With `parking`, a valid lease will be parked for that time, with that mark before its label.
     pub(crate) fn end(&mut self, parking: Option<(Duration, &str)>) -> (Option<LostCause>, Option<Ending>) {
-        let HoldRef { queue, hold, .. } = &*self.shared;
-        self.is_released = true;
+        let HoldRef { queue, hold, label, is_released, .. } = &*self.shared;
+        is_released.store(true, Ordering::Relaxed);
         if !queue.store.runtime().is_in_this_process() {
             // The lock belongs to the parent of this forked process.
             return (Some(LostCause::Forked), None);
@@ -539,7 +545,7 @@ impl Claim {
             None => machine.release(hold, now),
         });
         let parking = parking.filter(|_| lost.is_none()).map(|(time, mark)| {
-            let label = format!("{mark}{}", self.label.as_ref().unwrap_or(&queue.store.settings.label));
+            let label = format!("{mark}{}", label.get().unwrap_or(&queue.store.settings.label));
             Box::new(queue.new_request(label.into()).with_ttl(queue.store.parking_time(time)))
         });
         (lost, granted.map(|granted| Ending { granted, parking }))
@@ -548,7 +554,7 @@ impl Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        if !self.is_released
+        if !self.shared.is_released.load(Ordering::Relaxed)
             && let (_, Some(ending)) = self.release()
         {
             self.shared.queue.end_in_background(ending);

@@ -1,8 +1,8 @@
 //! [`Leases`]: the leases of a queue, who uses them, and when they are renewed or released.
 
 use super::action::{Action, Grant, Rules};
-use crate::client::hold::{Hold, HoldState, LeaseId};
-use crate::{FencingToken, HolderInfo, Lifetime, Mode, Moment};
+use crate::client::hold::{Hold, HoldState, LONGEST_HAND_OVER, LeaseId};
+use crate::{FencingToken, HolderInfo, Lifetime, LostCause, Mode, Moment};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -108,8 +108,9 @@ impl<L: Clone> Leases<L> {
         let hold = Arc::new(Hold::offer(id, token, lease.grant.deadline.clone(), rules.margin, now));
         lease.users.push(User { hold: hold.clone(), since: None, is_reported: false, is_watched: false });
         let granted = lease.grant.lease.clone();
+        let valid_until = (lease.grant.deadline.at() - rules.margin).min(now + LONGEST_HAND_OVER);
         self.used_tokens += 1;
-        self.check_by(id, hold.valid_until());
+        self.check_by(id, valid_until);
         Some((hold, granted))
     }
 
@@ -119,18 +120,23 @@ impl<L: Clone> Leases<L> {
         if let Some(index) = lease.position(hold) {
             lease.users[index].since = Some(now);
         }
-        self.check_by(hold.lease, hold.valid_until());
     }
 
-    /// A task has given its hold back. If no other task needs the lease, removes the lease and returns it.
-    pub(super) fn leave<T>(&mut self, hold: &Arc<Hold>, now: Moment, actions: &mut Vec<Action<T, L>>) -> Option<L> {
-        let lease = self.all.get_mut(&hold.lease)?;
-        let index = lease.position(hold)?;
-        lease.users.remove(index).report(now, actions);
-        if lease.users.iter().any(|user| now < user.needs_lease_until(now)) {
+    /// A task has given its hold back.
+    pub(super) fn leave<T>(&mut self, hold: &Hold, cause: LostCause, now: Moment, actions: &mut Vec<Action<T, L>>) {
+        let Some(lease) = self.all.get_mut(&hold.lease) else { return };
+        let Some(user) = lease.position(hold).map(|index| lease.users.remove(index)) else { return };
+        if !user.is_reported {
+            actions.push(Action::Ended { hold: user.hold, cause, held: user.since.map(|since| now.since(since)) });
+        }
+    }
+
+    /// Removes the lease and returns it, unless a task needs it.
+    pub(super) fn remove_unused<T>(&mut self, id: LeaseId, now: Moment, actions: &mut Vec<Action<T, L>>) -> Option<L> {
+        if self.all.get(&id)?.users.iter().any(|user| now < user.needs_lease_until(now)) {
             return None;
         }
-        self.remove(hold.lease, now, actions)
+        self.remove(id, now, actions)
     }
 
     /// Checks the leases that are due.

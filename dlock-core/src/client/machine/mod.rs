@@ -12,30 +12,33 @@ mod evidence;
 mod leases;
 #[cfg(test)]
 mod simulation;
+mod waiters;
 
 pub(crate) use action::{Action, Grant, Progress, Rules, TaskId, Wanted};
 pub(crate) use evidence::{FIRST_ANSWER, timed_out};
 pub(crate) use leases::Renewal;
 
-use super::hold::{Hold, HoldState, LeaseId};
+use super::hold::{Hold, LeaseId};
 use super::runtime::runtime_is_stalled;
 use crate::{Cancel, Effect, Error, LockInfo, LostCause, Mode, Moment};
 use evidence::{Evidence, Verdict};
 use leases::Leases;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use waiters::Waiters;
 
 /// `T` is a task's reply channel, and `L` a lease.
 pub(crate) struct Machine<T, L> {
     rules: Rules,
-    waiters: BTreeMap<TaskId, Waiter<T>>,
-    next_task: TaskId,
+    waiters: Waiters<Waiter<T>>,
     /// Waiters whose time is up, but which still wait for the store's first answer.
     overdue: BTreeSet<TaskId>,
     /// The task whose timeout cancelled the request. It gets its error when the store has removed the queue entry.
     leaving: Option<(TaskId, T, Error)>,
     request: Option<PendingRequest>,
+    /// When the waiters will need a request, unless they get the present lease before.
+    request_at: Moment,
     /// Whether a lease was granted since the queue was last empty.
     was_waiting: bool,
     evidence: Evidence,
@@ -70,11 +73,11 @@ impl<T, L: Clone> Machine<T, L> {
     pub(crate) fn new(rules: Rules) -> Self {
         Self {
             rules,
-            waiters: BTreeMap::new(),
-            next_task: 0,
+            waiters: Waiters::new(),
             overdue: BTreeSet::new(),
             leaving: None,
             request: None,
+            request_at: Moment::MAX,
             was_waiting: false,
             evidence: Evidence::default(),
             leases: Leases::new(),
@@ -87,10 +90,8 @@ impl<T, L: Clone> Machine<T, L> {
     }
 
     /// When the caller must call [`tick`](Self::tick).
-    pub(crate) fn next_tick(&self, now: Moment) -> Moment {
-        let passes_until = || self.leases.defers_request(&self.rules, now).unwrap_or(now);
-        let needs_request = self.request.is_none() && !self.waiters.is_empty();
-        self.leases.next_check().min(if needs_request { passes_until() } else { Moment::MAX })
+    pub(crate) fn next_tick(&self) -> Moment {
+        self.leases.next_check().min(self.request_at)
     }
 
     /// Whether the client's runtime has not yet begun to run the request.
@@ -109,16 +110,14 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// A task begins to wait.
     pub(crate) fn arrive(&mut self, reply: T, label: Arc<str>, has_limit: bool, now: Moment) -> TaskId {
-        let task = self.next_task;
-        self.next_task += 1;
-        self.waiters.insert(task, Waiter { reply, label, since: now, has_limit });
+        let task = self.waiters.push(Waiter { reply, label, since: now, has_limit });
         self.settle(now);
         task
     }
 
     /// A waiting task was dropped. The next task takes over the client's place in the store's queue (rule T3).
     pub(crate) fn leave(&mut self, task: TaskId, now: Moment) {
-        self.waiters.remove(&task);
+        self.waiters.remove(task);
         self.settle(now);
     }
 
@@ -196,6 +195,9 @@ impl<T, L: Clone> Machine<T, L> {
     pub(crate) fn start(&mut self, hold: &Arc<Hold>, max_hold: Option<Duration>, now: Moment) -> Result<(), LostCause> {
         hold.start(max_hold, now).lost_cause().map_or(Ok(()), Err)?;
         self.leases.start(hold, now);
+        if let Some(limit) = max_hold {
+            self.leases.check_by(hold.lease, now + limit);
+        }
         Ok(())
     }
 
@@ -222,16 +224,16 @@ impl<T, L: Clone> Machine<T, L> {
     }
 
     fn end_hold(&mut self, hold: &Arc<Hold>, may_pass: bool, now: Moment) -> (Option<LostCause>, Option<L>) {
-        let before = hold.release(now);
-        let was_valid = matches!(before, HoldState::Offered { .. } | HoldState::Held { .. });
-        if may_pass && was_valid && self.leases.passing(&self.rules, now).is_some_and(|(lease, _)| lease == hold.lease)
-        {
-            self.offer_to_next(hold.lease, TaskId::MAX, now);
-        }
+        let lost = hold.release(now).lost_cause();
+        let is_passed = may_pass
+            && lost.is_none()
+            && self.leases.passing(&self.rules, now).is_some_and(|(lease, _)| lease == hold.lease)
+            && self.offer_to_next(hold.lease, TaskId::MAX, now);
         self.note_own_leases(now);
-        let unused = self.leases.leave(hold, now, &mut self.actions);
+        self.leases.leave(hold, lost.unwrap_or(LostCause::Released), now, &mut self.actions);
+        let unused = if is_passed { None } else { self.leases.remove_unused(hold.lease, now, &mut self.actions) };
         self.settle(now);
-        (before.lost_cause(), unused)
+        (lost, unused)
     }
 
     pub(crate) fn renewed(&mut self, lease: LeaseId, outcome: Renewal, now: Moment) {
@@ -260,27 +262,32 @@ impl<T, L: Clone> Machine<T, L> {
         if self.request.as_ref().is_some_and(|request| !self.is_wanted(request)) {
             self.cancel_request(now);
         }
-        match self.waiters.first_key_value() {
-            None => {
-                self.was_waiting = false;
-                self.overdue.clear();
-                self.evidence = Evidence::default();
-            }
-            Some((_, first)) if self.request.is_none() && self.leases.defers_request(&self.rules, now).is_none() => {
-                let cancel = Cancel::new();
-                let label = first.label.clone();
-                let wanted =
-                    Wanted { tokens: self.tokens(), label, cancel: cancel.clone(), was_waiting: self.was_waiting };
-                let serves_below = if self.rules.mode == Mode::Exclusive { TaskId::MAX } else { self.next_task };
-                self.request = Some(PendingRequest { cancel: Some(cancel), serves_below, is_running: false });
-                self.actions.push(Action::Request(wanted));
-            }
-            Some(_) => {}
+        self.request_at = Moment::MAX;
+        let Some((_, first)) = self.waiters.first() else {
+            self.was_waiting = false;
+            self.overdue.clear();
+            self.evidence = Evidence::default();
+            return;
+        };
+        if self.request.is_some() {
+            return;
+        }
+        match self.leases.defers_request(&self.rules, now) {
+            Some(until) => self.request_at = until,
+            None => self.send_request(first.label.clone()),
         }
     }
 
+    fn send_request(&mut self, label: Arc<str>) {
+        let cancel = Cancel::new();
+        let wanted = Wanted { tokens: self.tokens(), label, cancel: cancel.clone(), was_waiting: self.was_waiting };
+        let serves_below = if self.rules.mode == Mode::Exclusive { TaskId::MAX } else { self.waiters.next_task() };
+        self.request = Some(PendingRequest { cancel: Some(cancel), serves_below, is_running: false });
+        self.actions.push(Action::Request(wanted));
+    }
+
     fn is_wanted(&self, request: &PendingRequest) -> bool {
-        self.waiters.first_key_value().is_some_and(|(task, _)| *task < request.serves_below)
+        self.waiters.first().is_some_and(|(task, _)| task < request.serves_below)
     }
 
     /// Returns `false` if the request was already cancelled.
@@ -309,25 +316,23 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// Offers a lease to the first waiter. Returns `false` if there is no waiter that may use it, or no token left.
     fn offer_to_next(&mut self, lease: LeaseId, serves_below: TaskId, now: Moment) -> bool {
-        let Some(first) = self.waiters.first_entry().filter(|first| *first.key() < serves_below) else { return false };
+        if self.waiters.first().is_none_or(|(task, _)| task >= serves_below) {
+            return false;
+        }
         let Some((hold, granted)) = self.leases.offer(lease, &self.rules, now) else { return false };
-        self.actions.push(Action::Offer(first.remove().reply, hold, granted));
+        let Some(first) = self.waiters.pop_first() else { return false };
+        self.actions.push(Action::Offer(first.reply, hold, granted));
         true
     }
 
     fn refuse(&mut self, error: &Error, which: impl Fn(&Waiter<T>) -> bool) {
-        for (task, waiter) in std::mem::take(&mut self.waiters) {
-            if which(&waiter) {
-                self.actions.push(Action::Refuse(waiter.reply, error.clone()));
-            } else {
-                self.waiters.insert(task, waiter);
-            }
-        }
+        let refused = self.waiters.remove_all(which);
+        self.actions.extend(refused.into_iter().map(|waiter| Action::Refuse(waiter.reply, error.clone())));
     }
 
     /// Ends the wait of a task whose time is up, unless the store still has time to answer. Returns when to judge the task again.
     fn judge(&mut self, task: TaskId, now: Moment) -> Moment {
-        let Some(waiter) = self.waiters.get(&task) else { return Moment::MAX };
+        let Some(waiter) = self.waiters.get(task) else { return Moment::MAX };
         let verdict = self.evidence.verdict(waiter.since, self.is_own_in_the_way(), self.rules.op_timeout, now);
         let is_silent = matches!(verdict, Verdict::Silent);
         let error = match verdict {
@@ -340,7 +345,7 @@ impl<T, L: Clone> Machine<T, L> {
             Verdict::Silent if self.waits_for_runtime() => runtime_is_stalled(),
             Verdict::Silent => self.evidence.no_answer(),
         };
-        let Some(Waiter { reply, .. }) = self.waiters.remove(&task) else { return Moment::MAX };
+        let Some(Waiter { reply, .. }) = self.waiters.remove(task) else { return Moment::MAX };
         let was_last = self.request.as_ref().is_some_and(|request| !self.is_wanted(request));
         if !(was_last && self.cancel_request(now)) {
             self.actions.push(Action::Refuse(reply, error));

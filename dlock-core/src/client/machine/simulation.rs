@@ -114,8 +114,11 @@ impl World {
                     self.in_flight.push(InFlight::Renewal { client, id, lease, sent: self.now });
                 }
                 Action::Release(lease) => self.give_up(lease),
-                Action::Lasts { hold, .. } => assert!(!hold.ended.initialized(), "a hold is watched after its end"),
-                Action::Ended { hold, .. } => assert!(hold.ended.set(()).is_ok(), "a hold ended twice"),
+                Action::Lasts { hold, .. } => assert!(!hold.ended.is_set(), "a hold is watched after its end"),
+                Action::Ended { hold, .. } => {
+                    assert!(!hold.ended.is_set(), "a hold ended twice");
+                    hold.ended.set();
+                }
             }
         }
         result
@@ -270,13 +273,13 @@ impl World {
         }
         loop {
             for client in 0..self.clients.len() {
-                if self.clients[client].machine.next_tick(self.now) <= self.now {
+                if self.clients[client].machine.next_tick() <= self.now {
                     self.handle(client, Machine::tick);
-                    assert!(self.clients[client].machine.next_tick(self.now) > self.now, "the timer spins");
+                    assert!(self.clients[client].machine.next_tick() > self.now, "the timer spins");
                 }
                 let Client { machine, request, .. } = &self.clients[client];
                 let is_served = request.is_some() || machine.leases.defers_request(&machine.rules, self.now).is_some();
-                assert!(is_served || machine.waiters.is_empty(), "tasks wait, but the store does not know it");
+                assert!(is_served || machine.waiters.first().is_none(), "tasks wait, but the store does not know it");
             }
             for task in 0..self.tasks.len() {
                 let Task { client, id, time_up, answer_by, stage: Stage::Waiting, .. } = self.tasks[task] else {
@@ -290,7 +293,7 @@ impl World {
             if self.now == end {
                 return;
             }
-            let ticks = self.clients.iter().map(|client| client.machine.next_tick(self.now));
+            let ticks = self.clients.iter().map(|client| client.machine.next_tick());
             let limits = self.tasks.iter().filter(|task| matches!(task.stage, Stage::Waiting)).map(|task| task.time_up);
             self.now = ticks.chain(limits).fold(end, Moment::min).max(self.now);
         }
@@ -326,7 +329,7 @@ impl World {
             let Stage::Holding(hold) = &task.stage else { continue };
             // `valid_until` does not change the hold, so this check does not hide a hold that would come back to life.
             if self.now < hold.valid_until() {
-                assert!(!hold.ended.initialized(), "a lost lock is valid again");
+                assert!(!hold.ended.is_set(), "a lost lock is valid again");
                 modes.push(self.clients[task.client].machine.rules.mode);
                 let is_in_store = |lease: &StoreLease| self.now < lease.expires && !lease.is_given_up;
                 assert!(self.leases.iter().any(is_in_store), "a task holds a lock whose lease is gone");
@@ -351,10 +354,7 @@ impl World {
             self.pass_time(Duration::from_millis(5), false);
         }
         assert!(self.leases.iter().all(|lease| lease.is_given_up), "a lease was left behind");
-        assert!(
-            self.clients.iter().all(|client| client.machine.next_tick(self.now) == Moment::MAX),
-            "a timer was left behind"
-        );
+        assert!(self.clients.iter().all(|client| client.machine.next_tick() == Moment::MAX), "a timer was left behind");
     }
 }
 
