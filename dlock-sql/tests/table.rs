@@ -137,6 +137,26 @@ async fn older_tables_are_updated_and_newer_ones_are_left_alone() {
 }
 
 #[tokio::test]
+async fn a_later_release_can_add_columns_and_indexes() {
+    for server in Server::both() {
+        let url = format!("{}?create=true", server.url());
+        let before = connect(&url).await.unwrap();
+        let guard = before.lock("k").acquire().await.unwrap();
+        server.sql("ALTER TABLE dlock_locks ADD COLUMN later bigint NOT NULL DEFAULT 7");
+        server.sql("CREATE INDEX dlock_later ON dlock_locks (later)");
+        server.sql("UPDATE dlock_locks SET later = 8");
+        let after = connect(&url).await.unwrap();
+        assert!(after.lock("k").try_acquire().await.unwrap().is_none());
+        guard.release().await.unwrap();
+        for (locks, key) in [(&after, "k"), (&before, "new")] {
+            locks.lock(key).acquire().await.unwrap().release().await.unwrap();
+        }
+        let later = server.sql("SELECT later FROM dlock_locks ORDER BY later");
+        assert_eq!(later.split_whitespace().collect::<Vec<_>>(), ["7", "8"]);
+    }
+}
+
+#[tokio::test]
 async fn dlock_init_repairs_a_table_with_a_changed_comment() {
     for server in Server::both() {
         let url = format!("{}?create=true", server.url());
