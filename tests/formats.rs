@@ -4,46 +4,12 @@
 #![cfg(all(unix, feature = "full"))]
 #![allow(clippy::unwrap_used)]
 
-use dlock_fixtures::Store;
+use dlock_fixtures::{Relay, Store};
 use dlocks::{FencingToken, Locks};
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// A key with the characters that backends escape.
 const KEY: &str = "Pin/user:{42} 50%.ä";
-
-type Transcript = Arc<Mutex<Vec<u8>>>;
-
-/// Forwards connections to a port, and records what clients send. Returns the port of the forwarder.
-fn record(port: u16, transcript: &Transcript) -> u16 {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    let own_port = listener.local_addr().unwrap().port();
-    let transcript = transcript.clone();
-    std::thread::spawn(move || {
-        for client in listener.incoming().flatten() {
-            let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, port)) else { return };
-            copy(server.try_clone().unwrap(), client.try_clone().unwrap(), Transcript::default());
-            copy(client, server, transcript.clone());
-        }
-    });
-    own_port
-}
-
-fn copy(mut from: TcpStream, mut to: TcpStream, transcript: Transcript) {
-    to.set_nodelay(true).unwrap();
-    std::thread::spawn(move || {
-        let mut buffer = vec![0; 1 << 16];
-        while let Ok(length @ 1..) = from.read(&mut buffer) {
-            transcript.lock().unwrap().extend(&buffer[..length]);
-            if to.write_all(&buffer[..length]).is_err() {
-                break;
-            }
-        }
-        let _ = to.shutdown(Shutdown::Both);
-    });
-}
 
 async fn connect(url: &str) -> Locks {
     let mut config = dlocks::Config::new(url.parse().unwrap());
@@ -94,10 +60,9 @@ fn expect_patterns(store: &str, bytes: &[u8], patterns: &[&str]) {
 async fn expect_traffic(name: &str, patterns: &[&[&str]]) -> FencingToken {
     let store = Store::named(name).unwrap();
     let (server, _) = store.start();
-    let transcript = Transcript::default();
-    let token = use_locks(&store.url_at(&[record(server.port(), &transcript)])).await;
-    let sent = transcript.lock().unwrap().clone();
-    expect_patterns(name, &sent, &patterns.concat());
+    let relay = Relay::recording(server.port());
+    let token = use_locks(&store.url_at(&[relay.port()])).await;
+    expect_patterns(name, &relay.sent(), &patterns.concat());
     token
 }
 

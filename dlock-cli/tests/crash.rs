@@ -4,7 +4,7 @@
 mod common;
 
 use common::{
-    FreeAfterKill, Link, SOON, START_TIME, TestStore, assert_no_overlap, endless_script, on_every, short_script,
+    FreeAfterKill, SOON, START_TIME, TestStore, assert_no_overlap, endless_script, on_every, short_script,
     wait_for_exit,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -114,9 +114,9 @@ fn ignores_sigterm(mut store: TestStore) {
 #[test]
 fn command_is_dead_by_the_deadline_even_if_the_supervisor_is_stopped() {
     let store = TestStore::redis();
-    let link = Link::to(&store);
+    let (link, url) = store.link();
     let script = "trap '' TERM; echo $$ $PPID > $J.pids; echo first starts >> $J; exec sleep 60";
-    let first = store.start(&["--url", &link.url, "run", "--ttl", "3s", "k", "--", "sh", "-c", script], "first starts");
+    let first = store.start(&["--url", &url, "run", "--ttl", "3s", "k", "--", "sh", "-c", script], "first starts");
     let pids = std::fs::read_to_string(store.path("journal.pids")).unwrap();
     let (command, supervisor) = pids.trim().split_once(' ').unwrap();
     let check = format!("if read _ _ state _ < /proc/{command}/stat && [ $state = S ]; then echo overlap >> $J; fi");

@@ -2,49 +2,19 @@
 #![allow(clippy::unwrap_used)]
 
 use dlock_core::{Clock, ErrorKind, Locks};
-use dlock_fixtures::{RedisOptions, RedisServer, wait_until};
+use dlock_fixtures::{RedisOptions, RedisServer, Relay, wait_until};
 use dlock_redis::RedisBackend;
 use redis::Commands;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
 
 const OP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An address that may later point to a different server. Existing connections stay on the old server.
-struct Address {
-    port: u16,
-    leads_to: Arc<AtomicU16>,
-}
-
-impl Address {
-    async fn of(server: &RedisServer) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let leads_to = Arc::new(AtomicU16::new(server.port()));
-        let target = leads_to.clone();
-        tokio::spawn(async move {
-            while let Ok((mut client, _)) = listener.accept().await {
-                let port = target.load(Ordering::SeqCst);
-                tokio::spawn(async move {
-                    let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
-                    tokio::io::copy_bidirectional(&mut client, &mut server).await
-                });
-            }
-        });
-        Self { port, leads_to }
-    }
-
-    fn lead_to(&self, server: &RedisServer) {
-        self.leads_to.store(server.port(), Ordering::SeqCst);
-    }
-
-    async fn client(&self) -> Locks {
-        let url = format!("redis://127.0.0.1:{}?op_timeout=2s", self.port);
-        let backend = RedisBackend::connect(&url.parse().unwrap()).await.unwrap();
-        Locks::builder(Arc::new(backend)).op_timeout(OP_TIMEOUT).build().unwrap()
-    }
+async fn client(address: &Relay) -> Locks {
+    let url = format!("redis://127.0.0.1:{}?op_timeout=2s", address.port());
+    let backend = RedisBackend::connect(&url.parse().unwrap()).await.unwrap();
+    Locks::builder(Arc::new(backend)).op_timeout(OP_TIMEOUT).build().unwrap()
 }
 
 fn raw(server: &RedisServer) -> redis::Connection {
@@ -87,8 +57,8 @@ async fn clients_keep_and_take_locks_after_a_failover() {
     let old = RedisServer::start();
     let new = RedisServer::start();
     replicate(&new, &old);
-    let address = Address::of(&old).await;
-    let locks = address.client().await;
+    let address = Relay::to(old.port());
+    let locks = client(&address).await;
 
     let held = locks.lock("held").ttl(Duration::from_secs(3)).acquire().await.unwrap();
     let waiting = tokio::spawn(locks.lock("held").acquire());
@@ -101,7 +71,7 @@ async fn clients_keep_and_take_locks_after_a_failover() {
 
     // The old primary keeps its connections open, but now refuses writes.
     promote(&new);
-    address.lead_to(&new);
+    address.lead_to(new.port());
     replicate(&old, &new);
 
     let first = locks.lock("new").wait_at_most(OP_TIMEOUT).acquire().await.unwrap();
@@ -125,8 +95,8 @@ async fn the_client_connects_again_while_the_address_leads_to_a_replica() {
     let old = RedisServer::start();
     let new = RedisServer::start();
     replicate(&new, &old);
-    let address = Address::of(&old).await;
-    let locks = address.client().await;
+    let address = Relay::to(old.port());
+    let locks = client(&address).await;
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     promote(&new);
     replicate(&old, &new);
@@ -135,7 +105,7 @@ async fn the_client_connects_again_while_the_address_leads_to_a_replica() {
     let refused = locks.lock("k").try_acquire().await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::Unavailable);
     assert!(refused.chain().to_string().contains("read only"), "{}", refused.chain());
-    address.lead_to(&new);
+    address.lead_to(new.port());
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
 }
 

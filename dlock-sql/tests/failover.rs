@@ -5,66 +5,19 @@ mod common;
 
 use common::{Server, connect};
 use dlock_core::ErrorKind;
-use dlock_fixtures::{MariaDbServer, PostgresServer, wait_until};
+use dlock_fixtures::{MariaDbServer, PostgresServer, Relay, wait_until};
 use futures_util::future::join_all;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 const TTL: Duration = Duration::from_secs(3);
 const SOON: Duration = Duration::from_secs(5);
 
-/// An address that can be redirected to another server, like a DNS name. Existing connections still go to the old server.
-struct Address {
-    port: u16,
-    server: Arc<AtomicU16>,
-}
-
-impl Address {
-    fn of(server_port: u16) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let server = Arc::new(AtomicU16::new(server_port));
-        let target = server.clone();
-        std::thread::spawn(move || {
-            for client in listener.incoming() {
-                let client = client.unwrap();
-                let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, target.load(Ordering::SeqCst))) else {
-                    continue;
-                };
-                for (from, to) in [(&client, &server), (&server, &client)] {
-                    from.set_nodelay(true).unwrap();
-                    let from = from.try_clone().unwrap();
-                    let to = to.try_clone().unwrap();
-                    std::thread::spawn(move || forward(from, to));
-                }
-            }
-        });
-        Self { port, server }
-    }
-
-    fn point_to(&self, server_port: u16) {
-        self.server.store(server_port, Ordering::SeqCst);
-    }
-}
-
-fn forward(mut from: TcpStream, mut to: TcpStream) {
-    let mut buffer = [0; 16 * 1024];
-    while let Ok(length @ 1..) = from.read(&mut buffer) {
-        if to.write_all(&buffer[..length]).is_err() {
-            break;
-        }
-    }
-    // The peer may have closed the connection already.
-    let _ = to.shutdown(Shutdown::Both);
-}
-
 /// Fails over to the replica while ten locks are held and others are acquired and released.
 async fn locks_survive_a_failover(primary: Server, replica: Server, user: &str) {
-    let address = Arc::new(Address::of(primary.port()));
-    let url = primary.url_as(user).replace(&primary.port().to_string(), &address.port.to_string());
+    let address = Relay::to(primary.port());
+    let url = address.url(&primary.url_as(user));
     let locks = connect(&format!("{url}?op_timeout=5s&pool=4")).await.unwrap();
     let mut held = Vec::new();
     for number in 0..10 {
@@ -102,7 +55,7 @@ async fn locks_survive_a_failover(primary: Server, replica: Server, user: &str) 
             (Server::MariaDb(primary), Server::MariaDb(replica)) => primary.fail_over_to(replica),
             _ => panic!("the servers are of two kinds"),
         }
-        address.point_to(replica.port());
+        address.lead_to(replica.port());
         (primary, replica)
     });
     let (primary, replica) = servers.await.unwrap();

@@ -2,11 +2,8 @@
 //! tests read.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test file uses its part")]
 
-mod link;
 mod test_store;
 
-#[allow(unused_imports, reason = "each test file uses its part")]
-pub use link::Link;
 #[allow(unused_imports, reason = "each test file uses its part")]
 pub(crate) use test_store::on_every;
 #[allow(unused_imports, reason = "each test file uses its part")]

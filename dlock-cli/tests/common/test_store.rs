@@ -31,6 +31,14 @@ const TTL: Duration = Duration::from_secs(2);
 macro_rules! stores {
     ($($name:ident $feature:literal $capabilities:expr;)*) => {
         impl TestStore {
+    /// Returns one client's own network path to a Redis server, and the URL that uses it.
+    pub fn link(&self) -> (dlock_fixtures::Relay, String) {
+        let port = self.url.trim_end_matches('/').rsplit(':').next().unwrap();
+        let link = dlock_fixtures::Relay::to(port.parse().unwrap());
+        let url = link.url(&self.url);
+        (link, url)
+    }
+
             $(#[cfg(feature = $feature)]
             pub fn $name() -> Self {
                 Self::on(stringify!($name), stringify!($name), $capabilities.expires_within(TTL) - TTL)

@@ -1,6 +1,6 @@
 //! Which processes `dlock run` signals and waits for.
 
-use crate::common::{Link, SOON, TestStore, stderr, wait_for_exit};
+use crate::common::{SOON, TestStore, stderr, wait_for_exit};
 use crate::pty::Terminal;
 use dlock_fixtures::wait_until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -37,13 +37,13 @@ enum End {
 
 fn no_worker_runs_beside_the_next_holder(store: &TestStore, end: End, has_terminal: bool) {
     std::fs::write(store.path("job"), SCATTERED_JOB).unwrap();
-    let link = matches!(end, End::StoreCutOff).then(|| Link::to(store));
+    let link = matches!(end, End::StoreCutOff).then(|| store.link());
     let limit = if matches!(end, End::MaxHold) { "--max-hold 6s" } else { "" };
     let script = format!(
         "$DLOCK run --ttl 4s --linger 1s {limit} k -- sh job & echo $! >dlock; sh -c 'until [ -e end ]; do sleep 0.1; done'"
     );
     let mut shell = Terminal::shell(store, &script, has_terminal);
-    shell.envs(link.as_ref().map(|link| ("DLOCK_URL", &link.url)));
+    shell.envs(link.as_ref().map(|(_, url)| ("DLOCK_URL", url)));
     let terminal = Terminal::start(shell);
     let workers = || std::fs::read_to_string(store.path("workers")).unwrap_or_default();
     wait_until("five workers run", SOON, || workers().lines().count() == 5);
@@ -56,7 +56,7 @@ fn no_worker_runs_beside_the_next_holder(store: &TestStore, end: End, has_termin
         End::ToDlock(signal) => kill_process(dlock, signal).unwrap(),
         End::SupervisorKilled => kill_process(pid(store, "supervisor"), Signal::KILL).unwrap(),
         End::Suspended => kill_process(dlock, Signal::STOP).unwrap(),
-        End::StoreCutOff => link.unwrap().cut(),
+        End::StoreCutOff => link.unwrap().0.cut(),
         End::MaxHold => {}
     }
     let seen = String::from_utf8(next.wait_with_output().unwrap().stdout).unwrap();

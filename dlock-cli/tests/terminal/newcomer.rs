@@ -1,6 +1,6 @@
 //! The help, hints and messages for an operator who knows `flock` and has 80 columns.
 
-use crate::common::{Link, SOON, TestStore, stderr, wait_for_exit};
+use crate::common::{SOON, TestStore, stderr, wait_for_exit};
 use std::process::Stdio;
 
 fn printed(store: &TestStore, arguments: &[&str]) -> (Option<i32>, String) {
@@ -120,9 +120,9 @@ fn verbose_tells_the_story_of_a_normal_run() {
 #[test]
 fn outage_is_reported_once_and_as_a_sentence() {
     let store = TestStore::redis();
-    let link = Link::to(&store);
+    let (link, url) = store.link();
     let run = store.start(
-        &["--url", &link.url, "run", "--ttl", "3s", "--grace", "100ms", "k", "-c", "echo holds >>$J; sleep 60"],
+        &["--url", &url, "run", "--ttl", "3s", "--grace", "100ms", "k", "-c", "echo holds >>$J; sleep 60"],
         "holds",
     );
     link.cut();

@@ -1,10 +1,12 @@
 //! Clients for a test server, and other helpers.
 #![allow(dead_code, reason = "each test file uses its part")]
 
-use dlock_core::{Clock, Locks};
+use dlock_core::Locks;
 use dlock_etcd::EtcdBackend;
 use dlock_fixtures::EtcdServer;
-use std::time::Duration;
+
+#[allow(unused_imports, reason = "each test file uses its part")]
+pub(crate) use dlock_session_tests::eventually;
 
 pub(crate) async fn backend(server: &EtcdServer) -> EtcdBackend {
     EtcdBackend::connect(&server.url().parse().unwrap()).await.unwrap()
@@ -12,14 +14,4 @@ pub(crate) async fn backend(server: &EtcdServer) -> EtcdBackend {
 
 pub(crate) async fn client(server: &EtcdServer) -> Locks {
     Locks::new(backend(server).await).unwrap()
-}
-
-/// Waits until `done` returns `true`, for at most ten seconds.
-pub(crate) async fn eventually(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let clock = Clock::system();
-    let end = clock.now() + Duration::from_secs(10);
-    while !done().await {
-        assert!(clock.now() < end, "not within ten seconds: {what}");
-        clock.sleep(Duration::from_millis(5)).await;
-    }
 }

@@ -1,9 +1,8 @@
 //! Locks in a Redis Cluster, while slots move and primaries fail.
 
-use crate::relay::Relay;
 use crate::*;
 use dlock_core::LostCause;
-use dlock_fixtures::RedisCluster;
+use dlock_fixtures::{RedisCluster, Relay};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 
@@ -148,8 +147,8 @@ async fn holders_and_waiters_follow_a_failover() {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_shard_behind_a_gateway_keeps_its_locks_in_a_failover() {
     let cluster = RedisCluster::start(1, 1, NEVER, &RedisOptions::default());
-    let gateway = Relay::to(cluster.servers[0].port()).await;
-    let locks = connect(&gateway.url()).await;
+    let gateway = Relay::to(cluster.servers[0].port());
+    let locks = connect(&gateway.url(&cluster.servers[0].url())).await;
     let guard = locks.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
     let spread = locks.lock("a}b").acquire().await.unwrap();
     assert_eq!(names(&locks, "").await, ["a}b", "k"]);

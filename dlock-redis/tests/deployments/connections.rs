@@ -1,7 +1,7 @@
 //! Connections that a gateway forgets, passwords that expire, and a program's own client.
 
-use crate::relay::Relay;
 use crate::*;
+use dlock_fixtures::Relay;
 use dlock_redis::{Credentials, RedisBackend, RedisBuilder};
 use futures_util::TryStreamExt;
 use std::sync::{Arc, Mutex};
@@ -14,8 +14,8 @@ async fn be_idle() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_first_call_succeeds_after_a_gateway_has_forgotten_the_connection() {
     let server = RedisServer::start();
-    let gateway = Relay::to(server.port()).await;
-    let locks = connect(&gateway.url()).await;
+    let gateway = Relay::to(server.port());
+    let locks = connect(&gateway.url(&server.url())).await;
     let forget = async || {
         gateway.forget_connections();
         be_idle().await;

@@ -4,7 +4,6 @@
 mod cluster;
 mod connections;
 mod format;
-mod relay;
 mod replicas;
 mod sentinel;
 mod servers;

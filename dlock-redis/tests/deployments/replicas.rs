@@ -1,8 +1,8 @@
 //! `wait_replicas`: a grant or a renewal counts only when the replicas have it.
 
-use crate::relay::Relay;
 use crate::*;
 use dlock_core::{Attempt, Effect, LockBackend, LockKey, Release, Request};
+use dlock_fixtures::Relay;
 use dlock_redis::RedisBackend;
 
 /// A primary and its replica. The replication goes through a relay, so that a test can hold it back.
@@ -15,8 +15,8 @@ struct Pair {
 impl Pair {
     async fn start() -> Self {
         let [primary, replica] = [(); 2].map(|()| RedisServer::start_for_replication(&RedisOptions::default(), &[]));
-        let replication = Relay::to(primary.port()).await;
-        replica.expect_ok(&["REPLICAOF", "127.0.0.1", &replication.port.to_string()]);
+        let replication = Relay::to(primary.port());
+        replica.expect_ok(&["REPLICAOF", "127.0.0.1", &replication.port().to_string()]);
         // After the first copy, the primary streams its writes only once the replica has acknowledged the copy.
         eventually("the replica confirms writes", async || {
             let mut write = redis::pipe();

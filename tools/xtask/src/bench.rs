@@ -3,7 +3,7 @@
 use crate::install::{go, provide_all, venv};
 use crate::shell::{TaskResult, at, cargo, output, root, run};
 use dlock_bench::{GROUPS, NotRun, Report};
-use dlock_fixtures::{KubeServer, MariaDbServer, PostgresServer, Store, TestServer, with_parameters};
+use dlock_fixtures::{KubeServer, MariaDbServer, PostgresServer, Relay, Store, TestServer, with_parameters};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -109,8 +109,7 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
         let kube = (store == "kubernetes").then(KubeServer::start);
         let (server, mut url) = kube.as_ref().map_or_else(|| start(store), |kube| (None, kube.url()));
         if let Some(port) = server.as_ref().filter(|_| store != name).map(|server| server.port()) {
-            let far = crate::slow_link::start(port, FAR.1).map_err(|error| format!("can't start a proxy: {error}"))?;
-            url = url.replace(&format!(":{port}"), &format!(":{far}"));
+            url = Relay::slow(port, FAR.1).url(&url);
         }
         let json = folder.join(format!("{name}.json"));
         let mut compare = Command::new(&program);

@@ -13,8 +13,6 @@ mod readme;
 mod released_api;
 mod servers;
 mod shell;
-#[cfg(feature = "bench")]
-mod slow_link;
 mod test;
 mod verify;
 

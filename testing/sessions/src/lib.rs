@@ -1,0 +1,86 @@
+//! The tests that etcd and Consul share. Each store's test starts the server, and then checks what is in it.
+#![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "these functions are tests")]
+
+use dlock_core::{Attempt, Clock, Lease, LockBackend, LockKey, Locks, LostCause, Request};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Waits until `done` returns `true`, for at most ten seconds.
+pub async fn eventually(what: &str, mut done: impl AsyncFnMut() -> bool) {
+    let clock = Clock::system();
+    let end = clock.now() + Duration::from_secs(10);
+    while !done().await {
+        assert!(clock.now() < end, "not within ten seconds: {what}");
+        clock.sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Drops a thousand acquire calls of `one` at random moments. After each, `two` must get the lock at once.
+pub async fn dropped_acquires_leave_a_free_lock(one: &Locks, two: &Locks) {
+    let clock = Clock::system();
+    let mut dropped = 0;
+    let mut longest = Duration::ZERO;
+    for round in 0..1_000_u64 {
+        // Use two keys, because a lock with permits rejects requests for an exclusive lock.
+        let lock_of = |locks: &Locks| if round % 3 == 0 { locks.lock("p").permits(1) } else { locks.lock("k") };
+        let lock = lock_of(one);
+        let other = lock_of(two);
+        let holder = if round % 2 == 0 { other.try_acquire().await.unwrap() } else { None };
+        let moment = clock.now() + Duration::from_micros(rand::random_range(0..3_000));
+        let acquired = clock.timeout_at(moment, lock.acquire()).await;
+        dropped += usize::from(acquired.is_none());
+        drop(acquired);
+        drop(holder);
+        let began = clock.now();
+        let guard = other.wait_at_most(Duration::from_secs(5)).acquire().await.expect("the lock is free");
+        longest = longest.max(clock.now().since(began));
+        guard.release().await.unwrap();
+    }
+    println!("{dropped} of 1000 acquires were dropped; the lock was free after {longest:?} at most");
+    assert!(dropped > 300, "only {dropped} acquires were dropped");
+    assert!(longest < Duration::from_millis(500), "{longest:?}");
+}
+
+/// A session that is still alive must not keep a lock after its `max_hold`.
+pub async fn lock_is_free_within_a_ttl_after_max_hold(locks: &Locks, other: &Locks) {
+    let clock = Clock::system();
+    let ttl = Duration::from_secs(1);
+    let guard = locks.lock("k").ttl(ttl).max_hold(ttl / 2).acquire().await.unwrap();
+    // Another lock keeps the session alive.
+    let other_guard = locks.lock("other").ttl(ttl).acquire().await.unwrap();
+    assert_eq!(guard.lost().await, LostCause::MaxHold);
+    let lost = clock.now();
+    let next = other.lock("k").wait_at_most(Duration::from_secs(10)).acquire().await.unwrap();
+    assert!(clock.now().since(lost) < ttl + Duration::from_millis(250), "{:?}", clock.now().since(lost));
+    assert!(other_guard.is_valid() && !guard.is_valid() && next.is_valid());
+    assert_eq!(guard.release().await.unwrap_err().lost_cause(), Some(LostCause::MaxHold));
+    assert!(next.is_valid(), "a late release took the lock from its next holder");
+}
+
+/// Returns the median number of messages for a hand-over, because some take more on a busy machine. `messages` reads the server's counter.
+pub async fn messages_per_hand_over(clients: [impl LockBackend + Clone; 2], messages: impl Fn() -> u64) -> u64 {
+    let clock = Clock::system();
+    let mut held: Option<Arc<dyn Lease>> = None;
+    let mut costs = Vec::new();
+    for client in clients.iter().cycle().take(41) {
+        let before = messages();
+        let request = Request::new(LockKey::new("a").unwrap());
+        let waiting = tokio::spawn({
+            let client = client.clone();
+            let request = request.clone();
+            async move { client.acquire(&request).await.unwrap() }
+        });
+        if let Some(lease) = held.take() {
+            while !request.was_queued() {
+                clock.sleep(Duration::from_millis(1)).await;
+            }
+            lease.release(clock.now() + Duration::from_secs(5)).await.unwrap();
+        }
+        let Attempt::Acquired(lease) = waiting.await.unwrap() else { panic!("the request was not cancelled") };
+        held = Some(lease);
+        costs.push(messages() - before);
+    }
+    costs.sort_unstable();
+    println!("messages per hand-over: {costs:?}");
+    costs[costs.len() / 2]
+}
