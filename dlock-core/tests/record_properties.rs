@@ -233,8 +233,12 @@ fn modes() -> impl Strategy<Value = Vec<Mode>> {
     ]
 }
 
+fn cases() -> u32 {
+    if std::env::var_os("DLOCK_TEST_FULL").is_some_and(|full| full == "1") { 4_000 } else { 1_000 }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 4_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: cases(), ..ProptestConfig::default() })]
 
     #[test]
     fn holders_exclude_each_other_and_tokens_grow(

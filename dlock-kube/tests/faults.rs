@@ -115,6 +115,7 @@ async fn service_account_needs_only_the_rights_in_the_readme() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: starts one more API server"]
 async fn stopped_server_is_unavailable() {
     let mut server = KubeServer::start();
     let locks = connect(&(server.url() + "&op_timeout=500ms")).await.unwrap();
@@ -124,6 +125,7 @@ async fn stopped_server_is_unavailable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: starts one more API server"]
 async fn waiter_that_may_not_watch_polls_with_pauses() {
     let server = KubeServer::start();
     let proxy = HttpProxy::start(server.port());

@@ -32,6 +32,7 @@ async fn a_killed_server_is_reported(mut server: Server) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than ten seconds"]
 async fn refusals_of_postgres_are_not_reported_as_contention() {
     let server = Server::postgres();
     drop(connect(&format!("{}?create=true", server.url())).await.unwrap());
@@ -53,6 +54,7 @@ async fn refusals_of_postgres_are_not_reported_as_contention() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than ten seconds"]
 async fn refusals_of_mariadb_are_not_reported_as_contention() {
     let server = Server::mariadb();
     drop(connect(&format!("{}?create=true", server.url())).await.unwrap());

@@ -159,11 +159,13 @@ async fn tokens_of_64_clients_grow(server: Server) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than ten seconds"]
 async fn tokens_of_64_clients_grow_in_postgres() {
     tokens_of_64_clients_grow(Server::Postgres(PostgresServer::start_with(&["max_connections=400"], None))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than ten seconds"]
 async fn tokens_of_64_clients_grow_in_mariadb() {
     tokens_of_64_clients_grow(Server::MariaDb(MariaDbServer::start_with(&["--max-connections=400"], None))).await;
 }
@@ -186,12 +188,14 @@ async fn renewals_do_not_grow_the_table(server: Server, size: impl Fn(&Server) -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than ten seconds"]
 async fn renewals_do_not_grow_the_table_in_postgres() {
     let size = |server: &Server| server.sql("SELECT pg_table_size('dlock_locks')");
     renewals_do_not_grow_the_table(Server::postgres(), size).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than ten seconds"]
 async fn renewals_do_not_grow_the_table_in_mariadb() {
     let size = |server: &Server| {
         server.sql("ANALYZE TABLE dlock_locks");

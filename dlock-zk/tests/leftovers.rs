@@ -20,7 +20,8 @@ async fn dropped_acquires_leave_a_free_lock_and_no_nodes() {
     one.lock("k").acquire().await.unwrap().release().await.unwrap();
     let mut dropped = 0;
     let mut longest = Duration::ZERO;
-    for round in 0..1_000_u64 {
+    let rounds = if dlock_fixtures::is_full() { 1_000 } else { 200 };
+    for round in 0..rounds {
         let holder = if round % 2 == 0 { two.lock("k").try_acquire().await.unwrap() } else { None };
         let moment = clock.now() + Duration::from_micros(rand::random_range(0..2_500));
         let lock = if round % 3 == 0 { one.lock("k").shared() } else { one.lock("k") };
@@ -36,8 +37,8 @@ async fn dropped_acquires_leave_a_free_lock_and_no_nodes() {
         longest = longest.max(clock.now().since(began));
         guard.release().await.unwrap();
     }
-    println!("{dropped} of 1000 acquires were dropped; the lock was free after {longest:?} at most");
-    assert!(dropped > 300, "only {dropped} acquires were dropped");
+    println!("{dropped} of {rounds} acquires were dropped; the lock was free after {longest:?} at most");
+    assert!(dropped > rounds * 3 / 10, "only {dropped} acquires were dropped");
     assert!(longest < Duration::from_secs(1), "{longest:?}");
     eventually("no node is left", async || nodes(&raw).await.is_empty()).await;
 }

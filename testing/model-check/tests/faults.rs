@@ -36,11 +36,13 @@ fn expect_found(fault: Fault, setup: Setup, properties: &[&str]) {
 const TWO_HOLDERS: &[&str] = &["exclusion", "the record has all holders"];
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn lease_counted_from_an_unanswered_refresh() {
     expect_found(Fault::CountsFromUnansweredRefresh, Setup { lost: 1, ..clock_set_back() }, TWO_HOLDERS);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn versions_that_repeat_after_a_purge() {
     let setup = Setup { purges: 1, acquisitions: 3, ticks: 2, ..two_clients() };
     // The search uses several threads, so it may report any of these violations first.
@@ -48,49 +50,58 @@ fn versions_that_repeat_after_a_purge() {
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn acquisition_after_its_withdrawal() {
     expect_found(Fault::AcquiresAfterWithdrawing, Setup { lost: 2, ticks: 0, ..two_clients() }, &["no orphans"]);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn refresh_that_creates_a_queue_entry() {
     expect_found(Fault::RefreshCreates, clock_set_back(), TWO_HOLDERS);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn withdrawal_that_writes_nothing() {
     expect_found(Fault::WithdrawalWritesNothing, Setup { lost: 1, ..two_clients() }, &["no orphans"]);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn lost_refresh_that_is_forgotten() {
     expect_found(Fault::LostRefreshIsForgotten, Setup { lost: 1, ..two_clients() }, &["no orphans"]);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn tokens_that_repeat() {
     expect_found(Fault::TokensRepeat, two_clients(), &["tokens grow"]);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn ranges_that_run_ahead_of_the_clock() {
     let setup = Setup { tokens: 3_000_000, forgets_tokens: true, purges: 1, ticks: 2, pending: 1, ..two_clients() };
     expect_found(Fault::RangesRunAhead, setup, &["tokens grow"]);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn lease_that_begins_inside_the_range_of_a_removed_record() {
     let setup = Setup { tokens: 500, removes_idle: true, machine_clock: true, ticks: 0, ..two_clients() };
     expect_found(Fault::ComparesEndOfRange, setup, &["tokens grow"]);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn trust_in_a_clock_that_jumped_forward() {
     let setup = Setup { jumps: vec![4_500], jump_count: 1, ..two_clients() };
     expect_found(Fault::TrustsClockAfterJump, setup, TWO_HOLDERS);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn trust_in_a_clock_that_jumped_back() {
     // If the clock jumps back by a minute, the lease of a crashed holder expires a minute late.
     let setup = Setup { jumps: vec![-60_000], jump_count: 1, crashes: 1, liveness_one_in: 1, ..two_clients() };
@@ -98,12 +109,14 @@ fn trust_in_a_clock_that_jumped_back() {
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn renewal_that_keeps_the_later_end() {
     let setup = Setup { jumps: vec![-4_500], jump_count: 1, pending: 1, ..two_clients() };
     expect_found(Fault::RenewalKeepsLaterEnd, setup, TWO_HOLDERS);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn clock_that_is_read_only_once() {
     let setup = Setup {
         jumps: vec![4_500],
@@ -118,22 +131,26 @@ fn clock_that_is_read_only_once() {
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn ignored_time_in_a_reply() {
     let setup = Setup { jumps: vec![4_500], jump_count: 1, ticks: 5, pending: 1, keeps_lock: true, ..two_clients() };
     expect_found(Fault::IgnoresTimeInReply, setup, TWO_HOLDERS);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn lease_counted_from_the_reply() {
     expect_found(Fault::CountsFromReply, two_clients(), TWO_HOLDERS);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn late_renewal_that_revives_a_lease() {
     expect_found(Fault::LateRenewalRevives, two_clients(), &["lost leases stay lost"]);
 }
 
 #[test]
+#[ignore = "full: these take a minute together"]
 fn waiter_that_never_refreshes() {
     expect_found(Fault::NeverRefreshes, Setup { liveness_one_in: 1, ..two_clients() }, &["every waiter gets the lock"]);
 }

@@ -38,6 +38,7 @@ fn lost_and_late_messages() {
 }
 
 #[test]
+#[ignore = "full: takes more than ten seconds"]
 fn duplicate_requests() {
     check_sound("duplicate requests", Setup { duplicates: 1, ..two_clients() }, &[STOPPED]);
 }
@@ -49,6 +50,7 @@ fn crashed_client() {
 }
 
 #[test]
+#[ignore = "full: takes more than ten seconds"]
 fn waiters_that_read_the_record() {
     let setup = Setup { waiters_read: true, lost: 1, ..two_clients() };
     check_sound("waiters that read the record", setup, &["granted with a lost refresh", STOPPED]);
@@ -85,6 +87,7 @@ fn clock_that_jumps_forward() {
 }
 
 #[test]
+#[ignore = "full: takes more than ten seconds"]
 fn clock_that_jumps_back() {
     let setup = Setup { jumps: vec![-4_500], jump_count: 1, waiters_read: true, pending: 1, ..two_clients() };
     check_sound("clock that jumps back", setup, &[STOPPED]);
@@ -121,6 +124,7 @@ fn writer_and_reader() {
 }
 
 #[test]
+#[ignore = "full: takes more than ten seconds"]
 fn three_clients_in_every_mode() {
     for (name, modes) in [
         ("three exclusive clients", [Mode::Exclusive; 3]),

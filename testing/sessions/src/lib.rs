@@ -15,12 +15,13 @@ pub async fn eventually(what: &str, mut done: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Drops a thousand acquire calls of `one` at random moments. After each, `two` must get the lock at once.
+/// Drops hundreds of acquire calls of `one` at random moments. After each, `two` must get the lock at once.
 pub async fn dropped_acquires_leave_a_free_lock(one: &Locks, two: &Locks) {
     let clock = Clock::system();
     let mut dropped = 0;
     let mut longest = Duration::ZERO;
-    for round in 0..1_000_u64 {
+    let rounds = if dlock_fixtures::is_full() { 1_000 } else { 200 };
+    for round in 0..rounds {
         // Use two keys, because a lock with permits rejects requests for an exclusive lock.
         let lock_of = |locks: &Locks| if round % 3 == 0 { locks.lock("p").permits(1) } else { locks.lock("k") };
         let lock = lock_of(one);
@@ -36,8 +37,8 @@ pub async fn dropped_acquires_leave_a_free_lock(one: &Locks, two: &Locks) {
         longest = longest.max(clock.now().since(began));
         guard.release().await.unwrap();
     }
-    println!("{dropped} of 1000 acquires were dropped; the lock was free after {longest:?} at most");
-    assert!(dropped > 300, "only {dropped} acquires were dropped");
+    println!("{dropped} of {rounds} acquires were dropped; the lock was free after {longest:?} at most");
+    assert!(dropped > rounds * 3 / 10, "only {dropped} acquires were dropped");
     assert!(longest < Duration::from_millis(500), "{longest:?}");
 }
 
