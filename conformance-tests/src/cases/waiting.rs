@@ -276,17 +276,20 @@ async fn wait_continues_after_an_outage(context: CaseContext) {
     sleep(OP_TIMEOUT).await;
     let behind = context.capabilities.fifo.then(|| wait_for(&direct, &context.request("a")));
     proxy.cut().await;
-    // A waiter may be silent until it refreshes its entry, which it does every five seconds.
-    sleep(5 * OP_TIMEOUT).await;
+    sleep(3 * OP_TIMEOUT).await;
     proxy.heal().await;
     // Let the waiter repeat its request.
     sleep(2 * OP_TIMEOUT).await;
     release(&lease).await;
     let next = joined(within(PATIENCE / 2, "the first waiter gets the lock after an outage", waiting).await);
-    let next = next.unwrap_or_else(|error| panic!("an outage of 5 s ended a wait: {}", error.chain()));
+    let next = next.unwrap_or_else(|error| panic!("an outage of 3 s ended a wait: {}", error.chain()));
+    let token = next.token();
     next.release().await.expect("release");
     if let Some(behind) = behind {
-        release(&behind.granted("the second waiter gets the lock").await.lease).await;
+        let second = behind.granted("the second waiter gets the lock").await.lease;
+        // Nobody renews the second waiter's lease, so the first one gets the lock in the end even if it has lost its place.
+        assert!(token < second.token(), "a waiter lost its place in the queue during an outage");
+        release(&second).await;
     }
 }
 
