@@ -9,8 +9,8 @@ use std::time::Duration;
 
 /// How long a primary must be silent before a replica takes over.
 const FAIL_AFTER: Duration = Duration::from_secs(1);
-/// How long a primary grants locks that its replicas don't receive.
-const HELD_BACK: Duration = Duration::from_millis(300);
+/// How long a primary grants locks that its replicas don't receive. Most leases are shorter, so the new primary finds their locks free.
+const HELD_BACK: Duration = Duration::from_millis(1_200);
 const FAILOVER_LIMIT: Duration = Duration::from_secs(120);
 const REPLICAS: usize = 2;
 
