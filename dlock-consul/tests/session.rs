@@ -95,7 +95,8 @@ async fn waiter_gets_the_lock_after_the_server_lost_its_data() {
     let two = client(&server).await;
     let ttl = Duration::from_secs(2);
     let guard = one.lock("k").ttl(ttl).acquire().await.unwrap();
-    let waiting = tokio::spawn(two.lock("k").ttl(ttl).acquire());
+    // Without a time limit, a waiter gives up after an outage of one TTL, and the restart can take longer.
+    let waiting = tokio::spawn(two.lock("k").ttl(ttl).wait_at_most(3 * LIMIT).acquire());
     eventually("the other client waits", async || server.keys("dlock/k/").len() == 2).await;
     tokio::task::block_in_place(|| server.wipe());
     let lost = tokio::time::timeout(LIMIT, guard.lost()).await.unwrap();
