@@ -3,7 +3,9 @@
 use crate::install::{go, provide_all, venv};
 use crate::shell::{TaskResult, at, cargo, output, root, run};
 use dlock_bench::{GROUPS, NotRun, Report};
-use dlock_fixtures::{KubeServer, MariaDbServer, PostgresServer, Relay, Store, TestServer, with_parameters};
+use dlock_fixtures::{
+    EtcdOptions, EtcdServer, KubeServer, MariaDbServer, PostgresServer, Relay, Store, TestServer, with_parameters,
+};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -72,6 +74,7 @@ fn start(store: &str) -> (Option<Box<dyn TestServer>>, String) {
     let server: Box<dyn TestServer> = match (store, row(store)) {
         ("local", _) => return (None, format!("local:{}", root().join("target/bench/locks.db").display())),
         (_, None) => return (None, "memory:".to_owned()),
+        ("etcd", _) => Box::new(EtcdServer::start_with(&EtcdOptions { on_disk: true, ..EtcdOptions::default() })),
         ("postgres", _) => {
             // The `pg_stat_statements` extension counts requests.
             let settings =
