@@ -199,7 +199,7 @@ pub(crate) async fn inspect(client: &Client, key: &LockKey) -> LockInfo {
 
 /// Lists the locks whose keys begin with `prefix`.
 pub(crate) async fn list(client: &Client, prefix: &str) -> Vec<LockInfo> {
-    client.list(prefix).try_collect().await.expect("list")
+    with_retries(|| client.list(prefix).try_collect()).await.expect("list")
 }
 
 pub(crate) async fn waiters(client: &Client, key: &LockKey) -> Vec<HolderId> {

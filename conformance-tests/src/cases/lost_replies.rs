@@ -426,7 +426,8 @@ async fn held_lock_survives_lost_renewals(context: CaseContext) {
     let has_session = context.capabilities.lifetime == Lifetime::Session;
     for nth in 0..3 {
         let part = format!("r{nth}-");
-        let guard = locks.lock(context.name(&part)).ttl(context.ttl(1_500)).acquire().await.expect("acquire");
+        // The last third of the TTL must be enough for a new connection and three requests to a slow store.
+        let guard = locks.lock(context.name(&part)).ttl(context.ttl(3_000)).acquire().await.expect("acquire");
         let granted = guard.valid_until();
         let renewals = if has_session { Requests::all() } else { Requests::with(&context.name(&part)) };
         let rule = proxy.on(renewals, nth, Action::LoseReply);
