@@ -17,7 +17,10 @@ jobs:
   xtask:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    container: rust:1.95.0-bookworm
+    container:
+      image: rust:1.95.0-bookworm
+      # The test servers keep their data there.
+      options: --shm-size 8g
     timeout-minutes: 180
     strategy:
       fail-fast: false
