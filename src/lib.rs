@@ -132,7 +132,7 @@ pub use dlock_zk as zk;
 /// ```
 ///
 /// Every store accepts the parameters `ttl`, `op_timeout`, `outage`, `local_window`, `prefix` and `label`, which [`LocksBuilder`]
-/// explains. `docs/URLS.md` lists all parameters of all stores.
+/// explains. `docs/URLS.md` lists all parameters of all stores, such as `lazy` and `own_thread`.
 ///
 /// # Cancel safety
 /// Cancel-safe, because the client holds no lock yet.
