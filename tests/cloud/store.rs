@@ -2,7 +2,7 @@
 
 use dlock_fixtures::{
     Certificate, CosmosServer, DynamoServer, FirestoreServer, HttpAction, HttpProxy, HttpRequest, ObjectServer,
-    ObjectServerKind, free_port,
+    ObjectServerKind,
 };
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
@@ -51,8 +51,8 @@ pub(crate) fn with_tls(address: String) -> String {
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let config = config.with_single_cert(vec![certificate], PrivateKeyDer::from_pem_file(&CERTIFICATE.key).unwrap());
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.unwrap()));
-    let port = free_port();
-    let listener = RUNTIME.block_on(TcpListener::bind(("127.0.0.1", port))).unwrap();
+    let listener = RUNTIME.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let port = listener.local_addr().unwrap().port();
     RUNTIME.spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             let accepted = acceptor.accept(client);

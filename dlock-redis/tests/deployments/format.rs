@@ -53,7 +53,8 @@ async fn key_names_values_and_messages_are_those_of_format_2() {
         let mut listener = crate::raw(&server);
         let mut listener = listener.as_pubsub();
         let (shared, channel) = tokio::join!(lease(&backend, &waiting), async {
-            eventually("the waiter is in the queue", async || raw.exists(&queue).unwrap()).await;
+            let what = format!("the waiter is in the key {queue:?}, whose name released clients rely on");
+            eventually(&what, async || raw.exists(&queue).unwrap()).await;
             let mut keys: Vec<String> = raw.keys("*").unwrap();
             let mut expected = [name, &fence, &queue, &waiters, &withdrawn];
             keys.sort_unstable();
