@@ -1,6 +1,6 @@
 //! [`Pair`]: the two stores of a move, and whether the switch was made.
 
-use crate::{Clock, Effect, Error, ErrorKind, LockBackend, LockInfo, LockKey, Moment, Result};
+use crate::{Clock, Effect, Error, LockBackend, LockInfo, LockKey, Moment, Result};
 use futures_util::future::join;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -54,8 +54,7 @@ impl Side {
     /// Sends a read-only request with a time limit.
     pub(super) async fn read<T>(&self, answer_by: Moment, read: impl Future<Output = Result<T>>) -> Result<T> {
         let answer = self.backend.clock().timeout_at(answer_by, read).await;
-        let silent = || Err(Error::new(ErrorKind::Unavailable, "the store did not answer in time"));
-        answer.unwrap_or_else(silent).map_err(|error| self.blame(error))
+        answer.unwrap_or_else(|| Err(Error::no_answer(Effect::NotApplied))).map_err(|error| self.blame(error))
     }
 
     pub(super) async fn inspect(&self, key: &LockKey, answer_by: Moment) -> Result<LockInfo> {

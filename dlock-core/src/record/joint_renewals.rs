@@ -2,7 +2,7 @@
 
 use crate::types::FastMap;
 use crate::types::mutex::locked;
-use crate::{Clock, Error, ErrorKind, HolderId, LockKey, Moment, Result};
+use crate::{Clock, Effect, Error, HolderId, LockKey, Moment, Result};
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// A client may hold hundreds of shared leases or permits of one lock. Separate renewals would conflict with each other until the
@@ -55,8 +55,7 @@ impl<T: Clone + Send + Sync> JointRenewals<T> {
             outcomes.iter().for_each(|outcome| drop(outcome.set(written.clone())));
             return written;
         }
-        let no_answer = || Error::new(ErrorKind::Unavailable, "the store did not answer in time");
-        own.get().cloned().unwrap_or_else(|| Err(no_answer().with_effect(crate::Effect::Unknown)))
+        own.get().cloned().unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
     }
 }
 

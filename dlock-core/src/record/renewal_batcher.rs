@@ -2,7 +2,7 @@
 
 use super::{Change, RecordStore, SwapOutcome};
 use crate::types::mutex::locked;
-use crate::{Clock, Effect, Error, ErrorKind, Moment, Result};
+use crate::{Clock, Effect, Error, Moment, Result};
 use futures_util::future::join_all;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -61,9 +61,11 @@ impl<S: RecordStore> RenewalBatcher<S> {
 
 /// Waits for the reply that another task forwards.
 pub(super) async fn reply_by<T>(clock: &Clock, answer_by: Moment, reply: oneshot::Receiver<Result<T>>) -> Result<T> {
-    clock.timeout_at(answer_by, reply).await.and_then(Result::ok).unwrap_or_else(|| {
-        Err(Error::new(ErrorKind::Unavailable, "the store did not answer in time").with_effect(Effect::Unknown))
-    })
+    clock
+        .timeout_at(answer_by, reply)
+        .await
+        .and_then(Result::ok)
+        .unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
 }
 
 async fn send_waiting<S: RecordStore>(store: Arc<S>, waiting: Waiting<S::Version>) {

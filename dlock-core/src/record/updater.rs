@@ -384,8 +384,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         if matches!(snapshot, Some(Ok(_))) {
             self.record_round_trip(sent);
         }
-        let snapshot =
-            snapshot.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, "the store did not answer in time")));
+        let snapshot = snapshot.unwrap_or_else(|| Err(Error::no_answer(Effect::NotApplied)));
         // A read never changes anything, even if the store reports an unknown outcome.
         snapshot.map_err(|error| error.with_effect(Effect::NotApplied))
     }

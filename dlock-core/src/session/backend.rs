@@ -1,7 +1,7 @@
 //! [`SessionBackend`]: turns any [`SessionStore`] into a [`LockBackend`].
 
 use super::lease::SessionLease;
-use super::open_session::{EntryRef, OpenSession, no_answer};
+use super::open_session::{EntryRef, OpenSession};
 use super::parking::Mover;
 use super::pool::SessionPool;
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
@@ -287,7 +287,7 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
         let session = self.0.any();
         let broken = self.0.store.break_lock(session.as_ref().map(|session| &session.handle), key, holder);
         let answer_by = self.0.clock.now() + self.0.op_timeout;
-        self.0.clock.timeout_at(answer_by, broken).await.unwrap_or_else(|| Err(no_answer()))
+        self.0.clock.timeout_at(answer_by, broken).await.unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
     }
 
     fn can_park(&self) -> bool {

@@ -334,7 +334,7 @@ mod tests {
         // The reply to an earlier call was lost, and the current session has no record of that call.
         let request = request("a");
         let old_id = request.holder();
-        request.record_effect(&crate::session::open_session::no_answer());
+        request.record_effect(&crate::Error::no_answer(crate::Effect::Unknown));
         assert_ne!(try_acquire(&backend, &request).await.holder(), old_id);
         assert_eq!(request.take_old_ids(), [old_id], "the client must cancel the earlier call");
     }

@@ -54,7 +54,8 @@ impl<S: SessionStore> OpenSession<S> {
 
     /// Waits until `answer_by` for the reply to a request.
     pub(super) async fn call<T>(&self, answer_by: Moment, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let answer = self.clock.timeout_at(answer_by, request).await.unwrap_or_else(|| Err(no_answer()));
+        let answer =
+            self.clock.timeout_at(answer_by, request).await.unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)));
         if answer.is_err() && self.store.ended(&self.handle).now_or_never().is_some() {
             self.deadline.end(LostCause::SessionEnded);
         }
@@ -171,9 +172,4 @@ impl<S: SessionStore> Drop for EntryRef<S> {
             need.refs = need.refs.saturating_sub(1);
         }
     }
-}
-
-/// The error for a request that the store may have carried out.
-pub(super) fn no_answer() -> Error {
-    Error::new(ErrorKind::Unavailable, "the store did not answer in time").with_effect(Effect::Unknown)
 }

@@ -3,7 +3,7 @@
 //! A parked entry has a session of its own, which nobody keeps alive. The entry keeps its revision, because later waiters have larger
 //! ones. So each adoption takes the next of the tokens that belong to that revision.
 
-use super::open_session::{OpenSession, no_answer};
+use super::open_session::OpenSession;
 use super::pool::SessionPool;
 use super::queue::Moved;
 use super::{EntryMetadata, QueueEntry, SessionStore};
@@ -132,7 +132,11 @@ impl<'a, S: SessionStore> Mover<'a, S> {
     }
 
     async fn call<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.pool.clock.timeout_at(self.answer_by, request).await.unwrap_or_else(|| Err(no_answer()))
+        self.pool
+            .clock
+            .timeout_at(self.answer_by, request)
+            .await
+            .unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
     }
 }
 

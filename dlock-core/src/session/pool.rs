@@ -2,7 +2,7 @@
 
 use super::SessionStore;
 use super::keep_alive::keep_alive;
-use super::open_session::{OpenSession, no_answer};
+use super::open_session::OpenSession;
 use crate::types::mutex::locked;
 use crate::{BoxFuture, Cancel, Clock, Effect, Error, ErrorKind, LostCause, Moment, Result, Ttl};
 use futures_util::FutureExt;
@@ -101,7 +101,7 @@ impl<S: SessionStore> SessionPool<S> {
         let opened = self.runtime.spawn(async move {
             let open = OpenSession::open(&store, ttl, &clock, op_timeout);
             let opened = clock.timeout_at(clock.now() + op_timeout, open).await;
-            let session = Arc::new(opened.unwrap_or_else(|| Err(no_answer()))?);
+            let session = Arc::new(opened.unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))?);
             tokio::spawn(keep_alive(session.clone(), stop));
             Ok(session)
         });

@@ -101,6 +101,11 @@ impl Error {
         error
     }
 
+    /// The error for a request that got no reply. `effect` says whether the store may have carried it out.
+    pub(crate) fn no_answer(effect: Effect) -> Self {
+        Self::new(ErrorKind::Unavailable, "the store did not answer in time").with_effect(effect)
+    }
+
     /// Adds the underlying error, whose text must not contain secrets.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
