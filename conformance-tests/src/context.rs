@@ -199,7 +199,8 @@ pub(crate) async fn inspect(client: &Client, key: &LockKey) -> LockInfo {
 
 /// Lists the locks whose keys begin with `prefix`.
 pub(crate) async fn list(client: &Client, prefix: &str) -> Vec<LockInfo> {
-    with_retries(|| client.list(prefix).try_collect()).await.expect("list")
+    let listed = answered("list", || client.list(prefix).try_collect()).await;
+    listed.unwrap_or_else(|error| panic!("list of {prefix:?} failed: {}", error.chain()))
 }
 
 pub(crate) async fn waiters(client: &Client, key: &LockKey) -> Vec<HolderId> {

@@ -2,8 +2,8 @@
 
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, PATIENCE, acquire_now, eventually, expect_held, inspect, joined, list, release, sleep,
-    wait_for, waiters,
+    CaseContext, Client, PATIENCE, acquire_now, answered, eventually, expect_held, inspect, joined, list, release,
+    sleep, wait_for, waiters,
 };
 use dlock_core::{FencingToken, LockInfo, LockKey, Locks, Mode, Release, Request};
 use futures_util::TryStreamExt;
@@ -269,7 +269,7 @@ async fn clients_with_different_prefixes_are_separate(context: CaseContext) {
     let second = two.lock("a").try_acquire().await.expect("try_acquire");
     let second = second.expect("the lock is free, but a client with another prefix blocks it");
     assert_eq!(one.inspect("a").await.expect("inspect").key.as_str(), "a", "inspect shows the key with its prefix");
-    let listed: Vec<LockInfo> = one.list("").try_collect().await.expect("list");
+    let listed: Vec<LockInfo> = answered("list", || one.list("").try_collect()).await.expect("list");
     let listed: Vec<_> = listed.iter().map(|info| info.key.as_str()).collect();
     assert_eq!(listed, ["a"], "a client must list its own locks, without the prefix");
     drop((first, second));
