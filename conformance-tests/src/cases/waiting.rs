@@ -7,7 +7,7 @@ use crate::context::{
     in_time, joined, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
 };
 use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, ErrorKind, Lease, LockKey, Locks, Mode, Request, Wake};
+use dlock_core::{Attempt, ErrorKind, Lease, LockKey, Locks, Mode, Request};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -30,12 +30,8 @@ declare! {
     crashed_waiter_with_a_long_ttl_delays_others_by_15_s_at_most Slow [Crash, OwnTtl];
     new_waiters_do_not_extend_the_lease_of_a_dead_holder [Fifo, OwnTtl];
     waiting_does_not_block_the_thread [];
-    many_waits_do_not_delay_other_calls [];
-    hundreds_of_waiters_get_the_lock Alone Slow [];
     waiter_whose_session_ended_does_not_hold_the_lock [Session, Can(EndSession)];
     waiter_whose_session_ended_queues_again [Session, Can(EndSession)];
-    cost_of_a_hand_over_does_not_grow_with_the_queue Alone [Event, Can(Requests)];
-    cost_of_a_hand_over_does_not_grow_with_other_queues Alone Slow [Event, Can(Requests)];
 }
 
 /// Releases a lock, and checks that its waiter promptly gets it.
@@ -146,13 +142,13 @@ async fn limited_wait_ends_in_time_and_leaves_nothing(context: CaseContext) {
 
 /// A group of waiters. Records the order in which they get the lock.
 #[derive(Debug, Default)]
-struct Crowd {
+pub(super) struct Crowd {
     tasks: JoinSet<()>,
     order: Arc<Mutex<Vec<usize>>>,
 }
 
 impl Crowd {
-    fn add(&mut self, client: &Client, request: &Request, number: usize) {
+    pub(super) fn add(&mut self, client: &Client, request: &Request, number: usize) {
         let waiting = wait_for(client, request);
         let order = self.order.clone();
         self.tasks.spawn(async move {
@@ -162,7 +158,7 @@ impl Crowd {
         });
     }
 
-    async fn served(mut self) -> Vec<usize> {
+    pub(super) async fn served(mut self) -> Vec<usize> {
         while let Some(ended) = within(2 * PATIENCE, "all waiters get the lock", self.tasks.join_next()).await {
             joined(ended);
         }
@@ -396,92 +392,6 @@ async fn waiting_does_not_block_the_thread(context: CaseContext) {
     joined(within(PATIENCE / 3, "the holder releases the lock on the thread of the waiter", one_thread).await);
 }
 
-/// Acquires locks, and makes a second client wait for each of them. Returns the leases and the waiting tasks.
-async fn wait_for_many(context: &CaseContext, waits: &Locks, count: usize) -> (Vec<Arc<dyn Lease>>, JoinSet<()>) {
-    let holder = context.client().await;
-    let mut held = Vec::new();
-    let mut tasks = JoinSet::new();
-    for number in 0..count {
-        let key = format!("held/{number}");
-        held.push(acquire_now(&holder, &context.request(&key)).await);
-        let lock = waits.lock(context.name(&key));
-        tasks.spawn(async move { drop(lock.acquire().await) });
-    }
-    for number in 0..count {
-        if number + 1 == count || context.capabilities.shows.waiters {
-            context.queued(&holder, &format!("held/{number}"), 1).await;
-        }
-    }
-    (held, tasks)
-}
-
-async fn many_waits_do_not_delay_other_calls(context: CaseContext) {
-    let locks = context.locks().await;
-    let client = locks.backend();
-    let own = acquire_now(client, &context.request("own")).await;
-    let count = if context.capabilities.wake == Wake::Event { 64 } else { 16 };
-    let (held, waiting) = wait_for_many(&context, &locks, count).await;
-    in_time(OP_TIMEOUT, "a renewal while the client waits for other locks", renew(&own)).await.expect("a renewal");
-    in_time(OP_TIMEOUT, "a lock is acquired while the client waits for others", async {
-        release(&acquire_now(client, &context.request("free")).await).await;
-    })
-    .await;
-    in_time(OP_TIMEOUT, "a release while the client waits for other locks", release(&own)).await;
-    drop(waiting);
-    for lease in &held {
-        release(lease).await;
-    }
-}
-
-async fn hundreds_of_waiters_get_the_lock(context: CaseContext) {
-    // Start more than 128 waiters, the maximum queue length of some backends. If waiters poll, start fewer of them, because
-    // polling causes load.
-    let size = if context.capabilities.wake == Wake::Event { 150 } else { 40 };
-    let clients: [_; 4] = context.clients().await;
-    let lease = acquire_now(&clients[0], &context.request("a")).await;
-    let mut crowd = JoinSet::new();
-    for number in 0..size {
-        // Calls may fail, because a small server may be too slow for this many waiters.
-        let waiting = wait_through_faults(&clients[number % 4], &context.request("a"));
-        crowd.spawn(async move {
-            release(&waiting.granted_within(4 * PATIENCE, "a waiter of the crowd gets the lock").await.lease).await;
-        });
-    }
-    for _ in 0..4 {
-        let builder = Locks::builder(context.client().await).ttl(context.ttl(60_000)).op_timeout(PATIENCE);
-        let locks = builder.build().expect("a client");
-        for _ in 0..25 {
-            let lock = locks.lock(context.name("a")).wait_at_most(2 * PATIENCE);
-            crowd.spawn(async move {
-                let guard = loop {
-                    match lock.acquire().await {
-                        Err(error) if error.is_retryable() => {}
-                        acquired => break acquired.expect("a waiter of the crowd gets the lock"),
-                    }
-                };
-                guard.release().await.expect("release");
-            });
-        }
-    }
-    // Wait until the queue stops growing.
-    let mut before = 0;
-    loop {
-        sleep(NOTICED).await;
-        let queued = waiters(&clients[0], &context.key("a")).await.len();
-        if queued == before {
-            break;
-        }
-        before = queued;
-    }
-    release(&lease).await;
-    within(2 * PATIENCE, "all waiters get the lock", async {
-        while let Some(served) = crowd.join_next().await {
-            joined(served);
-        }
-    })
-    .await;
-}
-
 async fn waiter_whose_session_ended_does_not_hold_the_lock(context: CaseContext) {
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &context.request("a")).await;
@@ -508,60 +418,4 @@ async fn waiter_whose_session_ended_queues_again(context: CaseContext) {
     context.harness.end_session(&two).await.expect("the harness ends the session");
     release(&lease).await;
     release(&waiting.granted("the waiter queues again and gets the lock").await.lease).await;
-}
-
-/// Returns the average number of requests per hand-over with this many waiters.
-async fn cost_of_a_hand_over(context: &CaseContext, key: &str, waiters: usize) -> f64 {
-    let [one, two] = context.clients().await;
-    let lease = acquire_now(&one, &context.request(key)).await;
-    let mut crowd = Crowd::default();
-    for number in 0..waiters {
-        crowd.add(&two, &context.request(key), number);
-    }
-    context.queued(&one, key, waiters).await;
-    // New holders and waiters send a few more requests during their first second, for example to fetch labels. Wait until they are done,
-    // so that only the hand-overs are counted.
-    sleep(Duration::from_secs(1)).await;
-    let before = context.harness.requests().await.expect("the harness counts requests");
-    let start = now();
-    release(&lease).await;
-    crowd.served().await;
-    let after = context.harness.requests().await.expect("the harness counts requests");
-    #[allow(clippy::cast_precision_loss, reason = "small numbers")]
-    let cost = (after - before) as f64 / (waiters + 1) as f64;
-    // Each waiter also refreshes its queue entry. These requests depend on the elapsed time, and not on the hand-overs.
-    (cost - now().since(start).as_secs_f64().floor()).max(1.0)
-}
-
-async fn cost_of_a_hand_over_does_not_grow_with_the_queue(context: CaseContext) {
-    let few = cost_of_a_hand_over(&context, "few", 8).await;
-    let mut many = cost_of_a_hand_over(&context, "many", 64).await;
-    if many > few * 1.5 + 1.0 {
-        // On a busy machine, the refreshes of the waiters can conflict with the hand-overs.
-        many = many.min(cost_of_a_hand_over(&context, "many-again", 64).await);
-    }
-    assert!(many <= few * 1.5 + 1.0, "a hand-over costs {few:.1} requests with 8 waiters, and {many:.1} with 64");
-}
-
-async fn cost_of_a_hand_over_does_not_grow_with_other_queues(context: CaseContext) {
-    let alone = cost_of_a_hand_over(&context, "alone", 8).await;
-    let (held, waiting) = wait_for_many(&context, &context.locks().await, 64).await;
-    let limit = alone * 1.5 + 1.0;
-    let mut among_others = f64::INFINITY;
-    // These waiters refresh their entries together, every few seconds. Growing pauses move the measurement away from those moments.
-    for round in 0..5 {
-        sleep(Duration::from_millis(300) * round).await;
-        among_others = among_others.min(cost_of_a_hand_over(&context, &format!("among-others-{round}"), 8).await);
-        if among_others <= limit {
-            break;
-        }
-    }
-    assert!(
-        among_others <= limit,
-        "a hand-over costs {alone:.1} requests, and {among_others:.1} while others wait for 64 other locks"
-    );
-    drop(waiting);
-    for lease in &held {
-        release(lease).await;
-    }
 }
