@@ -93,18 +93,7 @@ async fn waiter_gets_the_lock_after_the_server_lost_its_data() {
     let mut server = ConsulServer::start();
     let one = client(&server).await;
     let two = client(&server).await;
-    let ttl = Duration::from_secs(2);
-    let guard = one.lock("k").ttl(ttl).acquire().await.unwrap();
-    // Without a time limit, a waiter gives up after an outage of one TTL, and the restart can take longer.
-    let waiting = tokio::spawn(two.lock("k").ttl(ttl).wait_at_most(3 * LIMIT).acquire());
-    eventually("the other client waits", async || server.keys("dlock/k/").len() == 2).await;
-    tokio::task::block_in_place(|| server.wipe());
-    let lost = tokio::time::timeout(LIMIT, guard.lost()).await.unwrap();
-    assert!(matches!(lost, LostCause::SessionEnded | LostCause::Expired | LostCause::Revoked), "{lost}");
-    let next = tokio::time::timeout(LIMIT, waiting).await.unwrap().unwrap().unwrap();
-    let info = one.inspect("k").await.unwrap();
-    assert_eq!((next.is_valid(), &info.holders[0].id), (true, &next.holder()));
-    next.release().await.unwrap();
+    dlock_session_tests::waiter_gets_the_lock_after_data_loss(&one, &two, || server.wipe()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -58,6 +58,24 @@ pub async fn lock_is_free_within_a_ttl_after_max_hold(locks: &Locks, other: &Loc
     assert!(next.is_valid(), "a late release took the lock from its next holder");
 }
 
+/// `wipe` restarts the server without its data, while `one` holds a lock and `two` waits for it.
+pub async fn waiter_gets_the_lock_after_data_loss(one: &Locks, two: &Locks, wipe: impl FnOnce()) {
+    const LIMIT: Duration = Duration::from_secs(15);
+    let ttl = Duration::from_secs(2);
+    let guard = one.lock("k").ttl(ttl).acquire().await.unwrap();
+    // Without a time limit, a waiter gives up after an outage of one TTL, and the restart can take longer.
+    let waiting = tokio::spawn(two.lock("k").ttl(ttl).wait_at_most(3 * LIMIT).acquire());
+    let waiters = async || one.inspect("k").await.unwrap().waiters.unwrap_or_default();
+    eventually("the other client waits", async || waiters().await.len() == 1).await;
+    tokio::task::block_in_place(wipe);
+    let lost = tokio::time::timeout(LIMIT, guard.lost()).await.unwrap();
+    assert!(matches!(lost, LostCause::SessionEnded | LostCause::Expired | LostCause::Revoked), "{lost}");
+    let next = tokio::time::timeout(LIMIT, waiting).await.unwrap().unwrap().unwrap();
+    let info = one.inspect("k").await.unwrap();
+    assert_eq!((next.is_valid(), &info.holders[0].id), (true, &next.holder()));
+    next.release().await.unwrap();
+}
+
 /// Returns the median number of messages for a hand-over, because some take more on a busy machine. `messages` reads the server's counter.
 pub async fn messages_per_hand_over(clients: [impl LockBackend + Clone; 2], messages: impl Fn() -> u64) -> u64 {
     let clock = Clock::system();
