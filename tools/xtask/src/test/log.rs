@@ -18,21 +18,17 @@ pub(super) struct Log {
     pub(super) not_run: Vec<(String, String)>,
     /// The tests that had run for a minute and never ended.
     pub(super) unfinished: Vec<String>,
+    /// Whether the program began to run tests, and never printed their result.
+    pub(super) lacks_result: bool,
     /// How many cases of the conformance suite could not check a time limit.
     pub(super) too_busy: usize,
 }
 
 /// A test whose name contains one of these words checks exclusion or fencing tokens.
 const SAFETY_NAMES: [&str; 8] = ["exclu", "token", "overlap", "violation", "fence", "validity_", "races::", "_alone"];
-/// These messages report two holders or a wrong token, in any test.
-const SAFETY_MESSAGES: [&str; 6] = [
-    "granted a second time",
-    "two holders",
-    "another client held",
-    "still ran after",
-    "additions were lost",
-    "fencing token",
-];
+/// These messages report two holders, whatever else the test has printed.
+const TWO_HOLDERS: [&str; 5] =
+    ["granted a second time", "two holders", "another client held", "still ran after", "additions were lost"];
 /// These messages say that a check came too late, and not that it found a wrong result.
 const DELAYS: [&str; 8] = [
     "too late:",
@@ -51,7 +47,8 @@ impl Failure {
         // The conformance suite appends an explanation of the case.
         let message = self.message.split("what the backend must do:").next().unwrap_or_default();
         let has = |text: &str, words: &[&str]| words.iter().any(|word| text.contains(word));
-        !has(message, &DELAYS) && (has(&self.test, &SAFETY_NAMES) || has(message, &SAFETY_MESSAGES))
+        let checks_safety = has(&self.test, &SAFETY_NAMES) || message.contains("fencing token");
+        has(message, &TWO_HOLDERS) || checks_safety && !has(message, &DELAYS)
     }
 }
 
@@ -86,6 +83,8 @@ impl Log {
                 }
             }
         }
+        let starts_tests = |line: &str| line.starts_with("running ") && line.trim_end_matches('s').ends_with(" test");
+        log.lacks_result = text.lines().any(starts_tests) && !text.contains("test result: ");
         for failure in failures {
             match failure.message.split_once(MISSING).and_then(|(_, rest)| rest.split_once(';')) {
                 Some((program, _)) => log.not_run.push((failure.test.clone(), program.to_owned())),
@@ -118,6 +117,12 @@ mod tests {
         assert_eq!(log.not_run, [("on_etcd".to_owned(), "etcd".to_owned())]);
         let failures: Vec<_> = log.failures.iter().map(|one| (one.test.as_str(), one.is_about_safety())).collect();
         assert_eq!(failures, [("tokens::grow", true), ("tokens::late", false), ("list", false), ("main", false)]);
+    }
+
+    #[test]
+    fn two_holders_are_about_safety_although_the_test_has_also_printed_a_delay() {
+        let log = Log::parse("---- failover stdout ----\nrenewal: Unavailable\ntwo holders at the same time\n");
+        assert!(log.failures[0].is_about_safety());
     }
 
     #[test]

@@ -176,6 +176,7 @@ impl Runner {
         let failed_tests: Vec<_> = log.failures.iter().map(|failure| failure.test.as_str()).collect();
         let failure = match status {
             None => Some(format!("stopped after {limit:?}; unfinished: {:?}", log.unfinished)),
+            Some(status) if status.success() && log.lacks_result => Some("exited before its tests ended".to_owned()),
             Some(status) if status.success() => None,
             Some(_) if !failed_tests.is_empty() => Some(failed_tests.join(", ")),
             Some(status) if status.code().is_some() && !log.not_run.is_empty() => None,
@@ -238,6 +239,13 @@ mod tests {
     fn strict_runs_and_checks_of_exclusion_have_no_second_try() {
         assert!(run(&fails_once("slow"), true, LIMIT).0.last().failure.is_some());
         assert!(run(&fails_once("exclusion::one_holder"), false, LIMIT).0.last().failure.is_some());
+    }
+
+    #[test]
+    fn program_that_exits_with_success_in_the_middle_of_its_tests_has_failed() {
+        let failure = |script| run(script, true, LIMIT).0.first.failure;
+        assert_eq!(failure("echo running 2 tests").as_deref(), Some("exited before its tests ended"));
+        assert_eq!(failure("echo running 1 test; echo 'test result: ok. 1 passed'"), None);
     }
 
     #[test]
