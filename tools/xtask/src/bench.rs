@@ -4,7 +4,7 @@ use crate::install::{go, provide_all, venv};
 use crate::shell::{TaskResult, at, cargo, output, root, run};
 use dlock_bench::{GROUPS, NotRun, Report};
 use dlock_fixtures::{
-    EtcdOptions, EtcdServer, KubeServer, MariaDbServer, PostgresServer, Relay, Store, TestServer, with_parameters,
+    KubeServer, MariaDbServer, PostgresServer, Relay, Store, TestServer, with_data_on_disk, with_parameters,
 };
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -31,6 +31,9 @@ const STORES: &[(&str, &str)] = &[
 ];
 /// The end of the names of stores that are measured through a proxy, and the round trip that the proxy adds.
 const FAR: (&str, Duration) = ("+1ms", Duration::from_millis(1));
+
+/// The stores whose servers write to a disk. The others keep their data in memory if there is room.
+const ON_DISK: [&str; 4] = ["etcd", "zookeeper", "postgres", "mariadb"];
 
 /// The number of connections to a database. Some locks need a connection for each waiting task.
 const MAX_CONNECTIONS: u32 = 400;
@@ -74,7 +77,6 @@ fn start(store: &str) -> (Option<Box<dyn TestServer>>, String) {
     let server: Box<dyn TestServer> = match (store, row(store)) {
         ("local", _) => return (None, format!("local:{}", root().join("target/bench/locks.db").display())),
         (_, None) => return (None, "memory:".to_owned()),
-        ("etcd", _) => Box::new(EtcdServer::start_with(&EtcdOptions { on_disk: true, ..EtcdOptions::default() })),
         ("postgres", _) => {
             // The `pg_stat_statements` extension counts requests.
             let settings =
@@ -110,7 +112,11 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
     for name in &stores {
         let store = near(name);
         let kube = (store == "kubernetes").then(KubeServer::start);
-        let (server, mut url) = kube.as_ref().map_or_else(|| start(store), |kube| (None, kube.url()));
+        let (server, mut url) = match &kube {
+            Some(kube) => (None, kube.url()),
+            None if ON_DISK.contains(&store) => with_data_on_disk(|| start(store)),
+            None => start(store),
+        };
         if let Some(port) = server.as_ref().filter(|_| store != name).map(|server| server.port()) {
             url = Relay::slow(port, FAR.1).url(&url);
         }
