@@ -80,6 +80,8 @@ pub struct Statements {
     /// Returns the locks whose keys begin with the argument. If no lock matches, returns one row in which the lock's columns are
     /// NULL.
     pub scan: String,
+    /// An expression for the time at which the statement began, comparable with the column `expires`.
+    pub now: &'static str,
     /// Returns the rows that have been idle for a given number of seconds, ordered by key. Arguments: the last key of the
     /// previous page, and the minimum idle time in seconds.
     pub unused: String,

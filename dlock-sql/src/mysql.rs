@@ -161,11 +161,14 @@ impl SqlDatabase for MySql {
                 "SELECT l.version FROM {CHANGES} STRAIGHT_JOIN {table} l \
                  ON l.`key` = CAST(c.name AS BINARY) AND l.version = c.next"
             ),
-            // The join returns a row even if the table is empty, because the client always needs `read_only`.
+            // The join returns a row even if the table is empty, because the client always needs `read_only`. The range lets the server
+            // use the primary key; UTF-8 has no byte FF.
             scan: format!(
                 "SELECT {MICROS} AS number, `key`, version, record, {READ_ONLY} AS read_only \
-                 FROM (SELECT 1) one LEFT JOIN {table} ON LOCATE(?, `key`) = 1"
+                 FROM (SELECT CAST(? AS BINARY) AS prefix) one \
+                 LEFT JOIN {table} ON `key` >= prefix AND `key` < CONCAT(prefix, X'FF')"
             ),
+            now: "UTC_TIMESTAMP(6)",
             unused: format!(
                 "SELECT {MICROS} AS number, `key`, version, record FROM {table} \
                  WHERE `key` > ? AND changed < UTC_TIMESTAMP(6) - INTERVAL ? SECOND ORDER BY `key` LIMIT {BATCH}"

@@ -1,6 +1,7 @@
 //! [`SqlOptions`]: how locks are stored in a database.
 
 use crate::target::is_postgres;
+use dlock_core::input::parse_duration;
 use dlock_core::{Config, Error, ErrorKind, LocksBuilder, Result, StoreUrl};
 use std::time::Duration;
 
@@ -125,7 +126,7 @@ impl SqlOptions {
             let table = format!("{schema}.{}", this.table);
             this = Self { names_schema: false, ..this.table(&table)? };
         }
-        if let Some(unused_for) = url.duration("purge_after")? {
+        if let Some(unused_for) = purge_after(url)? {
             this = this.purge_after(unused_for)?;
         }
         if let Some(clock_margin) = url.duration("clock_margin")? {
@@ -135,5 +136,27 @@ impl SqlOptions {
             this.clock_margin = clock_margin;
         }
         Ok(this)
+    }
+}
+
+/// Reads the parameter `purge_after`. Its unit `M` means months, because no row may be purged after minutes.
+fn purge_after(url: &StoreUrl) -> Result<Option<Duration>> {
+    url.duration("purge_after").or_else(|error| {
+        let in_months = url.param("purge_after").unwrap_or_default().replace('M', "months");
+        parse_duration(&in_months).map(Some).map_err(|_| error)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_can_be_purged_after_months() {
+        let days = |text: &str| {
+            let url = format!("postgres://h/d?purge_after={text}").parse().unwrap();
+            purge_after(&url).map(|after| after.unwrap().as_secs() / 86_400).ok()
+        };
+        assert_eq!(["1M", "6M", "1M 2d", "7d", "M"].map(days), [Some(30), Some(182), Some(32), Some(7), None]);
     }
 }

@@ -186,6 +186,7 @@ impl SqlDatabase for Postgres {
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} \
                  FROM (VALUES (1)) one LEFT JOIN {table} l ON starts_with(l.key, $1)"
             ),
+            now: "statement_timestamp()",
             unused: format!(
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record FROM {table} l WHERE l.key > $1 \
                  AND changed < clock_timestamp() - $2 * interval '1 second' ORDER BY l.key LIMIT {BATCH}"

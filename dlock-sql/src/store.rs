@@ -428,9 +428,13 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
-        // Both databases accept this condition. It keeps records that dlock can't read, so that the listing reports them.
-        let is_used =
-            r#"(record LIKE '%"holders"%' OR record LIKE '%"queue"%' OR record NOT LIKE '{"v":1,"last_token":%}')"#;
+        // Both databases accept this condition. It keeps records that dlock can't read, so that the listing reports them. The record
+        // of a finished job or a crashed client keeps its holder after the expiry.
+        let margin = self.0.options.clock_margin.as_secs() + 1;
+        let is_held = format!("(expires IS NULL OR expires > {} - INTERVAL '{margin}' SECOND)", self.0.sql.now);
+        let is_used = format!(
+            r#"(record LIKE '%"holders"%' AND {is_held} OR record LIKE '%"queue"%' OR record NOT LIKE '{{"v":1,"last_token":%}}')"#
+        );
         self.scan_with(format!("{} AND {is_used}", self.0.sql.scan), prefix)
     }
 

@@ -20,7 +20,7 @@ pub fn parse_duration(text: &str) -> Result<Duration> {
     // In ISO 8601, an `M` after `PT` means minutes.
     let iso = text.strip_prefix("PT");
     if iso.is_none() && text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
-        return Err(Error::invalid_config("the unit M could mean minutes or months; write 5m for five minutes"));
+        return Err(Error::invalid_config("the unit M could mean minutes or months; write 5m or 5months"));
     }
     let mut text = iso.unwrap_or(text).to_lowercase();
     if text.starts_with('.') {
