@@ -5,8 +5,10 @@ mod common;
 
 use common::{Server, connect_backend};
 use dlock_core::{Effect, LockKey, Request};
+use dlock_fixtures::Relay;
 use futures_util::future::join_all;
 use std::time::Duration;
+use tokio::task::JoinSet;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn statement_is_not_sent_if_too_little_time_is_left() {
@@ -25,5 +27,15 @@ async fn statement_is_not_sent_if_too_little_time_is_left() {
     for error in errors {
         assert_eq!(error.effect(), Effect::NotApplied, "a statement was sent and timed out: {}", error.chain());
         assert!(error.chain().contains("connections of the pool"), "{}", error.chain());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn burst_of_keys_over_a_slow_link_is_served() {
+    for server in Server::both() {
+        let relay = Relay::slow(server.port(), Duration::from_millis(50));
+        let locks = common::connect(&format!("{}?create=true", relay.url(&server.url()))).await.unwrap();
+        let jobs: JoinSet<_> = (0..1_000).map(|number| locks.lock(format!("k{number}")).run(async |_| {})).collect();
+        jobs.join_all().await.into_iter().for_each(Result::unwrap);
     }
 }

@@ -59,6 +59,13 @@ const THROTTLED_PAUSE: Duration = Duration::from_millis(250);
 /// After this many conflicts, an update for one of many locks goes on alone. The first conflict may only show that the cache is outdated.
 const BULK_ATTEMPTS: u32 = 2;
 
+/// If one request after the other would take this long for the records that are being written, further updates go in bulk. They would
+/// otherwise use up their time limit while they wait for a connection.
+const LONGEST_BACKLOG: Duration = Duration::from_millis(500);
+
+/// However slow a store is, the updates of this many records go alone.
+const FEW_RECORDS: usize = 16;
+
 /// However slow a store is, this many waiters may join a queue.
 const MIN_QUEUE: usize = 16;
 
@@ -179,8 +186,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         let (mut refused, mut others_write) = (None, false);
         // Start with the cached record, if possible. The `bool` is `true` for records that were read from the store.
         let mut start = self.cached(key, purpose).map(|snapshot| (snapshot, false));
-        let is_bulk =
-            matches!(purpose, Purpose::BulkAcquire(_) | Purpose::BulkRelease) && self.store.max_bulk_size() > 1;
+        let is_bulk = self.is_for_bulk(purpose);
         // In bulk, a read costs little, but a wrong guess that there is no record can fail the writes of other locks too.
         start.take_if(|(snapshot, _)| is_bulk && snapshot.version.is_none());
         loop {
@@ -286,6 +292,21 @@ impl<S: RecordStore> RecordUpdater<S> {
                 return if others_write { Ok(None) } else { Err(crowded()) };
             }
         }
+    }
+
+    /// Whether an update shares its requests with those for other locks.
+    fn is_for_bulk(&self, purpose: Purpose) -> bool {
+        let has_backlog = || {
+            let records = self.order.records();
+            let round_trip = u128::from(self.round_trip.load(Ordering::Relaxed));
+            records > FEW_RECORDS && records as u128 * round_trip > LONGEST_BACKLOG.as_nanos()
+        };
+        self.store.max_bulk_size() > 1
+            && match purpose {
+                Purpose::BulkAcquire(_) | Purpose::BulkRelease => true,
+                Purpose::Acquire(_) | Purpose::Release { .. } => has_backlog(),
+                Purpose::Renew(_) | Purpose::Remove | Purpose::Withdraw => false,
+            }
     }
 
     async fn hand_over(
