@@ -4,7 +4,9 @@ use super::acquire::{self, Acquire, TryAcquire};
 use super::guard::{Held, LockGuard};
 use super::options::LockOptions;
 use crate::{Error, ErrorKind, Mode, Result};
+use futures_util::FutureExt;
 use std::num::NonZeroU32;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 /// One key and the settings for locking it.
@@ -256,7 +258,8 @@ impl Lock {
         acquire::try_acquire(&self.0)
     }
 
-    /// Waits for the lock, runs `body` while the lock is held, and releases the lock. If the lock is lost, `body` is dropped.
+    /// Waits for the lock, runs `body` while the lock is held, and releases the lock. If the lock is lost, `body` is dropped. If
+    /// `body` panics, the panic continues after the release.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -324,13 +327,16 @@ where
     Fut: Future<Output = T>,
 {
     let lost = guard.lost();
-    let body = body(guard.held());
+    let held = guard.held();
+    let body = AssertUnwindSafe(async move { body(held).await }).catch_unwind();
     let output = tokio::select! {
         biased;
         cause = lost => return Err(Error::lost(cause).during("keep", Some(guard.key()))),
         output = body => output,
     };
-    after_release(output, guard.release().await)
+    // A panic may end the runtime, and with it a release in the background.
+    let released = guard.release().await;
+    after_release(output.unwrap_or_else(|panic| resume_unwind(panic)), released)
 }
 
 /// Returns the output of a body even if the release failed, because the lock was held until the body finished.

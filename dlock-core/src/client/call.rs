@@ -37,8 +37,9 @@ impl Calls {
     fn stalled(&self) -> BoxFuture<()> {
         let Self { runtime, op_timeout, .. } = self.clone();
         Box::pin(async move {
-            Clock::system().sleep(op_timeout).await;
-            while runtime.is_running().await {
+            // Decide before `op_timeout`, after which the call would blame the store.
+            Clock::system().sleep(op_timeout / 2).await;
+            while runtime.is_running(op_timeout * 2 / 5).await {
                 Clock::system().sleep(op_timeout).await;
             }
         })

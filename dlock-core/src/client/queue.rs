@@ -251,9 +251,10 @@ impl Queue {
     fn stalled(self: &Arc<Self>) -> crate::BoxFuture<()> {
         let queue = self.clone();
         Box::pin(async move {
-            Clock::system().sleep(queue.store.settings.op_timeout).await;
+            let op_timeout = queue.store.settings.op_timeout;
+            Clock::system().sleep(op_timeout).await;
             let waits_for_runtime = locked(&queue.state).machine.waits_for_runtime();
-            if !waits_for_runtime || queue.store.runtime().is_running().await {
+            if !waits_for_runtime || queue.store.runtime().is_running(op_timeout / 10).await {
                 std::future::pending::<()>().await;
             }
         })
@@ -558,6 +559,7 @@ impl Drop for Claim {
             && let (_, Some(ending)) = self.release()
         {
             self.shared.queue.end_in_background(ending);
+            self.shared.queue.store.runtime().share_newest_task();
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use crate::backend::fork::Process;
 use crate::{Clock, Effect, Error, ErrorKind, Result};
+use futures_util::FutureExt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::oneshot;
@@ -18,11 +20,13 @@ struct Inner {
     process: Process,
     /// A task that never ends by itself, and so shows whether the runtime has shut down.
     sentinel: JoinHandle<()>,
+    /// How many of the client's tasks have ended.
+    ended: Arc<AtomicU64>,
     /// Dropping this value ends the client's own thread.
     own_thread: Option<oneshot::Sender<()>>,
 }
 
-/// A runtime that does not start a task within this time is parked or blocked.
+/// A runtime has at least this long to show that it is neither parked nor blocked.
 const START_WITHIN: Duration = Duration::from_millis(500);
 
 impl ClientRuntime {
@@ -56,7 +60,7 @@ impl ClientRuntime {
 
     fn new(handle: Handle, own_thread: Option<oneshot::Sender<()>>) -> Self {
         let sentinel = handle.spawn(std::future::pending());
-        Self(Arc::new(Inner { handle, process: Process::current(), sentinel, own_thread }))
+        Self(Arc::new(Inner { handle, process: Process::current(), sentinel, ended: Arc::default(), own_thread }))
     }
 
     /// Returns `false` in a forked child. The child must not touch the runtime or the connections, which it shares with its parent.
@@ -83,7 +87,14 @@ impl ClientRuntime {
 
     /// If the runtime has shut down, this drops the future at once.
     pub(crate) fn spawn<F: Future<Output: Send> + Send + 'static>(&self, future: F) -> JoinHandle<F::Output> {
-        self.0.handle.spawn(future)
+        let ended = self.0.ended.clone();
+        self.0.handle.spawn(future.inspect(move |_| _ = ended.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    /// Lets other workers run the task that this thread has just spawned. tokio reserves the newest task for the worker that spawned
+    /// it, even if that worker then blocks.
+    pub(crate) fn share_newest_task(&self) {
+        self.0.handle.spawn(async {});
     }
 
     /// Runs a future on the runtime, and returns its result. The future keeps running if the caller stops waiting.
@@ -100,10 +111,12 @@ impl ClientRuntime {
         }
     }
 
-    /// Whether the runtime starts a new task.
-    pub(crate) async fn is_running(&self) -> bool {
+    /// Whether the runtime runs a new task within the time `patience`. A busy runtime may only get to older tasks, which counts too.
+    pub(crate) async fn is_running(&self, patience: Duration) -> bool {
         let clock = Clock::system();
-        matches!(clock.timeout_at(clock.now() + START_WITHIN, self.spawn(async {})).await, Some(Ok(())))
+        let before = self.0.ended.load(Ordering::Relaxed);
+        clock.timeout_at(clock.now() + patience.max(START_WITHIN), self.spawn(async {})).await;
+        self.0.ended.load(Ordering::Relaxed) != before
     }
 }
 

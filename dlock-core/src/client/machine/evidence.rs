@@ -93,7 +93,9 @@ impl Evidence {
     }
 
     pub(super) fn no_answer(&self) -> Error {
-        let error = Error::new(ErrorKind::Unavailable, "the store did not answer before the time limit was reached");
+        let message = "the store did not answer before the time limit was reached; if it is healthy, raise the limit, which includes \
+                       the waits for a connection of the pool and for the client's earlier requests";
+        let error = Error::new(ErrorKind::Unavailable, message);
         self.last_failure.clone().into_iter().fold(error, Error::with_source)
     }
 }
