@@ -245,7 +245,9 @@ impl SessionStore for ConsulStore {
         if !is_repeated {
             let queue = self.queues.read(None, request.key()).await?.queue;
             match queue.standing_of_next(request.mode()) {
-                Standing::Waits { .. } => return Ok(TryEnqueue::Held(queue.info(request.key()))),
+                Standing::Waits { .. } => {
+                    return queue.check_format().map(|()| TryEnqueue::Held(queue.info(request.key())));
+                }
                 Standing::Disagrees(other) => return Ok(TryEnqueue::Disagrees(other)),
                 Standing::Holds => {}
             }

@@ -1,6 +1,8 @@
 //! If a request fails, the client must report the failure. It must not report that another client holds the lock.
 #![allow(clippy::unwrap_used)]
 
+mod support;
+
 use dlock_conformance::assert_never_contended;
 use dlock_consul::ConsulBackend;
 use dlock_core::{ErrorKind, Locks};
@@ -46,4 +48,13 @@ async fn cluster_without_a_leader_is_unavailable_and_the_error_says_so() {
         assert!(Instant::now() < end, "{}", error.chain());
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entry_of_a_newer_format_is_refused() {
+    let server = ConsulServer::start();
+    let locks = support::client(&server).await;
+    let _guard = locks.lock("k").acquire().await.unwrap();
+    server.api("PUT", &format!("/v1/kv/{}", server.keys("dlock/k/")[0]), dlock_session_tests::NEWER_ENTRY);
+    dlock_session_tests::newer_format_is_refused(&support::client(&server).await).await;
 }

@@ -41,6 +41,10 @@ pub struct EtcdStore {
     op_timeout: Duration,
 }
 
+// The trait objects for TLS hide that a caller's panic leaves the connection usable.
+impl std::panic::UnwindSafe for EtcdStore {}
+impl std::panic::RefUnwindSafe for EtcdStore {}
+
 /// A queue, and the leases of its entries in queue order.
 struct QueueWithLeases {
     queue: Queue,
@@ -367,6 +371,7 @@ impl SessionStore for EtcdStore {
             match found.queue.standing_of_next(request.mode()) {
                 Standing::Holds => created_before = found.queue.revision + 1,
                 Standing::Waits { .. } => {
+                    found.queue.check_format()?;
                     return Ok(TryEnqueue::Held(self.describe(request.key(), &found, describe_by).await));
                 }
                 Standing::Disagrees(other) => return Ok(TryEnqueue::Disagrees(other)),

@@ -1,6 +1,8 @@
 //! If a request fails, the client must report the failure. It must not report that another client holds the lock.
 #![allow(clippy::unwrap_used)]
 
+mod support;
+
 use dlock_conformance::assert_never_contended;
 use dlock_core::{ErrorKind, Locks};
 use dlock_etcd::EtcdBackend;
@@ -95,4 +97,11 @@ async fn connecting_waits_for_a_leader() {
     });
     connect("120s").await.unwrap();
     restarted.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entry_of_a_newer_format_is_refused() {
+    let server = EtcdServer::start();
+    server.ctl(&["put", &format!("dlock/k/x-{:032}", 1), dlock_session_tests::NEWER_ENTRY]);
+    dlock_session_tests::newer_format_is_refused(&support::client(&server).await).await;
 }

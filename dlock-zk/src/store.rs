@@ -59,6 +59,12 @@ impl ZkSession {
     }
 }
 
+impl dlock_core::session::HasSessionIds for ZkStore {
+    fn session_id(session: &ZkSession) -> i64 {
+        session.id
+    }
+}
+
 impl ZkStore {
     async fn any_client(&self, session: Option<&ZkSession>) -> Result<Arc<Client>> {
         if let Some(session) = session {
@@ -163,6 +169,7 @@ impl ZkStore {
             let (read, left) = join(read_notes(&client, &mut others.entries), leave(&client, &own, &queue)).await;
             if left.map_err(from_zk)? {
                 read.map_err(from_zk)?;
+                others.check_format()?;
                 return Ok(TryEnqueue::Held(others.info(key)));
             }
             queue = self.queue(session, key).await?;
@@ -205,6 +212,13 @@ async fn read_notes(client: &Client, entries: &mut [QueueEntry]) -> Result<(), Z
         }
     }
     Ok(())
+}
+
+/// Fails if the data of a node shows a newer format. A waiter sees such data only when it sets its watches.
+fn check_format<'a>(entries: &[QueueEntry], data: impl Iterator<Item = &'a [u8]>) -> Result<()> {
+    let with_data =
+        |(entry, data): (&QueueEntry, _)| QueueEntry { metadata: EntryMetadata::read(data), ..entry.clone() };
+    Queue { revision: 0, entries: entries.iter().zip(data).map(with_data).collect() }.check_format()
 }
 
 /// Reads the queue of a lock. The result includes all changes that were made before this call.
@@ -388,6 +402,9 @@ impl SessionStore for ZkStore {
             watched.map(|(children, _, watch)| (vec![watch], Some(queue(&folder, &children))))
         } else {
             let watches = try_join_all(entries.iter().map(|entry| client.get_and_watch_data(&entry.name))).await;
+            if let Ok(watches) = &watches {
+                check_format(entries, watches.iter().map(|(data, ..)| data.as_slice()))?;
+            }
             watches.map(|watches| (watches.into_iter().map(|(_, _, watch)| watch).collect(), None))
         };
         match watched {

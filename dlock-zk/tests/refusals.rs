@@ -62,3 +62,13 @@ async fn locks_of_a_user_need_the_same_password() {
     try_lock("app:right").await.unwrap().unwrap().release().await.unwrap();
     assert_eq!(try_lock("app:wrong").await.unwrap_err().kind(), ErrorKind::Unauthorized);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn entry_of_a_newer_format_is_refused() {
+    let server = ZooKeeperServer::start();
+    let locks = support::client(&server).await;
+    let _guard = locks.lock("k").acquire().await.unwrap();
+    let raw = support::raw(&server).await;
+    raw.set_data(&support::nodes(&raw).await[0], dlock_session_tests::NEWER_ENTRY.as_bytes(), None).await.unwrap();
+    dlock_session_tests::newer_format_is_refused(&support::client(&server).await).await;
+}

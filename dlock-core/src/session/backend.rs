@@ -21,7 +21,7 @@ use std::time::Duration;
 /// Turns any [`SessionStore`] into a [`LockBackend`]. Clones share the same sessions.
 ///
 /// Once all clones and leases are dropped, the sessions expire after one TTL. Call [`close`](LockBackend::close) to end them sooner.
-pub struct SessionBackend<S: SessionStore>(Arc<SessionPool<S>>);
+pub struct SessionBackend<S: SessionStore>(pub(super) Arc<SessionPool<S>>);
 
 /// A waiter reads the queue at least this often, in case a proxy drops the watch events.
 const READ_AGAIN: Duration = Duration::from_secs(30);

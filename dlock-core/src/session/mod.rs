@@ -18,6 +18,7 @@
 //! [`LockBackend`](crate::LockBackend).
 
 mod backend;
+mod deprecated;
 mod keep_alive;
 mod lease;
 mod names;
@@ -27,6 +28,8 @@ mod pool;
 mod queue;
 
 pub use backend::SessionBackend;
+#[doc(hidden)]
+pub use deprecated::HasSessionIds;
 pub use names::EntryNames;
 pub use parking::EntryMove;
 pub use queue::{EntryMetadata, Queue, QueueEntry};

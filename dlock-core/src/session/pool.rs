@@ -59,6 +59,10 @@ impl<S: SessionStore> SessionPool<S> {
         locked(&self.slots).values().find_map(open_session)
     }
 
+    pub(super) fn all(&self) -> Vec<Arc<OpenSession<S>>> {
+        locked(&self.slots).values().filter_map(open_session).collect()
+    }
+
     /// Returns a session for locks with this TTL, and opens one if necessary. At least a third of the session's TTL is left.
     pub(super) async fn get(&self, ttl: Ttl, answer_by: Moment) -> Result<Arc<OpenSession<S>>> {
         let opened = self.clock.timeout_at(answer_by, self.get_or_open(ttl)).await;
@@ -144,7 +148,7 @@ impl<S: SessionStore> Drop for SessionPool<S> {
 impl<S: SessionStore> fmt::Debug for SessionPool<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut list = f.debug_list();
-        for session in locked(&self.slots).values().filter_map(open_session) {
+        for session in self.all() {
             list.entry(&session.handle);
         }
         list.finish()

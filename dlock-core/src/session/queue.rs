@@ -199,8 +199,11 @@ impl Queue {
         info
     }
 
-    /// Fails if a newer version of dlock has an entry in the queue (rule E8).
-    pub(super) fn check_format(&self) -> Result<()> {
+    /// Checks the format of the entries whose values were read. Call it before you return [`TryEnqueue::Held`](super::TryEnqueue::Held).
+    ///
+    /// # Errors
+    /// [`Unsupported`](ErrorKind::Unsupported) if a newer version of dlock has an entry in the queue (rule E8).
+    pub fn check_format(&self) -> Result<()> {
         let Some(format) = self.entries.iter().find_map(QueueEntry::newer_format) else { return Ok(()) };
         let message = format!(
             "a newer version of dlock uses this lock, in format {format}; update this client, which reads up to format {FORMAT}"

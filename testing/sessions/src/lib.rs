@@ -1,7 +1,7 @@
 //! The tests that etcd and Consul share. Each store's test starts the server, and then checks what is in it.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "these functions are tests")]
 
-use dlock_core::{Attempt, Clock, Lease, LockBackend, LockKey, Locks, LostCause, Request};
+use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockKey, Locks, LostCause, Request};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,6 +74,21 @@ pub async fn waiter_gets_the_lock_after_data_loss(one: &Locks, two: &Locks, wipe
     let info = one.inspect("k").await.unwrap();
     assert_eq!((next.is_valid(), &info.holders[0].id), (true, &next.holder()));
     next.release().await.unwrap();
+}
+
+/// The value of an entry in a format that this version does not know.
+pub const NEWER_ENTRY: &str = r#"{"v":3,"label":"new","since":"2027-01-01T00:00:00Z"}"#;
+
+/// An entry with the value [`NEWER_ENTRY`] holds the lock `k`. No call may report this as mere contention.
+pub async fn newer_format_is_refused(locks: &Locks) {
+    for lock in [locks.lock("k"), locks.lock("k").shared()] {
+        let waited = lock.clone().wait_at_most(Duration::from_secs(10)).acquire().await.unwrap_err();
+        for error in [waited, lock.try_acquire().await.unwrap_err()] {
+            assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("format 3"), "{error}");
+        }
+    }
+    let is_alone = async || locks.inspect("k").await.unwrap().waiters.is_some_and(|waiters| waiters.is_empty());
+    eventually("the refused calls leave no entry", is_alone).await;
 }
 
 /// Returns the median number of messages for a hand-over, because some take more on a busy machine. `messages` reads the server's counter.
