@@ -187,6 +187,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.max_batch_size()
     }
 
+    fn max_bulk_size(&self) -> usize {
+        self.0.max_bulk_size()
+    }
+
     async fn swap_many(&self, changes: &[Change<AnyVersion>]) -> Result<Vec<SwapOutcome<AnyVersion>>> {
         let changes: Vec<_> = changes.iter().map(typed).collect();
         Ok(self.0.swap_many(&changes).await?.into_iter().map(erase_outcome).collect())

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// A single sleep counts for at most this long. On a busy machine, a correct task sometimes waits long for the owner of a mutex.
-const LONGEST_SLEEP: Duration = Duration::from_millis(10);
+const LONGEST_SLEEP: Duration = Duration::from_millis(25);
 
 /// A thread's times so far.
 #[derive(Clone, Copy, Debug)]

@@ -135,6 +135,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::harness::CASES,
         crate::cases::basics::CASES,
         crate::cases::record_store::CASES,
+        crate::cases::other_writes::CASES,
         crate::cases::similar::CASES,
         crate::cases::atomicity::CASES,
         crate::cases::exclusion::CASES,

@@ -60,5 +60,9 @@ pub use case::{Case, cases};
 pub use harness::{Fault, Harness};
 pub use proxy::Proxy;
 pub use refusals::assert_never_contended;
-pub use report::{CaseResult, Outcome, Report, check, run_case};
+pub use report::{CaseResult, Outcome, Report, check, check_until, run_case};
 pub use runner::run;
+
+#[doc(hidden)]
+#[deprecated(note = "use `CaseResult`")]
+pub type Tested = CaseResult;

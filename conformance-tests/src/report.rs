@@ -2,6 +2,7 @@
 
 use crate::execution::{AT_ONCE, Execution};
 use crate::{Case, Harness, cases};
+use dlock_core::Cancel;
 use serde::Serialize;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -81,6 +82,17 @@ impl Report {
 /// Runs all cases whose name contains `filter`, and calls `on_end` after each case. Finally, removes the holders and waiters that
 /// the cases have left. This function blocks, so call it outside a runtime.
 pub fn check(backend: &str, harness: Arc<dyn Harness>, filter: &str, on_end: impl Fn(&CaseResult) + Sync) -> Report {
+    check_until(backend, harness, filter, &Cancel::new(), on_end)
+}
+
+/// Like [`check`], but starts no further case after `stop` has fired.
+pub fn check_until(
+    backend: &str,
+    harness: Arc<dyn Harness>,
+    filter: &str,
+    stop: &Cancel,
+    on_end: impl Fn(&CaseResult) + Sync,
+) -> Report {
     let cases: Vec<_> = cases().into_iter().filter(|case| case.name.contains(filter)).collect();
     let execution = Execution::new(harness);
     let next = Mutex::new(cases.iter());
@@ -90,7 +102,7 @@ pub fn check(backend: &str, harness: Arc<dyn Harness>, filter: &str, on_end: imp
             scope.spawn(|| {
                 loop {
                     let case = next.lock().unwrap_or_else(PoisonError::into_inner).next();
-                    let Some(case) = case else { return };
+                    let Some(case) = case.filter(|_| !stop.is_fired()) else { return };
                     let ended = execution.test(case);
                     on_end(&ended);
                     tested.lock().unwrap_or_else(PoisonError::into_inner).push(ended);

@@ -8,7 +8,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Runs the suite as the `main` of a test target (`harness = false`), and accepts the arguments of `cargo test`.
+/// Runs the suite as the `main` of a test target (`harness = false`), and accepts the arguments of `cargo test`, with at most one filter.
 ///
 /// `make` creates the harness. If the server is not installed, `make` returns installation instructions, and all cases are skipped. Set
 /// `DLOCK_TEST_REQUIRE=1` to make them fail instead. If the harness can't connect a client, the run fails. The
@@ -59,8 +59,14 @@ fn trials(harness: Arc<dyn Harness>, tested: &Arc<Mutex<Report>>) -> Result<Vec<
     let is_quick = is_set("DLOCK_CONFORMANCE_QUICK");
     let groups = std::env::var("DLOCK_CONFORMANCE_GROUPS").unwrap_or_default();
     let is_in_groups =
-        |name: &str| groups.is_empty() || groups.split(',').any(|group| name.split("::").next() == Some(group));
+        |name: &str| groups.is_empty() || groups.split(',').any(|group| name.split("::").next() == Some(group.trim()));
     let mut cases = cases();
+    let is_known = |group: &str| cases.iter().any(|case| case.name.split("::").next() == Some(group));
+    if let Some(unknown) = groups.split(',').map(str::trim).find(|group| !group.is_empty() && !is_known(group)) {
+        return Err(format!(
+            "DLOCK_CONFORMANCE_GROUPS names {unknown:?}, which is no group; `--list` shows the groups"
+        ));
+    }
     // The basic cases run first, so that their failures are reported first. The slow cases follow. The cases that must run alone come
     // last. Within that last group, the slow cases run at the end, because they leave a lot of data in the store.
     cases.sort_by_key(|case| {

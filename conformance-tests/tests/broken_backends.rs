@@ -15,10 +15,11 @@ use tempfile::TempDir;
 /// Each case, and the bugs that it must detect.
 #[rustfmt::skip]
 const CAUGHT: &[(&str, &[Flaw])] = &[
+    ("harness::record_store_reads_and_swaps", &[Flaw::SwapReturnsTheOldVersion]),
     ("harness::clients_are_separate", &[Flaw::SameClientTwice]),
     ("basics::read_sees_the_change_before_it", &[Flaw::StaleReads]),
-    ("basics::try_does_not_wait", &[Flaw::TryWaits]),
-    ("basics::other_tasks_run_during_a_call", &[Flaw::WaitBlocksBriefly, Flaw::CallsBlockBriefly]),
+    ("basics::try_does_not_wait", &[Flaw::TryWaits, Flaw::TryWaitsBriefly]),
+    ("basics::other_tasks_run_during_a_call", &[Flaw::WaitBlocksBriefly, Flaw::CallsBlockBriefly, Flaw::WithdrawalBlocksBriefly]),
     ("similar::holder_ids_are_compared_exactly", &[Flaw::BreakComparesIdsByPrefix]),
     ("similar::versions_are_compared_exactly",
         &[Flaw::VersionComparedByOrder, Flaw::VersionCutTo16Bits, Flaw::VersionComparedBySuffix]),
@@ -50,7 +51,7 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("lease::release_does_not_wait_for_a_renewal", &[Flaw::ReleaseWaitsForRenewals]),
     ("lease::validity_ends_before_the_next_grant", &[Flaw::ValidFromReply, Flaw::TryTakesOverHalfway]),
     ("lease::validity_ends_before_the_next_grant_on_a_slow_connection",
-        &[Flaw::RenewalValidFromReply, Flaw::KeepAliveValidFromReply]),
+        &[Flaw::RenewalValidFromReply, Flaw::KeepAliveValidFromReply, Flaw::NewSessionValidFromReply, Flaw::AdoptionValidFromReply]),
     ("lease::validity_of_a_later_lease_ends_with_its_session", &[Flaw::NewLeaseOutlivesItsSession]),
     ("lease::validity_after_a_repeated_acquire_ends_before_the_next_grant",
         &[Flaw::HandOverBelievedLonger, Flaw::RetryRevivesItsLease]),
@@ -138,7 +139,7 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("cancellation::lock_is_free_one_ttl_after_its_runtime_ended", &[Flaw::RenewsForever]),
     ("modes::readers_hold_the_lock_together",
         &[Flaw::SharedIsExclusive, Flaw::TokenShared, Flaw::ListForgetsOtherReaders]),
-    ("modes::writer_holds_the_lock_alone", &[Flaw::ExclusiveIsShared, Flaw::WakesOneWaiter]),
+    ("modes::writer_holds_the_lock_alone", &[Flaw::ExclusiveIsShared, Flaw::WakesOneWaiter, Flaw::WakesThreeWaiters]),
     ("modes::reader_keeps_out_a_writer_of_its_own_client", &[Flaw::OwnLocksDoNotCount]),
     ("modes::readers_do_not_overtake_a_waiting_writer", &[Flaw::ReadersOvertake, Flaw::HandOverSkipsBlockedWaiters]),
     ("modes::readers_behind_a_writer_that_gives_up_get_the_lock", &[Flaw::OnlyReleasesNotify]),
@@ -186,6 +187,8 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("record_store::old_version_is_refused_after_a_loss_of_data", &[Flaw::VersionsStartOver]),
     ("record_store::one_of_many_swaps_succeeds", &[Flaw::SwapReadsThenWrites]),
     ("record_store::swap_returns_the_version_that_it_wrote", &[Flaw::VersionFromSecondRequest]),
+    ("record_store::one_of_many_batches_succeeds", &[Flaw::BatchReadsThenWrites]),
+    ("record_store::one_of_many_hand_overs_and_swaps_succeeds", &[Flaw::HandOverReadsThenWrites]),
     ("record_store::batch_writes_each_record_only_once", &[Flaw::BatchCountsByKey]),
     ("record_store::full_batch_reports_the_outcome_of_each_change", &[Flaw::BatchResultsSorted, Flaw::BatchCutShort]),
     ("record_store::conflict_returns_the_current_record", &[Flaw::ConflictReturnsOwnRecord]),
@@ -196,7 +199,7 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("record_store::all_replies_show_the_same_clock", &[Flaw::WriteShowsTheEarlierTime]),
     ("record_store::clock_readings_allow_for_slow_replies", &[Flaw::ClockSentAfterReply]),
     ("races::one_of_two_competing_requests_succeeds", &[Flaw::SwapWithoutCondition]),
-    ("races::delayed_call_does_not_affect_the_next_holder", &[Flaw::ReleaseChecksThenDeletes]),
+    ("races::delayed_call_does_not_affect_the_next_holder", &[Flaw::ReleaseChecksThenDeletes, Flaw::ProlongChecksThenWrites]),
     ("races::waiter_notices_a_release_between_any_two_requests", &[Flaw::PermitWakeLost]),
     ("races::waiter_that_joins_during_a_release_gets_the_lock", &[Flaw::SwapWithoutCondition]),
     ("races::waiter_that_gives_up_during_a_hand_over_passes_the_lock_on", &[Flaw::LockLeftWhenCancelled]),
@@ -305,7 +308,9 @@ fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<String> {
         }
         let took = start.elapsed();
         let is_too_busy = |outcome: &Outcome| matches!(outcome, Outcome::Ignored(why) if why.contains("too busy"));
-        let is_sound = *sound == Outcome::Passed || is_too_busy(sound);
+        // The correct store has a clock of its own, and only a bug adds readings to its replies.
+        let has_no_readings = matches!(sound, Outcome::Ignored(why) if why.starts_with("no reply shows"));
+        let is_sound = *sound == Outcome::Passed || is_too_busy(sound) || has_no_readings;
         if let (true, Some(Outcome::Failed(why))) = (is_sound, flawed.last()) {
             println!("{}: {flaw:?} caught ({took:.1?})\n    {}", case.name, why.lines().next().unwrap_or_default());
         } else if is_sound && flawed.iter().any(is_too_busy) {
@@ -335,6 +340,7 @@ impl Harness for CannotConnect {
 fn misleading_runs() -> Vec<String> {
     let runs = [
         ("cannot-connect", "the harness can't connect a client: the port is closed"),
+        ("unknown-group", r#"DLOCK_CONFORMANCE_GROUPS names "token""#),
         ("hangs", "harness::clients_are_separate: the backend hangs: try_acquire did not return"),
     ];
     let is_clear = |(harness, cause): &(&str, &str)| {
@@ -342,6 +348,7 @@ fn misleading_runs() -> Vec<String> {
         let output = suite
             .env(RUN, harness)
             .env("DLOCK_CONFORMANCE_LIMIT", "9")
+            .env("DLOCK_CONFORMANCE_GROUPS", if *harness == "unknown-group" { "lease, token" } else { "" })
             .env_remove("DLOCK_TEST_REQUIRE")
             .output()
             .unwrap();
@@ -355,7 +362,7 @@ fn misleading_runs() -> Vec<String> {
 
 fn main() -> ExitCode {
     match std::env::var(RUN).as_deref() {
-        Ok("hangs") => return run("broken", || Ok(Broken::new(Some(Flaw::TryHangs), false, None))),
+        Ok("hangs" | "unknown-group") => return run("broken", || Ok(Broken::new(Some(Flaw::TryHangs), false, None))),
         Ok(_) => return run("broken", || Ok(CannotConnect)),
         Err(_) => {}
     }

@@ -2,7 +2,9 @@
 
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
-use crate::context::{CaseContext, OP_TIMEOUT, acquire_now, expect_held, in_time, inspect, release};
+use crate::context::{CaseContext, NOTICED, OP_TIMEOUT, acquire_now, expect_held, in_time, inspect, now, release};
+use crate::stopwatch::Stopwatch;
+use dlock_core::Mode;
 use std::time::Duration;
 
 declare! {
@@ -35,11 +37,26 @@ async fn read_sees_the_change_before_it(context: CaseContext) {
 
 async fn try_does_not_wait(context: CaseContext) {
     let [one, two] = context.clients().await;
-    for mode in modes(&context, 1) {
-        let request = |mode| context.request(&key_of(rival(mode))).with_mode(mode);
-        let lease = acquire_now(&one, &request(rival(mode))).await;
+    let mut pairs: Vec<_> = modes(&context, 1).into_iter().map(|mode| (rival(mode), mode)).collect();
+    pairs.extend(context.capabilities.shared.then_some((Mode::Shared, Mode::Exclusive)));
+    context.warm_up(&one).await;
+    for (held, mode) in pairs {
+        let request = |mode| context.request(&key_of(held)).with_mode(mode);
+        let start = now();
+        let lease = acquire_now(&one, &request(held)).await;
+        // A refusal may need more requests than a grant.
+        let limit = 5 * now().since(start) + NOTICED / 2;
         let what = format!("try_acquire ({mode}) of a held lock, which must not wait for the lock,");
-        in_time(OP_TIMEOUT + context.hand_over_limit(), &what, expect_held(&two, &request(mode))).await;
+        // Other cases can delay some tries, but a backend that waits delays all of them.
+        for tries_left in (0..8).rev() {
+            let (start, stopwatch) = (now(), Stopwatch::start());
+            in_time(OP_TIMEOUT + context.hand_over_limit(), &what, expect_held(&two, &request(mode))).await;
+            if now().since(start) <= limit {
+                break;
+            } else if tries_left == 0 {
+                stopwatch.check_now(limit, &what);
+            }
+        }
         release(&lease).await;
     }
 }
@@ -59,10 +76,14 @@ async fn other_tasks_run_during_a_call(_context: CaseContext) {
 #[cfg(target_os = "linux")]
 async fn other_tasks_run_during_a_call(context: CaseContext) {
     use crate::blocked::blocked_share;
-    use crate::context::{joined, now, renew, sleep, wait_for};
+    use crate::context::{joined, list, renew, sleep, wait_for, with_retries};
 
-    for (key, what) in [("waits", "waits for a lock"), ("calls", "acquires, renews, inspects and releases a lock")] {
-        let stopwatch = crate::stopwatch::Stopwatch::start();
+    for (key, what) in [
+        ("waits", "waits for a lock"),
+        ("calls", "acquires, renews, inspects and releases a lock"),
+        ("others", "tries a held lock, withdraws, lists and breaks"),
+    ] {
+        let stopwatch = Stopwatch::start();
         let mut shares = Vec::new();
         // On a busy machine, a thread can wait for a mutex whose owner has no CPU. This rarely happens three times in a row.
         while shares.len() < 3 && shares.iter().all(|share| *share > MOST_BLOCKED) {
@@ -76,7 +97,16 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
                     begin();
                     let end = now() + MEASURED;
                     let waiting = (key == "waits").then(|| wait_for(&client, &context.request(key)));
-                    while waiting.is_none() && now() < end {
+                    while key == "others" && now() < end {
+                        let refused = context.request("waits");
+                        expect_held(&client, &refused).await;
+                        with_retries(|| client.withdraw(&refused)).await.expect("withdraw");
+                        list(&client, context.prefix()).await;
+                        let id = refused.holder();
+                        with_retries(|| client.break_lock(refused.key(), &id)).await.expect("break_lock");
+                        sleep(Duration::from_millis(5)).await;
+                    }
+                    while key == "calls" && now() < end {
                         let lease = acquire_now(&client, &context.request(key)).await;
                         renew(&lease).await.expect("a renewal");
                         inspect(&client, &context.key(key)).await;

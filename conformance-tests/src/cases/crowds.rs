@@ -3,9 +3,10 @@
 use super::waiting::Crowd;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, in_time, joined, now, release, renew, sleep,
+    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, in_time, inspect, joined, now, release, renew, sleep,
     wait_through_faults, waiters, within,
 };
+use crate::unchecked::ignore;
 use dlock_core::{Lease, Locks, Wake};
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,7 +129,25 @@ async fn cost_of_a_hand_over(context: &CaseContext, key: &str, waiters: usize) -
     (cost - now().since(start).as_secs_f64().floor()).max(1.0)
 }
 
+/// Makes the case count as ignored if the store is slow. Its queues are then shorter than 64 waiters (rule E7), and the waiters'
+/// refreshes outnumber the requests of a hand-over.
+async fn is_too_slow(context: &CaseContext) -> bool {
+    let client = context.client().await;
+    for _ in 0..10 {
+        let start = now();
+        inspect(&client, &context.key("free")).await;
+        if now().since(start) < Duration::from_millis(15) {
+            return false;
+        }
+    }
+    ignore("the store is too slow to count the requests of a hand-over");
+    true
+}
+
 async fn cost_of_a_hand_over_does_not_grow_with_the_queue(context: CaseContext) {
+    if is_too_slow(&context).await {
+        return;
+    }
     let few = cost_of_a_hand_over(&context, "few", 8).await;
     let mut many = cost_of_a_hand_over(&context, "many", 64).await;
     if many > few * 1.5 + 1.0 {
@@ -139,6 +158,9 @@ async fn cost_of_a_hand_over_does_not_grow_with_the_queue(context: CaseContext) 
 }
 
 async fn cost_of_a_hand_over_does_not_grow_with_other_queues(context: CaseContext) {
+    if is_too_slow(&context).await {
+        return;
+    }
     let alone = cost_of_a_hand_over(&context, "alone", 8).await;
     let (held, waiting) = wait_for_many(&context, &context.locks().await, 64).await;
     let limit = alone * 1.5 + 1.0;

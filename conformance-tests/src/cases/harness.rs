@@ -1,12 +1,31 @@
-//! Checks the harness itself.
+//! Checks the harness itself, and the calls of a record store without which no client works.
 
+use super::record_store::{Row, read, store};
 use crate::case::declare;
-use crate::context::{CaseContext, acquire_now, release};
+use crate::context::{CaseContext, PATIENCE, acquire_now, now, release};
+use dlock_core::record::SwapOutcome;
 use std::sync::Arc;
 
 declare! {
     harness:
+    record_store_reads_and_swaps [Can(RecordStore)];
     clients_are_separate [];
+}
+
+async fn record_store_reads_and_swaps(context: CaseContext) {
+    let store = store(&context).await;
+    if let Err(error) = store.read(&context.key("missing"), now() + PATIENCE).await {
+        panic!("a missing record is no error, but its read failed: {}", error.chain());
+    }
+    let mut row = Row::new(&context, "a").await;
+    let old = row.change().await;
+    let stored = read(&store, &row.key).await.map(|(_, version)| version);
+    assert_eq!(stored, Some(row.version.clone()), "a read (left) must show the new version that swap has returned");
+    match store.swap(&row.next_change(Some(&old))).await {
+        Ok(SwapOutcome::Written { .. }) => panic!("a swap with an old version succeeded"),
+        Ok(_) => {}
+        Err(error) => panic!("an old version must give SwapOutcome::Conflict, but swap failed: {}", error.chain()),
+    }
 }
 
 async fn clients_are_separate(context: CaseContext) {

@@ -298,17 +298,29 @@ async fn validity_ends_before_the_next_grant_on_a_slow_connection(context: CaseC
     let (ttl, delay) = if has_session { (3_000, 400) } else { (1_000, 200) };
     let ttl = context.ttl(ttl);
     let delay = Duration::from_millis(delay);
-    for (key, is_renewed) in [("granted", false), ("renewed", true), ("handed-over", false)] {
+    let mut keys = vec!["granted", "renewed", "handed-over"];
+    keys.extend(direct.can_park().then_some("adopted"));
+    keys.extend(has_session.then_some("new-session"));
+    for key in keys {
+        let is_renewed = key == "renewed";
         // Opening a new connection takes several round trips, which are slow here.
         let slow = context.client_with_timeout(&proxy, LocksBuilder::OP_TIMEOUT).await;
-        release(&acquire_now(&slow, &context.request_for("once", ttl)).await).await;
-        proxy.delay(Direction::Down, delay);
+        if key != "new-session" {
+            release(&acquire_now(&slow, &context.request_for("once", ttl)).await).await;
+        }
+        // The first lock of a session must be granted before the session's first keep-alive.
+        proxy.delay(Direction::Down, if key == "new-session" { delay / 2 } else { delay });
         let old = if key == "handed-over" {
             let first = acquire_now(&direct, &context.request(key)).await;
             let waiting = wait_for(&slow, &context.request_for(key, ttl));
             context.queued(&direct, key, 1).await;
             release(&first).await;
             waiting.granted("the waiter gets the lock on a slow connection").await.lease
+        } else if key == "adopted" {
+            let parked = acquire_now(&direct, &context.request(key)).await.park(&context.request(key)).await;
+            let parked = parked.expect("park").expect("the lease is valid");
+            let request = context.request_for(key, ttl);
+            retry("adopt", async || slow.adopt(&request, &parked).await).await.expect("the lock is parked")
         } else {
             acquire_now(&slow, &context.request_for(key, ttl)).await
         };

@@ -16,6 +16,7 @@ pub(crate) mod lease;
 pub(crate) mod local_queue;
 pub(crate) mod lost_replies;
 pub(crate) mod modes;
+pub(crate) mod other_writes;
 pub(crate) mod outages;
 pub(crate) mod parking;
 pub(crate) mod pieces;

@@ -6,7 +6,7 @@ use crate::context::{
     release, renew, sleep, wait_for, within,
 };
 use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, ErrorKind, Mode, Request};
+use dlock_core::{Attempt, ErrorKind, Mode, Request, Wake};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -79,15 +79,20 @@ async fn writer_holds_the_lock_alone(context: CaseContext) {
     expect_held(&one, &reader(&context)).await;
     expect_held(&two, &writer(&context)).await;
     // The releasing client wakes its own waiter directly, so the store must wake two others.
-    let readers = [&two, &three, &one].map(|client| wait_for(client, &reader(&context)));
-    context.queued(&one, "a", 3).await;
+    let mut clients = vec![&two, &three, &one];
+    if context.capabilities.wake == Wake::Event {
+        // The store must wake every waiter of a client, and more than a few waiters.
+        clients.extend([&two, &three, &two, &three]);
+    }
+    let readers: Vec<_> = clients.into_iter().map(|client| wait_for(client, &reader(&context))).collect();
+    context.queued(&one, "a", readers.len()).await;
     let released = Stopwatch::start();
     release(&lease).await;
     // Keep the leases, to check that all readers can hold the lock at the same time.
     let mut held = Vec::new();
     for waiting in readers {
         let next = waiting.granted("all waiting readers get the lock together").await;
-        released.check(context.hand_over_limit(), next.at, "a hand-over from a writer to three readers");
+        released.check(context.hand_over_limit(), next.at, "a hand-over from a writer to all readers");
         expect_held(&one, &writer(&context)).await;
         held.push(next.lease);
     }

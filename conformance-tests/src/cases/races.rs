@@ -66,7 +66,9 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
     let direct = context.client().await;
     let (proxy, client) = patient_client(&context).await;
     let calls = ["renew", "release", "withdraw", "break_lock"];
-    for (call, mode) in modes(&context, 1).into_iter().flat_map(|mode| calls.map(|call| (call, mode))) {
+    let parked_calls = ["park", "prolong", "adopt"].into_iter().filter(|_| client.can_park());
+    let in_all_modes = modes(&context, 1).into_iter().flat_map(|mode| calls.map(|call| (call, mode)));
+    for (call, mode) in in_all_modes.chain(parked_calls.map(|call| (call, Mode::Exclusive))) {
         // With a session, keep-alives renew the lease, so `renew` may not need a request.
         if call == "renew" && context.capabilities.lifetime == Lifetime::Session {
             continue;
@@ -74,17 +76,30 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
         for_first_requests(&context, &proxy, &key_of((call, mode)), Action::Hold, 3, async |round| {
             let request = context.request(round.part()).with_mode(mode);
             let old = acquire_now(&client, &request).await;
+            let parked = match call {
+                "prolong" | "adopt" => old.park(&context.request(round.part())).await.expect("park"),
+                _ => None,
+            };
             let answer_by = now() + LocksBuilder::OP_TIMEOUT;
             let delayed = async {
-                match call {
-                    "renew" => drop(old.renew(answer_by).await),
-                    "release" => drop(old.release(answer_by).await),
-                    "withdraw" => drop(client.withdraw(&request).await),
+                match (call, &parked) {
+                    ("renew", _) => drop(old.renew(answer_by).await),
+                    ("release", _) => drop(old.release(answer_by).await),
+                    ("withdraw", _) => drop(client.withdraw(&request).await),
+                    ("park", _) => drop(old.park(&context.request(round.part())).await),
+                    ("prolong", Some(parked)) => drop(client.prolong(&context.request(round.part()), parked).await),
+                    ("adopt", Some(parked)) => drop(client.adopt(&context.request(round.part()), parked).await),
                     _ => drop(client.break_lock(&round.key(), &old.holder()).await),
                 }
             };
             let take_over = async {
                 direct.break_lock(&round.key(), &old.holder()).await.expect("break_lock");
+                if ["park", "prolong", "adopt"].contains(&call) {
+                    // These calls give the holder another id.
+                    for holder in inspect(&direct, &round.key()).await.holders {
+                        direct.break_lock(&round.key(), &holder.id).await.expect("break_lock");
+                    }
+                }
                 acquire_now(&direct, &context.request(round.part()).with_mode(rival(mode))).await
             };
             let ((), next) = interrupted(&round.arm(), delayed, take_over).await;

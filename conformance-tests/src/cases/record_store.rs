@@ -37,11 +37,11 @@ declare! {
 }
 
 /// A key and its stored record.
-struct Row {
-    store: AnyRecordStore,
-    key: LockKey,
-    record: Record,
-    version: AnyVersion,
+pub(super) struct Row {
+    pub(super) store: AnyRecordStore,
+    pub(super) key: LockKey,
+    pub(super) record: Record,
+    pub(super) version: AnyVersion,
 }
 
 /// How long the store may take to reply.
@@ -76,7 +76,7 @@ pub(super) async fn swap_until_not_throttled(
 }
 
 impl Row {
-    async fn new(context: &CaseContext, key: &str) -> Self {
+    pub(super) async fn new(context: &CaseContext, key: &str) -> Self {
         Self::of(context, &context.client().await, store(context).await, key).await
     }
 
@@ -102,7 +102,7 @@ impl Row {
     }
 
     /// Writes the record with a larger token.
-    async fn change(&mut self) -> AnyVersion {
+    pub(super) async fn change(&mut self) -> AnyVersion {
         self.record.last_token += 1;
         let next = swap(&self.store, &self.key, Some(&self.version), &self.record).await;
         let next = next.expect("a swap with the present version was refused");
@@ -110,7 +110,7 @@ impl Row {
     }
 
     /// Returns a change that increases the record's last token.
-    fn next_change(&self, expected: Option<&AnyVersion>) -> Change<AnyVersion> {
+    pub(super) fn next_change(&self, expected: Option<&AnyVersion>) -> Change<AnyVersion> {
         let next = Record { last_token: self.record.last_token + 1, ..self.record.clone() };
         Change {
             key: self.key.clone(),
@@ -121,7 +121,7 @@ impl Row {
         }
     }
 
-    async fn check_unchanged(&self, after: &str) {
+    pub(super) async fn check_unchanged(&self, after: &str) {
         let found = read(&self.store, &self.key).await;
         let (record, version) = found.unwrap_or_else(|| panic!("{after} removed the record"));
         assert_eq!(version, self.version, "{after} changed the version in the store (left)");
@@ -360,6 +360,7 @@ async fn all_replies_show_the_same_clock(context: CaseContext) {
     let first = first.expect("neither a read nor the store itself shows the store's clock");
     // Let time pass, so that the check fails if a reply shows the time of the last write instead of the current time.
     sleep(first.granularity + store.clock_margin() + 2 * NOTICED).await;
+    let mut compared = 0;
     for call in ["a conflict", "a scan", "a read of a missing record", "a write"] {
         let expected = (call == "a write").then_some(&row.version);
         let start = now();
@@ -382,6 +383,10 @@ async fn all_replies_show_the_same_clock(context: CaseContext) {
         let latest = first.at + reading.received.since(first.sent);
         let error = earliest.since(reading.at).max(reading.at.since(latest));
         assert!(error <= slack, "the clock reading of {call} differs by {error:.1?} from that of an earlier read");
+        compared += 1;
+    }
+    if compared == 0 {
+        ignore("no reply shows the store's clock");
     }
 }
 

@@ -570,9 +570,9 @@ impl LockBackend for Backend {
         if self.has(Flaw::TryHangs) {
             std::future::pending::<()>().await;
         }
-        if self.has(Flaw::TryWaits) {
+        if self.has(Flaw::TryWaits) || self.has(Flaw::TryWaitsBriefly) {
             return self
-                .wait_at_most(Duration::from_secs(4), request)
+                .wait_at_most(Duration::from_millis(if self.has(Flaw::TryWaits) { 4_000 } else { 300 }), request)
                 .await
                 .or(Ok(Attempt::Held(LockInfo::free(request.key().clone()))));
         }
@@ -657,6 +657,9 @@ impl LockBackend for Backend {
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
+        if self.has(Flaw::WithdrawalBlocksBriefly) {
+            std::thread::sleep(Duration::from_millis(3));
+        }
         if self.has(Flaw::AcquireInDoubtLeft) {
             return Ok(());
         }
@@ -750,10 +753,20 @@ impl LockBackend for Backend {
             request.restart_with_new_id();
         }
         let adopted = self.inner.adopt(request, &parked).await?;
+        if let Some(inner) = adopted.as_ref().filter(|_| self.has(Flaw::AdoptionValidFromReply)) {
+            let now = self.clock().now();
+            inner.deadline().extend(now, dlock_core::valid_until(now, inner.ttl()));
+        }
         Ok(adopted.map(|inner| self.lease(inner, request, request.ttl().get())))
     }
 
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        let holders = async || self.inner.inspect(request.key()).await.map(|info| info.holders);
+        if self.has(Flaw::ProlongChecksThenWrites) && holders().await?.iter().any(|holder| holder.id == parked.holder) {
+            for other in holders().await?.into_iter().filter(|holder| holder.id != parked.holder) {
+                self.inner.break_lock(request.key(), &other.id).await?;
+            }
+        }
         Ok(self.has(Flaw::ProlongNotStored) || self.inner.prolong(request, parked).await?)
     }
 

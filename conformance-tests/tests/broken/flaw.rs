@@ -33,7 +33,7 @@ flaws! {
     QueueExpiresAfterTheLastJoin, KeyKeepsTheTtlOfTheQueueEntry,
     // Holders that trust their lease for too long.
     ValidFromReply, RenewalValidFromReply, ValidFromTheStartOfTheWait, HandOverBelievedLonger, LateGrantBelieved,
-    LostByReplyOnly, UnansweredRenewalExtends,
+    LostByReplyOnly, UnansweredRenewalExtends, AdoptionValidFromReply,
     // Releases.
     ReleaseForgotten, ReleaseOfAnother, BrokenLockIsReleased, SecondReleaseOfAnother, ReleaseChecksThenDeletes,
     RenewalEndsAReleasedLease, ReleaseWaitsForRenewals, CloseFailsTwice, ExpiredLeaseNotReleased,
@@ -68,14 +68,16 @@ flaws! {
     BrokenConnectionNotInDoubt, SleepsAfterARestart, RenewalIgnoresItsLimit, FailedTryLeavesAWaiter, RetryMovesToTheEnd,
     // A check in one request, and an action without a condition in the next.
     CreateReadsThenWrites, IdleRecordReadsThenWrites, TakesIdleLockInTwoSteps, TakesExpiredLockInTwoSteps, JoinsReadersInTwoSteps,
+    BatchReadsThenWrites, HandOverReadsThenWrites, ProlongChecksThenWrites,
     // Loose comparisons.
     VersionComparedByOrder, VersionCutTo16Bits, VersionComparedBySuffix, BreakComparesIdsByPrefix, KeysWithoutPunctuation,
     // Basic mistakes.
-    StaleReads, TryWaits, TryHangs, WaitBlocksBriefly, CallsBlockBriefly, WakesOneWaiter,
+    StaleReads, TryWaits, TryHangs, WaitBlocksBriefly, CallsBlockBriefly, WakesOneWaiter, WakesThreeWaiters, TryWaitsBriefly,
+    WithdrawalBlocksBriefly, SwapReturnsTheOldVersion,
     // Passwords and certificates.
     PasswordTold, PasswordInDebug, AnyCertificateWillDo,
     // Sessions.
-    KeepAliveValidFromReply, NewLeaseOutlivesItsSession, SessionEndNotNoticed, HeldEntryNotWatched, CancelledWaitEndsTheWatch,
+    NewSessionValidFromReply, KeepAliveValidFromReply, NewLeaseOutlivesItsSession, SessionEndNotNoticed, HeldEntryNotWatched, CancelledWaitEndsTheWatch,
     GrantDetachesTheEntry, EndedWaiterHolds, EndedWaiterFails, SessionTtlCapped, ErrorEndsTheWatch, RestartEndsWatches,
     NoCleanUp, CleanUpOfOtherSessions, EndedSessionIsUnexpected,
 }
@@ -96,6 +98,7 @@ impl Flaw {
         matches!(
             self,
             KeepAliveValidFromReply
+                | NewSessionValidFromReply
                 | NewLeaseOutlivesItsSession
                 | SessionEndNotNoticed
                 | HeldEntryNotWatched

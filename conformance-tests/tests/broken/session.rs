@@ -232,7 +232,8 @@ impl SessionBackend {
         let client = self.link.client;
         let granted = if self.link.has(Flaw::SessionTtlCapped) { ttl.get().min(2 * limit) } else { ttl.get() };
         let id = self.link.ask(limit, move |server| server.open(client, granted)).await?;
-        let deadline = Deadline::new(valid_until(sent, ttl.get()));
+        let start = if self.link.has(Flaw::NewSessionValidFromReply) { clock.now() } else { sent };
+        let deadline = Deadline::new(valid_until(start, ttl.get()));
         let keep_alive = tokio::spawn(keep_alive(self.link.clone(), id, ttl.get(), deadline.clone())).abort_handle();
         let session = Arc::new(Session { id, deadline, keep_alive });
         sessions.insert(ttl, session.clone());

@@ -59,6 +59,8 @@ use std::sync::Arc;
 ///   have been sent, the error has [`Effect::Unknown`](crate::Effect::Unknown).
 ///
 /// **Calls that only read** must be cancel-safe, because `dlock-core` drops them after a timeout.
+///
+/// **No call may block its thread**, even briefly. Run a blocking driver on another thread.
 #[async_trait]
 pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// A short name for errors, metrics and the conformance suite, such as `redis`.
@@ -97,6 +99,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// - When `cancel` fires, the backend removes the queue entry and returns [`Attempt::Held`] within `op_timeout`. If the store
     ///   grants the lock before the backend has removed the entry, the backend may return [`Attempt::Acquired`]. `dlock-core`
     ///   then releases the lease if no task needs it.
+    /// - Without a session, a queue entry expires after the request's TTL or 15 s, whichever is shorter. The waiter refreshes it (rule E5).
     /// - A crashed client sends no notification. A waiter must therefore also query the store whenever a lease or a queue entry ahead
     ///   of it expires.
     /// - When a waiter leaves the queue, the waiters behind it get the lock unless a holder blocks them.
@@ -145,7 +148,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Removes a holder or waiter from the lock, even one that is not a dlock client.
     ///
     /// - The old holder notices the loss at its next renewal, if not sooner. A delayed acquire request from this holder must not
-    ///   restore the lease (rule R3).
+    ///   restore the lease, even if it arrives 16 s later (rule R3).
     /// - If the lock has no holder or waiter with this id, the call returns `false` and changes nothing.
     ///
     /// # Cancel safety
@@ -214,6 +217,15 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         None
+    }
+}
+
+#[cfg(unix)]
+impl dyn LockBackend {
+    #[doc(hidden)]
+    #[deprecated(note = "use `liveness_fd`")]
+    pub fn sign_of_life(&self) -> Option<std::os::fd::OwnedFd> {
+        self.liveness_fd()
     }
 }
 

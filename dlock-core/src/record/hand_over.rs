@@ -15,6 +15,11 @@ pub struct HandOver {
 }
 
 impl HandOver {
+    /// Creates a hand-over from its two texts, for the tests of a store.
+    pub fn new(before: String, after: String) -> Self {
+        Self { before, after }
+    }
+
     /// Returns `None` if the change from `record` to `next` is anything else, because it could then depend on the later waiters.
     pub(super) fn between(record: &Record, next: &Record, view: &ExpiryView) -> Option<Self> {
         let ([holder], [successor], [first, rest @ ..]) = (&*record.holders, &*next.holders, &*record.queue) else {

@@ -71,7 +71,8 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Reads the record of a key. The result must reflect every confirmed write. dlock stops waiting at `answer_by`.
+    /// Reads the record of a key. The result must reflect every confirmed write. dlock stops waiting at `answer_by`, which may be
+    /// [`Moment::MAX`].
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`](crate::ErrorKind::Corrupt) if the value under this key is not a record: see [`Snapshot::decode`].

@@ -358,7 +358,11 @@ impl Store {
                 removed.as_ref() != Some(&holder.entry.label)
                     && (!self.has(Flaw::ListensTooLate) || listening.contains(&holder.entry.id))
             };
-            let most = if self.has(Flaw::WakesOneWaiter) { 1 } else { usize::MAX };
+            let most = match self.flaw {
+                Some(Flaw::WakesOneWaiter) => 1,
+                Some(Flaw::WakesThreeWaiters) => 3,
+                _ => usize::MAX,
+            };
             next.holders.iter().filter(is_notified).take(most).for_each(|holder| client.notify(&holder.entry.id));
         }
     }
@@ -411,11 +415,23 @@ impl RecordStore for Store {
     }
 
     fn can_hand_over(&self) -> bool {
-        false
+        matches!(self.flaw, None | Some(Flaw::HandOverReadsThenWrites))
     }
 
-    async fn hand_over(&self, _: &Change<u64>, _: &HandOver) -> Result<Option<Snapshot<u64>>> {
-        Ok(None)
+    async fn hand_over(&self, change: &Change<u64>, front: &HandOver) -> Result<Option<Snapshot<u64>>> {
+        let row = |table: &Table| table.rows.get(change.key.as_str()).cloned();
+        let mut earlier = None;
+        if self.has(Flaw::HandOverReadsThenWrites) {
+            earlier = self.with(|table| row(table));
+            self.clock().sleep(Duration::from_millis(1)).await;
+        }
+        self.with(|table| {
+            let text = earlier.or_else(|| row(table)).map(|row| row.record).unwrap_or_default();
+            let Some(rest) = text.strip_prefix(&front.before) else { return Ok(None) };
+            let next = Record::decode(format!("{}{rest}", front.after).as_bytes())?;
+            self.write(table, &Change { expected: row(table).map(|row| row.version), next, ..change.clone() })?;
+            self.snapshot(row(table).as_ref()).map(Some)
+        })
     }
 
     async fn read(&self, key: &LockKey, _answer_by: Moment) -> Result<Snapshot<u64>> {
@@ -444,6 +460,10 @@ impl RecordStore for Store {
             self.clock().sleep(Duration::from_millis(1)).await;
         }
         let mut outcome = self.with(|table| self.write(table, change))?;
+        if let (Some(Flaw::SwapReturnsTheOldVersion), SwapOutcome::Written { version, .. }) = (self.flaw, &mut outcome)
+        {
+            *version = change.expected.or(*version);
+        }
         if let (Some(Flaw::VersionFromSecondRequest), SwapOutcome::Written { version, .. }) = (self.flaw, &mut outcome)
         {
             self.clock().sleep(Duration::from_millis(1)).await;
@@ -471,6 +491,13 @@ impl RecordStore for Store {
     async fn swap_many(&self, changes: &[Change<u64>]) -> Result<Vec<SwapOutcome<u64>>> {
         let mut outcomes = Vec::new();
         for (index, change) in changes.iter().enumerate() {
+            let version = |table: &mut Table| table.rows.get(change.key.as_str()).map(|row| row.version);
+            if self.has(Flaw::BatchReadsThenWrites) && self.with(version) == change.expected {
+                self.clock().sleep(Duration::from_millis(1)).await;
+                let unchecked = Change { expected: self.with(version), ..change.clone() };
+                outcomes.push((&change.key, self.swap(&unchecked).await?));
+                continue;
+            }
             let is_ignored = self.has(Flaw::BatchCutShort) && index >= 3;
             let ignored = SwapOutcome::Written { version: change.expected, reading: None };
             outcomes.push((&change.key, if is_ignored { ignored } else { self.swap(change).await? }));

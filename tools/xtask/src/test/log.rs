@@ -27,8 +27,14 @@ pub(super) struct Log {
 /// A test whose name contains one of these words checks exclusion or fencing tokens.
 const SAFETY_NAMES: [&str; 8] = ["exclu", "token", "overlap", "violation", "fence", "validity_", "races::", "_alone"];
 /// These messages report two holders, whatever else the test has printed.
-const TWO_HOLDERS: [&str; 5] =
-    ["granted a second time", "two holders", "another client held", "still ran after", "additions were lost"];
+const TWO_HOLDERS: [&str; 6] = [
+    "granted a second time",
+    "two holders",
+    "two clients held",
+    "another client held",
+    "still ran after",
+    "additions were lost",
+];
 /// These messages say that a check came too late, and not that it found a wrong result.
 const DELAYS: [&str; 8] = [
     "too late:",
