@@ -88,6 +88,19 @@ fn check_runs_the_suite_on_a_live_store() {
     assert_eq!(store.output(&["check", "no-such-case"]).status.code(), Some(64));
 }
 
+#[cfg(unix)]
+#[test]
+fn interrupted_check_removes_its_locks() {
+    use std::io::BufRead;
+    let store = TestStore::redis();
+    let mut check = store.dlock(&["check", "parking"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = std::io::BufReader::new(check.stdout.take().unwrap()).lines();
+    lines.next().unwrap().unwrap();
+    assert!(Command::new("kill").arg(check.id().to_string()).status().unwrap().success());
+    assert_eq!(check.wait().unwrap().code(), Some(143));
+    assert_eq!(stdout(&store, &["ls", "--json"]).trim(), "[]");
+}
+
 #[test]
 fn bench_measures_and_leaves_no_lock() {
     let store = TestStore::local();

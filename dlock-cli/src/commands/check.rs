@@ -5,6 +5,7 @@ use crate::exit::{Failure, SOFTWARE, USAGE, print_message};
 use crate::{store, text};
 use async_trait::async_trait;
 use dlock_conformance::{Harness, Outcome, Report};
+use dlocks::backend::Cancel;
 use dlocks::{LockBackend, Registry, Result as StoreResult, StoreUrl};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -41,8 +42,10 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
     std::panic::set_hook(Box::new(|_| {}));
     let part_of_name = filter.clone();
     let is_unfiltered = filter.is_empty();
-    let checked = tokio::task::spawn_blocking(move || {
-        dlock_conformance::check(name, Arc::new(harness), &part_of_name, |tested| {
+    let stop = Cancel::new();
+    let stopped = stop.clone();
+    let mut checked = tokio::task::spawn_blocking(move || {
+        dlock_conformance::check_until(name, Arc::new(harness), &part_of_name, &stopped, |tested| {
             if !json {
                 let (mark, why) = match &tested.outcome {
                     Outcome::Passed => ("ok", String::new()),
@@ -56,8 +59,18 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
             }
         })
     });
-    let report = checked.await.map_err(std::io::Error::from)?;
-    print_report(&report, &filter, json)
+    let signal = tokio::select! {
+        report = &mut checked => return print_report(&report.map_err(std::io::Error::from)?, &filter, json),
+        signal = super::stop_signal() => signal?,
+    };
+    stop.fire();
+    print_message("waiting for the running tests, to remove their locks; a second signal leaves the locks to expire");
+    tokio::select! {
+        _ = checked => {}
+        _ = super::stop_signal() => {}
+    }
+    // Returning would wait for the threads of the tests.
+    std::process::exit(crate::exit::of_signal(signal).into())
 }
 
 fn print_report(report: &Report, filter: &str, json: bool) -> Result<ExitCode, Failure> {

@@ -85,16 +85,19 @@ async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
     }
 }
 
-/// Resolves at Ctrl-C or SIGTERM.
-async fn stop_signal() -> std::io::Result<()> {
-    #[cfg(unix)]
-    {
-        let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
-        tokio::select! {
-            _ = terminate.recv() => Ok(()),
-            interrupted = tokio::signal::ctrl_c() => interrupted,
-        }
+/// Resolves with the number of a signal that asks the process to end.
+#[cfg(unix)]
+async fn stop_signal() -> std::io::Result<i32> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = interrupt.recv() => Ok(SignalKind::interrupt().as_raw_value()),
+        _ = terminate.recv() => Ok(SignalKind::terminate().as_raw_value()),
     }
-    #[cfg(not(unix))]
-    tokio::signal::ctrl_c().await
+}
+
+#[cfg(not(unix))]
+async fn stop_signal() -> std::io::Result<i32> {
+    tokio::signal::ctrl_c().await.map(|()| 2)
 }

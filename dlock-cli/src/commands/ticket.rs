@@ -17,7 +17,7 @@ pub(crate) async fn acquire(store: &StoreArgs, args: AcquireArgs) -> Result<Exit
     let locks = store::connect(store, args.label.clone()).await?;
     let printed = tokio::select! {
         printed = take_and_print(&locks, &args) => printed.map(|()| ExitCode::SUCCESS),
-        number = terminated() => Ok(exit::of_signal(number?).into()),
+        number = super::stop_signal() => Ok(exit::of_signal(number?).into()),
     };
     // This removes the queue entry, and frees a lock whose ticket nobody has seen.
     let _ = locks.close().await;
@@ -65,23 +65,6 @@ async fn take(locks: &Locks, args: &AcquireArgs) -> Result<LockGuard, Failure> {
     let held = acquire.last_seen().map_or_else(String::new, |info| format!(", held by {}", text::holders(&info)));
     print_message(&format!("waiting for the lock {:?}{held}", args.key));
     Ok(acquire.await?)
-}
-
-/// Resolves with the number of a signal that asks the process to end.
-#[cfg(unix)]
-async fn terminated() -> std::io::Result<i32> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        _ = interrupt.recv() => Ok(SignalKind::interrupt().as_raw_value()),
-        _ = terminate.recv() => Ok(SignalKind::terminate().as_raw_value()),
-    }
-}
-
-#[cfg(not(unix))]
-async fn terminated() -> std::io::Result<i32> {
-    tokio::signal::ctrl_c().await.map(|()| 2)
 }
 
 pub(crate) async fn renew(store: &StoreArgs, ticket: &str, time: Duration) -> Result<ExitCode, Failure> {

@@ -43,7 +43,7 @@ pub(crate) async fn exporter(store: &StoreArgs, args: ExporterArgs) -> Result<Ex
     ));
     tokio::select! {
         never = server::serve(listener, reader) => match never {},
-        stopped = super::stop_signal() => stopped?,
+        stopped = super::stop_signal() => stopped.map(drop)?,
     }
     // The exporter holds no lock.
     let _ = locks.close().await;
