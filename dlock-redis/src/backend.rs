@@ -22,6 +22,10 @@ pub struct RedisBackend {
     connection: Arc<Connection>,
 }
 
+// The trait objects for TLS hide that a caller's panic leaves the connection usable.
+impl std::panic::UnwindSafe for RedisBackend {}
+impl std::panic::RefUnwindSafe for RedisBackend {}
+
 /// A waiter repeats its request at least this often, so that its queue entry does not expire (rule E5).
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 /// How often a waiter retries while a non-dlock client holds the lock. Non-dlock clients do not notify waiters.

@@ -5,8 +5,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// The traits that stable code can't name in a bound, or that no program relies on.
-const UNCHECKED_TRAITS: [&str; 6] =
-    ["Freeze", "UnsafeUnpin", "StructuralPartialEq", "Drop", "UnwindSafe", "RefUnwindSafe"];
+const UNCHECKED_TRAITS: [&str; 4] = ["Freeze", "UnsafeUnpin", "StructuralPartialEq", "Drop"];
 
 /// Returns the checks for all crates. The key is a crate's name, and the value is its JSON.
 pub(super) fn checks(crates: &BTreeMap<String, Value>) -> String {

@@ -36,6 +36,10 @@ pub(crate) fn released_api(options: &ReleasedApi) -> TaskResult {
     let mut crates = BTreeMap::new();
     for name in packages.iter().map(|package| package.replace('-', "_")) {
         let path = folder.join(format!("{name}.json"));
+        if options.from.is_some() && !path.exists() {
+            println!("{name} is left out, because the folder has no file for it");
+            continue;
+        }
         let json: Value = serde_json::from_slice(&std::fs::read(&path).map_err(at(&path))?).map_err(at(&path))?;
         if json["format_version"] != FORMAT {
             return Err(format!(
