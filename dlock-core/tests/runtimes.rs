@@ -184,16 +184,22 @@ async fn setting_local_queue_is_accepted_everywhere() {
 
 #[test]
 fn run_releases_the_lock_before_a_panic_ends_the_runtime() {
-    let memory = Memory::new();
-    let main = || {
-        single_thread().block_on(async {
-            let locks = builder(&memory).build().unwrap();
-            locks.lock("a").run(async |_| panic!("the job failed")).await
-        })
-    };
-    let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(main)).unwrap_err();
-    assert_eq!(panic.downcast_ref(), Some(&"the job failed"));
-    assert!(memory.is_empty());
+    for form in ["lock", "all", "scope"] {
+        let memory = Memory::new();
+        let main = || {
+            single_thread().block_on(async {
+                let locks = builder(&memory).build().unwrap();
+                match form {
+                    "lock" => locks.lock("a").run(async |_| panic!("the job failed")).await,
+                    "all" => locks.all(["a", "b"]).run(async |_| panic!("the job failed")).await,
+                    _ => locks.scope().run("a", async |_| panic!("the job failed")).await,
+                }
+            })
+        };
+        let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(main)).unwrap_err();
+        assert_eq!(panic.downcast_ref(), Some(&"the job failed"));
+        assert!(memory.is_empty(), "{form}");
+    }
 }
 
 #[test]
@@ -216,13 +222,14 @@ fn busy_runtime_is_not_called_parked() {
     let backend = Hooked::new(|_, _| {
         Box::pin(async {
             // Each request keeps the client's thread busy for a moment.
-            tokio::spawn(async { std::thread::sleep(SECOND / 200) }).await.unwrap();
+            tokio::spawn(async { std::thread::sleep(SECOND / 500) }).await.unwrap();
             Ok(())
         })
     });
     let locks = Locks::builder(Arc::new(backend)).op_timeout(SECOND).own_thread(true).build().unwrap();
     single_thread().block_on(async {
-        let tries: tokio::task::JoinSet<_> = (0..400).map(|key| locks.lock(format!("k{key}")).try_acquire()).collect();
+        let tries: tokio::task::JoinSet<_> =
+            (0..1_000).map(|key| locks.lock(format!("k{key}")).try_acquire()).collect();
         for error in tries.join_all().await.into_iter().filter_map(Result::err) {
             assert!(!error.to_string().contains("parked"), "{error}");
         }

@@ -3,7 +3,7 @@
 use super::acquire::{self, Acquire, TryAcquire};
 use super::guard::{Held, LockGuard};
 use super::options::LockOptions;
-use crate::{Error, ErrorKind, Mode, Result};
+use crate::{Error, ErrorKind, LostCause, Mode, Result};
 use futures_util::FutureExt;
 use std::num::NonZeroU32;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -326,16 +326,27 @@ where
     F: FnOnce(Held) -> Fut,
     Fut: Future<Output = T>,
 {
-    let lost = guard.lost();
-    let held = guard.held();
-    let body = AssertUnwindSafe(async move { body(held).await }).catch_unwind();
-    let output = tokio::select! {
+    let output = until_lost(guard.lost(), body, guard.held()).await;
+    let output = output.map_err(|cause| Error::lost(cause).during("keep", Some(guard.key())))?;
+    after_body(output, guard.release().await)
+}
+
+/// Runs `body` until it ends or the lock is lost. Catches a panic, which could end the runtime before a release in the background.
+#[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
+pub(crate) async fn until_lost<H, Fut: Future>(
+    lost: impl Future<Output = LostCause>,
+    body: impl FnOnce(H) -> Fut,
+    held: H,
+) -> Result<std::thread::Result<Fut::Output>, LostCause> {
+    tokio::select! {
         biased;
-        cause = lost => return Err(Error::lost(cause).during("keep", Some(guard.key()))),
-        output = body => output,
-    };
-    // A panic may end the runtime, and with it a release in the background.
-    let released = guard.release().await;
+        cause = lost => Err(cause),
+        output = AssertUnwindSafe(async move { body(held).await }).catch_unwind() => Ok(output),
+    }
+}
+
+/// Like [`after_release`], but continues the panic that [`until_lost`] has caught.
+pub(crate) fn after_body<T>(output: std::thread::Result<T>, released: Result<()>) -> Result<T> {
     after_release(output.unwrap_or_else(|panic| resume_unwind(panic)), released)
 }
 

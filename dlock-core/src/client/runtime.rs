@@ -2,9 +2,7 @@
 
 use crate::backend::fork::Process;
 use crate::{Clock, Effect, Error, ErrorKind, Result};
-use futures_util::FutureExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::oneshot;
@@ -20,8 +18,6 @@ struct Inner {
     process: Process,
     /// A task that never ends by itself, and so shows whether the runtime has shut down.
     sentinel: JoinHandle<()>,
-    /// How many of the client's tasks have ended.
-    ended: Arc<AtomicU64>,
     /// Dropping this value ends the client's own thread.
     own_thread: Option<oneshot::Sender<()>>,
 }
@@ -60,7 +56,7 @@ impl ClientRuntime {
 
     fn new(handle: Handle, own_thread: Option<oneshot::Sender<()>>) -> Self {
         let sentinel = handle.spawn(std::future::pending());
-        Self(Arc::new(Inner { handle, process: Process::current(), sentinel, ended: Arc::default(), own_thread }))
+        Self(Arc::new(Inner { handle, process: Process::current(), sentinel, own_thread }))
     }
 
     /// Returns `false` in a forked child. The child must not touch the runtime or the connections, which it shares with its parent.
@@ -87,8 +83,7 @@ impl ClientRuntime {
 
     /// If the runtime has shut down, this drops the future at once.
     pub(crate) fn spawn<F: Future<Output: Send> + Send + 'static>(&self, future: F) -> JoinHandle<F::Output> {
-        let ended = self.0.ended.clone();
-        self.0.handle.spawn(future.inspect(move |_| _ = ended.fetch_add(1, Ordering::Relaxed)))
+        self.0.handle.spawn(future)
     }
 
     /// Lets other workers run the task that this thread has just spawned. tokio reserves the newest task for the worker that spawned
@@ -114,9 +109,13 @@ impl ClientRuntime {
     /// Whether the runtime runs a new task within the time `patience`. A busy runtime may only get to older tasks, which counts too.
     pub(crate) async fn is_running(&self, patience: Duration) -> bool {
         let clock = Clock::system();
-        let before = self.0.ended.load(Ordering::Relaxed);
-        clock.timeout_at(clock.now() + patience.max(START_WITHIN), self.spawn(async {})).await;
-        self.0.ended.load(Ordering::Relaxed) != before
+        let metrics = self.0.handle.metrics();
+        // A worker adds to its time only between two tasks, so the time of a blocked worker stands still.
+        let worked =
+            || (0..metrics.num_workers()).map(|worker| metrics.worker_total_busy_duration(worker)).sum::<Duration>();
+        let before = worked();
+        let started = clock.timeout_at(clock.now() + patience.max(START_WITHIN), self.spawn(async {})).await;
+        started.map_or_else(|| worked() != before, |started| started.is_ok())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::into_lock::{IntoLock, check_client};
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
-use crate::api::lock::after_release;
+use crate::api::lock::{after_body, until_lost};
 use crate::{Error, ErrorKind, FencingToken, Held, Lock, LockGuard, Locks, LostCause, Mode, Result};
 use futures_util::StreamExt;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
@@ -354,14 +354,9 @@ impl AllGuard {
 
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
     async fn run<Fut: Future>(self, body: impl FnOnce(AllHeld) -> Fut) -> Result<Fut::Output> {
-        let lost = self.lost();
-        let body = body(self.held());
-        let output = tokio::select! {
-            biased;
-            cause = lost => return Err(self.check().err().unwrap_or_else(|| Error::lost(cause))),
-            output = body => output,
-        };
-        after_release(output, self.release().await)
+        let output = until_lost(self.lost(), body, self.held()).await;
+        let output = output.map_err(|cause| self.check().err().unwrap_or_else(|| Error::lost(cause)))?;
+        after_body(output, self.release().await)
     }
 }
 

@@ -3,7 +3,7 @@
 use super::announcement::{Announcement, ScopeId};
 use super::deadlock::Search;
 use super::into_lock::{IntoLock, check_client};
-use crate::api::lock::after_release;
+use crate::api::lock::{after_body, until_lost};
 use crate::backend::random_id;
 use crate::client::machine::timed_out;
 use crate::types::mutex::locked;
@@ -141,14 +141,9 @@ impl Scope {
         let acquire = self.acquire(lock);
         async move {
             let guard = acquire.await?;
-            let lost = guard.lost();
-            let body = body(guard.held());
-            let output = tokio::select! {
-                biased;
-                cause = lost => return Err(Error::lost(cause).during("keep", Some(guard.key()))),
-                output = body => output,
-            };
-            after_release(output, guard.release().await)
+            let output = until_lost(guard.lost(), body, guard.held()).await;
+            let output = output.map_err(|cause| Error::lost(cause).during("keep", Some(guard.key())))?;
+            after_body(output, guard.release().await)
         }
     }
 }
