@@ -98,7 +98,7 @@ fn interrupted_check_removes_its_locks() {
     lines.next().unwrap().unwrap();
     assert!(Command::new("kill").arg(check.id().to_string()).status().unwrap().success());
     assert_eq!(check.wait().unwrap().code(), Some(143));
-    assert_eq!(stdout(&store, &["ls", "--json"]).trim(), "[]");
+    assert_eq!(stdout(&store, &["ls", "--json"]), "");
 }
 
 #[test]

@@ -3,9 +3,11 @@
 
 mod common;
 
-use common::{Server, connect_backend};
-use dlock_core::{Effect, LockKey, Request};
+use common::Server;
+use dlock_core::record::{Change, Record, RecordStore};
+use dlock_core::{Clock, Effect, LockKey};
 use dlock_fixtures::Relay;
+use dlock_sql::PostgresStore;
 use futures_util::future::join_all;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -13,14 +15,15 @@ use tokio::task::JoinSet;
 #[tokio::test(flavor = "multi_thread")]
 async fn statement_is_not_sent_if_too_little_time_is_left() {
     let server = Server::postgres();
-    let backend = connect_backend(&format!("{}?create=true&pool=2", server.url())).await.unwrap();
+    let store = PostgresStore::connect(&format!("{}?create=true&pool=2", server.url()).parse().unwrap()).await.unwrap();
     server.sql(
         "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.1); RETURN NEW; END';
          CREATE TRIGGER slow BEFORE INSERT ON dlock_locks FOR EACH ROW EXECUTE FUNCTION slow()",
     );
     let attempts = join_all((0..200).map(async |number| {
-        let request = Request::new(LockKey::new(format!("k{number}")).unwrap()).with_op_timeout(Duration::from_secs(4));
-        backend.try_acquire(&request).await
+        let key = LockKey::new(format!("k{number}")).unwrap();
+        let answer_by = Clock::system().now() + Duration::from_secs(4);
+        store.swap(&Change { key, expected: None, next: Record::default(), granted: Vec::new(), answer_by }).await
     }));
     let errors: Vec<_> = attempts.await.into_iter().filter_map(Result::err).collect();
     assert!((1..200).contains(&errors.len()), "{} of 200 requests failed", errors.len());
