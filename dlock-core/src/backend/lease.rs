@@ -267,7 +267,8 @@ impl Deadline {
     /// Why the lease ended. `None` if [`Deadline::end`] was not called for the lease or its session.
     pub fn cause(&self) -> Option<LostCause> {
         let own = self.0.cause.get().copied();
-        own.or_else(|| self.0.others.iter().find_map(Self::cause))
+        // If one of two stores has lost the lease, the client releases it in the other. The loss is then the cause.
+        own.or_else(|| self.0.others.iter().filter_map(Self::cause).min_by_key(|cause| *cause == LostCause::Released))
     }
 
     /// Waits until [`Deadline::end`] is called for the lease or its session, and returns the cause.
@@ -278,7 +279,8 @@ impl Deadline {
         if self.0.others.is_empty() {
             return *self.0.cause.wait().await;
         }
-        *select_all(self.all().into_iter().map(|inner| Box::pin(inner.cause.wait()))).await.0
+        let first = *select_all(self.all().into_iter().map(|inner| Box::pin(inner.cause.wait()))).await.0;
+        self.cause().unwrap_or(first)
     }
 
     /// Waits until the deadline differs from `since`, and returns the new deadline.
@@ -306,6 +308,15 @@ impl Deadline {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn loss_in_one_store_is_not_hidden_by_the_release_in_the_other() {
+        let [old, new] = [(); 2].map(|()| Deadline::new(Moment::MAX));
+        let joint = Deadline::joint(Moment::MAX, &old, &new);
+        new.end(LostCause::Revoked);
+        old.end(LostCause::Released);
+        assert_eq!((joint.cause(), joint.ended().await), (Some(LostCause::Revoked), LostCause::Revoked));
+    }
 
     fn at(seconds: u64) -> Moment {
         Moment::from_nanos(seconds * 1_000_000_000)

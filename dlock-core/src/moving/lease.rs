@@ -3,7 +3,9 @@
 use super::half::{Half, Keeper};
 use super::pair::{Pair, both_changed};
 use crate::backend::Parked;
-use crate::{Deadline, Effect, FencingToken, HolderId, Lease, LockKey, Moment, Release, Request, Result};
+use crate::{
+    Deadline, Effect, Error, FencingToken, HolderId, Lease, LockKey, LostCause, Moment, Release, Request, Result,
+};
 use async_trait::async_trait;
 use futures_util::future::join;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -107,7 +109,9 @@ impl Lease for DoubleLease {
             return Err(self.deadline.error());
         }
         let (old, new) = join(self.old.renew(answer_by), self.new.renew(answer_by)).await;
-        both_changed(old, new)?;
+        // The keeper may have released one half because the other is lost.
+        let is_released = |error: &Error| error.lost_cause() == Some(LostCause::Released);
+        both_changed(old, new).map_err(|error| if is_released(&error) { self.deadline.error() } else { error })?;
         self.deadline.extend(self.pair.clock.now(), earlier_deadline(&self.old, &self.new));
         if is_over() { Err(self.deadline.error()) } else { Ok(()) }
     }
