@@ -1,6 +1,7 @@
 //! Checks how long a lease lasts, and how long its holder considers it valid.
 
 use super::inject::{MOST_REQUESTS, release_after_fault, retry};
+use super::parking::parks_behind;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, expect_holders,
@@ -299,7 +300,8 @@ async fn validity_ends_before_the_next_grant_on_a_slow_connection(context: CaseC
     let ttl = context.ttl(ttl);
     let delay = Duration::from_millis(delay);
     let mut keys = vec!["granted", "renewed", "handed-over"];
-    keys.extend(direct.can_park().then_some("adopted"));
+    let client = context.client_with_timeout(&proxy, LocksBuilder::OP_TIMEOUT).await;
+    keys.extend(parks_behind(&context, &proxy, &client).await.then_some("adopted"));
     keys.extend(has_session.then_some("new-session"));
     for key in keys {
         let is_renewed = key == "renewed";

@@ -6,7 +6,7 @@ use crate::context::{
     CaseContext, Client, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, in_time, is_unused, now,
     only_holder, release, sleep, wait_for, within,
 };
-use crate::proxy::Action;
+use crate::proxy::{Action, Proxy, Requests};
 use crate::unchecked::ignore;
 use dlock_core::{ErrorKind, Locks};
 use futures_util::future::join_all;
@@ -34,6 +34,22 @@ async fn parking_client(context: &CaseContext) -> Option<Client> {
         ignore("no parked locks");
     }
     client.can_park().then_some(client)
+}
+
+/// Whether `client` parks locks in a store behind `proxy`. A backend with two stores may keep them in the other one.
+pub(super) async fn parks_behind(context: &CaseContext, proxy: &Proxy, client: &Client) -> bool {
+    if !client.can_park() {
+        return false;
+    }
+    let lease = acquire_now(client, &context.request("behind")).await;
+    let parked = lease.park(&context.request("behind")).await.expect("park").expect("the lease is valid");
+    let requests = proxy.on(Requests::with(&context.name("behind")), usize::MAX, Action::Pass);
+    client.prolong(&context.request("behind"), &parked).await.expect("prolong");
+    requests.end();
+    let is_behind = requests.seen() > 0;
+    let holder = only_holder(client, &context.key("behind")).await;
+    client.break_lock(&context.key("behind"), &holder.id).await.expect("break_lock");
+    is_behind
 }
 
 async fn finished_job_keeps_the_lock_without_its_client(context: CaseContext) {

@@ -1,6 +1,7 @@
 //! Delays each request of a call in turn, while another client changes the lock. This finds calls that are not atomic.
 
 use super::inject::{MOST_REQUESTS, deliver, for_first_requests, interrupted};
+use super::parking::parks_behind;
 use super::variants::{CROWDED, key_of, modes, permit, rival};
 use crate::case::declare;
 use crate::context::{
@@ -66,7 +67,8 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
     let direct = context.client().await;
     let (proxy, client) = patient_client(&context).await;
     let calls = ["renew", "release", "withdraw", "break_lock"];
-    let parked_calls = ["park", "prolong", "adopt"].into_iter().filter(|_| client.can_park());
+    let parks = parks_behind(&context, &proxy, &client).await;
+    let parked_calls = ["park", "prolong", "adopt"].into_iter().filter(|_| parks);
     let in_all_modes = modes(&context, 1).into_iter().flat_map(|mode| calls.map(|call| (call, mode)));
     for (call, mode) in in_all_modes.chain(parked_calls.map(|call| (call, Mode::Exclusive))) {
         // With a session, keep-alives renew the lease, so `renew` may not need a request.
