@@ -44,17 +44,16 @@ impl Kube {
         KubeStore::connect(&self.url.parse()?).await
     }
 
-    /// Runs `kubectl delete`. Tokens are timestamps, so this first waits until the clock has passed the latest token. Otherwise, the
-    /// next token could be smaller (rule F1).
-    async fn delete(&self, prefix: &str, arguments: &[&str]) -> Result<()> {
+    /// Waits until the records with this prefix may be deleted, and returns their number. Tokens are timestamps, so the clock must have
+    /// passed the latest token. Otherwise, the next token could be smaller (rule F1).
+    async fn outwait_tokens(&self, prefix: &str) -> Result<usize> {
         let records: Vec<_> = self.store().await?.scan(prefix).collect().await;
         let last = records.iter().flatten().map(|(_, found)| found.record.last_token).max().unwrap_or_default();
         let past = SystemTime::UNIX_EPOCH + Duration::from_micros(last);
         if let Ok(left) = past.duration_since(SystemTime::now()) {
             tokio::time::sleep(left).await;
         }
-        self.with(|server| server.kubectl(&[&["delete"], arguments].concat(), ""));
-        Ok(())
+        Ok(records.len())
     }
 }
 
@@ -86,12 +85,21 @@ impl Harness for Kube {
     }
 
     async fn lose_data(&self) -> Result<()> {
-        // `kubectl delete --all` would take minutes, because it deletes one Lease after another.
-        self.delete("", &["--raw=/apis/coordination.k8s.io/v1/namespaces/default/leases"]).await
+        // `kubectl delete --all` would take minutes, because it sends a request for each Lease. A single request for thousands of
+        // them can exceed the server's time limit.
+        const AT_ONCE: usize = 200;
+        let all = "--raw=/apis/coordination.k8s.io/v1/namespaces/default/leases";
+        for _ in 0..self.outwait_tokens("").await? / AT_ONCE {
+            self.with(|server| server.kubectl(&["delete", &format!("{all}?limit={AT_ONCE}")], ""));
+        }
+        self.with(|server| server.kubectl(&["delete", all], ""));
+        Ok(())
     }
 
     async fn purge(&self, key: &LockKey) -> Result<()> {
-        self.delete(key.as_str(), &["lease", key.as_str()]).await
+        self.outwait_tokens(key.as_str()).await?;
+        self.with(|server| server.kubectl(&["delete", "lease", key.as_str()], ""));
+        Ok(())
     }
 
     async fn put_garbage(&self, key: &LockKey) -> Result<()> {
