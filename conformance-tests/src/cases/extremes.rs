@@ -209,7 +209,7 @@ async fn lock_with_any_key_and_label_is_handed_over(context: CaseContext) {
     let [one, two] = context.clients().await;
     let texts = ["a/b/", ". a..b ", "a|b:c,d;e=f", "*?[a]{b}>", "%2F+&#", "\"a\\'", "Ä-x-1🔒", "_$1@~"];
     let modes = modes(&context, 1);
-    join_all(texts.into_iter().zip(modes.into_iter().cycle()).map(async |(text, mode)| {
+    let held = join_all(texts.into_iter().zip(modes.into_iter().cycle()).map(async |(text, mode)| {
         // Some stores treat the first character of a name specially.
         let mut name = context.name(text);
         name.insert_str(context.harness.key_prefix().len(), text);
@@ -227,10 +227,13 @@ async fn lock_with_any_key_and_label_is_handed_over(context: CaseContext) {
         if context.capabilities.shows.label {
             assert_eq!(only_holder(&one, &key).await.label, Some(label.clone()), "wrong label (left) after hand-over");
         }
+        (key, next)
+    }));
+    // Some stores send all their locks for each listing, so simultaneous listings would exceed their time limit.
+    for (key, next) in held.await {
         let listed: Vec<_> = list(&one, key.as_str()).await.into_iter().map(|info| info.key).collect();
         assert_eq!(listed, std::slice::from_ref(&key), "list shows the wrong keys (left)");
         assert!(one.break_lock(&key, &next.holder()).await.expect("break_lock"), "the holder of {key:?} was not found");
         expect_holders(&one, &key, &[]).await;
-    }))
-    .await;
+    }
 }
