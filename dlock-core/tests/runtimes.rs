@@ -5,11 +5,12 @@ mod support;
 
 use dlock_core::backend::Driver;
 use dlock_core::memory::Memory;
-use dlock_core::{Capabilities, Config, Error, ErrorKind, LockBackend, Locks, LostCause, Registry, blocking};
+use dlock_core::{Capabilities, Config, Error, ErrorKind, LockBackend, LockKey, Locks, LostCause, Registry, blocking};
+use futures_util::FutureExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
-use support::{Hooked, SECOND, builder};
+use support::{Hooked, SECOND, Step, builder};
 use tokio::runtime::{Builder, Runtime};
 
 fn single_thread() -> Runtime {
@@ -202,19 +203,77 @@ fn run_releases_the_lock_before_a_panic_ends_the_runtime() {
     }
 }
 
-#[test]
-fn dropped_guard_frees_its_lock_while_its_task_blocks_the_worker() {
+/// Runs `job` on a worker, and then blocks that worker until `is_done`. Returns `false` if that takes ten seconds.
+fn happens_while_the_worker_is_blocked<T: Send + 'static>(
+    job: impl Future<Output = T> + Send + 'static,
+    is_done: impl Fn(&T) -> bool + Send + 'static,
+) -> bool {
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let memory = Memory::new();
     let job = async move {
-        let locks = builder(&memory).build().unwrap();
-        drop(locks.lock("a").acquire().await.unwrap());
+        let kept = job.await;
         (0..1_000).any(|_| {
             std::thread::sleep(SECOND / 100);
-            memory.is_empty()
+            is_done(&kept)
         })
     };
-    assert!(runtime.block_on(runtime.spawn(job)).unwrap());
+    runtime.block_on(runtime.spawn(job)).unwrap()
+}
+
+#[test]
+fn dropped_guard_frees_its_lock_while_its_task_blocks_the_worker() {
+    let job = async {
+        let memory = Memory::new();
+        let locks = builder(&memory).build().unwrap();
+        drop(locks.lock("a").acquire().await.unwrap());
+        (memory, locks)
+    };
+    assert!(happens_while_the_worker_is_blocked(job, |(memory, _)| memory.is_empty()));
+}
+
+#[test]
+fn dropped_attempt_frees_its_lock_while_its_task_blocks_the_worker() {
+    let job = async {
+        let backend = Hooked::new(|step, _| {
+            Box::pin(async move {
+                if step == Step::TryReply {
+                    tokio::task::yield_now().await;
+                }
+                Ok(())
+            })
+        });
+        let memory = backend.memory.clone();
+        let locks = Locks::builder(Arc::new(backend)).build().unwrap();
+        let mut attempt = Box::pin(locks.lock("a").try_acquire());
+        assert!(attempt.as_mut().now_or_never().is_none());
+        assert!(!memory.is_empty(), "the store has granted the lock");
+        drop(attempt);
+        (memory, locks)
+    };
+    assert!(happens_while_the_worker_is_blocked(job, |(memory, _)| memory.is_empty()));
+}
+
+#[test]
+fn dropped_waiter_leaves_the_queue_while_its_task_blocks_the_worker() {
+    fn has_waiter(memory: &Memory) -> bool {
+        let info = memory.inspect(&LockKey::new("a").unwrap()).now_or_never().unwrap().unwrap();
+        !info.waiters.unwrap().is_empty()
+    }
+
+    // A young request belongs to its task, and an older one to the runtime.
+    for waited in [SECOND / 1_000, SECOND / 5] {
+        let job = async move {
+            let memory = Memory::new();
+            let [one, two] = [(); 2].map(|()| builder(&memory).build().unwrap());
+            let guard = one.lock("a").acquire().await.unwrap();
+            let mut waiter = Box::pin(two.lock("a").acquire());
+            while !has_waiter(&memory) {
+                assert!(tokio::time::timeout(waited, waiter.as_mut()).await.is_err());
+            }
+            drop(waiter);
+            (memory, guard, two)
+        };
+        assert!(happens_while_the_worker_is_blocked(job, |(memory, ..)| !has_waiter(memory)), "after {waited:?}");
+    }
 }
 
 #[test]

@@ -106,6 +106,7 @@ impl<T: Send + 'static> Drop for Call<T> {
         if let (Some(future), Some(_token)) = (self.future.take(), self.token.take()) {
             // If the runtime has shut down, the call's entry in the store expires after its TTL.
             self.calls.in_background(future);
+            self.calls.runtime.share_newest_task();
         }
     }
 }

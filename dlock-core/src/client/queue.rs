@@ -476,6 +476,10 @@ impl Drop for Waiting<'_> {
             self.queue.handle(|machine, now| machine.leave(task, now));
         }
         self.request.take().into_iter().for_each(|request| self.queue.spawn_request(request));
+        self.young = None;
+        if self.task.is_some() {
+            self.queue.store.runtime().share_newest_task();
+        }
     }
 }
 

@@ -89,7 +89,7 @@ async fn clean_up<S: SessionStore>(session: &OpenSession<S>) {
 mod tests {
     use crate::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
     use crate::{
-        Attempt, Capabilities, Clock, Error, ErrorKind, HolderId, InspectFields, Lease, Lifetime, LockBackend,
+        Attempt, Capabilities, Clock, Effect, Error, ErrorKind, HolderId, InspectFields, Lease, Lifetime, LockBackend,
         LockInfo, LockKey, LostCause, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
     };
     use async_trait::async_trait;
@@ -334,7 +334,7 @@ mod tests {
         // The reply to an earlier call was lost, and the current session has no record of that call.
         let request = request("a");
         let old_id = request.holder();
-        request.record_effect(&crate::Error::no_answer(crate::Effect::Unknown));
+        request.record_effect(&Error::no_answer(Effect::Unknown));
         assert_ne!(try_acquire(&backend, &request).await.holder(), old_id);
         assert_eq!(request.take_old_ids(), [old_id], "the client must cancel the earlier call");
     }
