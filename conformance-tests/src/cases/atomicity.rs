@@ -2,7 +2,7 @@
 
 use super::inject::{for_first_requests, interrupted, round_part};
 use super::races::patient_client;
-use super::record_store::{read, store, swap_until_not_throttled};
+use super::row::{read, store, swap_until_not_throttled};
 use super::variants::{key_of, modes, rival};
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;

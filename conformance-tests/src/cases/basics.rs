@@ -78,10 +78,17 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
     use crate::blocked::blocked_share;
     use crate::context::{joined, list, renew, sleep, wait_for, with_retries};
 
-    for (key, what) in [
-        ("waits", "waits for a lock"),
-        ("calls", "acquires, renews, inspects and releases a lock"),
-        ("others", "tries a held lock, withdraws, lists and breaks"),
+    #[derive(Clone, Copy, PartialEq, Eq)]
+    enum Work {
+        Waiting,
+        Holding,
+        Other,
+    }
+
+    for (work, what) in [
+        (Work::Waiting, "waits for a lock"),
+        (Work::Holding, "acquires, renews, inspects and releases a lock"),
+        (Work::Other, "tries a held lock, withdraws, lists and breaks"),
     ] {
         let stopwatch = Stopwatch::start();
         let mut shares = Vec::new();
@@ -96,8 +103,8 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
                     let held = acquire_now(&holder, &context.request("waits")).await;
                     begin();
                     let end = now() + MEASURED;
-                    let waiting = (key == "waits").then(|| wait_for(&client, &context.request(key)));
-                    while key == "others" && now() < end {
+                    let waiting = (work == Work::Waiting).then(|| wait_for(&client, &context.request("waits")));
+                    while work == Work::Other && now() < end {
                         let refused = context.request("waits");
                         expect_held(&client, &refused).await;
                         with_retries(|| client.withdraw(&refused)).await.expect("withdraw");
@@ -106,10 +113,10 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
                         with_retries(|| client.break_lock(refused.key(), &id)).await.expect("break_lock");
                         sleep(Duration::from_millis(5)).await;
                     }
-                    while key == "calls" && now() < end {
-                        let lease = acquire_now(&client, &context.request(key)).await;
+                    while work == Work::Holding && now() < end {
+                        let lease = acquire_now(&client, &context.request("calls")).await;
                         renew(&lease).await.expect("a renewal");
-                        inspect(&client, &context.key(key)).await;
+                        inspect(&client, &context.key("calls")).await;
                         release(&lease).await;
                         sleep(Duration::from_millis(5)).await;
                     }

@@ -1,6 +1,6 @@
 //! Checks the harness itself, and the calls of a record store without which no client works.
 
-use super::record_store::{Row, read, store};
+use super::row::{Row, read, store};
 use crate::case::declare;
 use crate::context::{CaseContext, PATIENCE, acquire_now, now, release};
 use dlock_core::record::SwapOutcome;

@@ -1,6 +1,6 @@
 //! The cases of the group `record_store` for the writes that a store may offer besides `swap`. Each must be as atomic as `swap`.
 
-use super::record_store::{Row, read, store, swap_until_not_throttled};
+use super::row::{Row, read, store, swap_until_not_throttled};
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
 use crate::context::CaseContext;

@@ -63,40 +63,55 @@ async fn one_of_two_competing_requests_succeeds(context: CaseContext) {
     }
 }
 
+/// A call that can be delayed until the lock has another holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Call {
+    Renew,
+    Release,
+    Withdraw,
+    BreakLock,
+    Park,
+    Prolong,
+    Adopt,
+}
+
+const PARKED_CALLS: [Call; 3] = [Call::Park, Call::Prolong, Call::Adopt];
+
 async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
     let direct = context.client().await;
     let (proxy, client) = patient_client(&context).await;
-    let calls = ["renew", "release", "withdraw", "break_lock"];
+    let calls = [Call::Renew, Call::Release, Call::Withdraw, Call::BreakLock];
     let parks = parks_behind(&context, &proxy, &client).await;
-    let parked_calls = ["park", "prolong", "adopt"].into_iter().filter(|_| parks);
+    let parked_calls = PARKED_CALLS.into_iter().filter(|_| parks);
     let in_all_modes = modes(&context, 1).into_iter().flat_map(|mode| calls.map(|call| (call, mode)));
     for (call, mode) in in_all_modes.chain(parked_calls.map(|call| (call, Mode::Exclusive))) {
         // With a session, keep-alives renew the lease, so `renew` may not need a request.
-        if call == "renew" && context.capabilities.lifetime == Lifetime::Session {
+        if call == Call::Renew && context.capabilities.lifetime == Lifetime::Session {
             continue;
         }
         for_first_requests(&context, &proxy, &key_of((call, mode)), Action::Hold, 3, async |round| {
             let request = context.request(round.part()).with_mode(mode);
             let old = acquire_now(&client, &request).await;
             let parked = match call {
-                "prolong" | "adopt" => old.park(&context.request(round.part())).await.expect("park"),
+                Call::Prolong | Call::Adopt => old.park(&context.request(round.part())).await.expect("park"),
                 _ => None,
             };
             let answer_by = now() + LocksBuilder::OP_TIMEOUT;
             let delayed = async {
                 match (call, &parked) {
-                    ("renew", _) => drop(old.renew(answer_by).await),
-                    ("release", _) => drop(old.release(answer_by).await),
-                    ("withdraw", _) => drop(client.withdraw(&request).await),
-                    ("park", _) => drop(old.park(&context.request(round.part())).await),
-                    ("prolong", Some(parked)) => drop(client.prolong(&context.request(round.part()), parked).await),
-                    ("adopt", Some(parked)) => drop(client.adopt(&context.request(round.part()), parked).await),
-                    _ => drop(client.break_lock(&round.key(), &old.holder()).await),
+                    (Call::Renew, _) => drop(old.renew(answer_by).await),
+                    (Call::Release, _) => drop(old.release(answer_by).await),
+                    (Call::Withdraw, _) => drop(client.withdraw(&request).await),
+                    (Call::Park, _) => drop(old.park(&context.request(round.part())).await),
+                    (Call::Prolong, Some(parked)) => drop(client.prolong(&context.request(round.part()), parked).await),
+                    (Call::Adopt, Some(parked)) => drop(client.adopt(&context.request(round.part()), parked).await),
+                    (Call::Prolong | Call::Adopt, None) => panic!("park did not park a valid lease"),
+                    (Call::BreakLock, _) => drop(client.break_lock(&round.key(), &old.holder()).await),
                 }
             };
             let take_over = async {
                 direct.break_lock(&round.key(), &old.holder()).await.expect("break_lock");
-                if ["park", "prolong", "adopt"].contains(&call) {
+                if PARKED_CALLS.contains(&call) {
                     // These calls give the holder another id.
                     for holder in inspect(&direct, &round.key()).await.holders {
                         direct.break_lock(&round.key(), &holder.id).await.expect("break_lock");
@@ -107,7 +122,7 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
             let ((), next) = interrupted(&round.arm(), delayed, take_over).await;
             let holders: Vec<_> =
                 inspect(&direct, &round.key()).await.holders.into_iter().map(|holder| holder.id).collect();
-            let what = format!("a delayed {call} ({mode}, {})", round.fault());
+            let what = format!("a delayed {call:?} ({mode}, {})", round.fault());
             assert_eq!(holders, [next.holder()], "{what} changed the holders (left) after another client got the lock");
             renew(&next).await.unwrap_or_else(|error| panic!("{what} ended the next lease: {}", error.chain()));
             release(&next).await;

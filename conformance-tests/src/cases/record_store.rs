@@ -1,20 +1,16 @@
-//! Cases that call a record store directly.
+//! Checks the swaps, reads and scans of a record store.
 
 use super::inject::retry;
+use super::row::{LIMIT, Row, read, store, swap, swap_until_not_throttled};
 use super::tokens::clock_passes;
 use super::variants::CROWDED;
 use crate::Fault;
-use crate::any_store::{AnyRecordStore, AnyVersion};
+use crate::any_store::AnyVersion;
 use crate::case::declare;
-use crate::context::{
-    CaseContext, Client, NOTICED, PATIENCE, acquire_now, in_time, joined, now, release, renew, sleep,
-};
-use crate::proxy::Direction;
-use crate::unchecked::ignore;
-use dlock_core::record::{Change, ClockReading, Entry, Record, SwapOutcome, Waiter};
-use dlock_core::{HolderId, LockKey};
+use crate::context::{CaseContext, NOTICED, acquire_now, in_time, joined, now, release, sleep};
+use dlock_core::HolderId;
+use dlock_core::record::{Change, Entry, Record, SwapOutcome, Waiter};
 use futures_util::TryStreamExt;
-use std::time::Duration;
 use tokio::task::JoinSet;
 
 declare! {
@@ -31,106 +27,6 @@ declare! {
     waiter_is_woken_by_a_grant_at_any_time [Can(RecordStore), Event];
     records_of_any_size_are_kept [Can(RecordStore)];
     scan_returns_all_large_records Alone Slow [Can(RecordStore)];
-    clock_readings_are_right [Can(RecordStore)];
-    all_replies_show_the_same_clock [Can(RecordStore)];
-    clock_readings_allow_for_slow_replies Slow [Can(RecordStore), Can(Proxy)];
-}
-
-/// A key and its stored record.
-pub(super) struct Row {
-    pub(super) store: AnyRecordStore,
-    pub(super) key: LockKey,
-    pub(super) record: Record,
-    pub(super) version: AnyVersion,
-}
-
-/// How long the store may take to reply.
-const LIMIT: Duration = Duration::from_secs(5);
-
-pub(super) async fn read(store: &AnyRecordStore, key: &LockKey) -> Option<(Record, AnyVersion)> {
-    let found = store.read(key, now() + LIMIT).await;
-    let found = found.unwrap_or_else(|error| panic!("read failed: {}", error.chain()));
-    found.version.map(|version| (found.record, version))
-}
-
-/// Returns the new version, or `None` after a conflict.
-async fn swap(store: &AnyRecordStore, key: &LockKey, old: Option<&AnyVersion>, next: &Record) -> Option<AnyVersion> {
-    let key = key.clone();
-    let expected = old.cloned();
-    let next = next.clone();
-    let change = Change { key, expected, next, granted: Vec::new(), answer_by: now() + LIMIT };
-    let SwapOutcome::Written { version, .. } = swap_until_not_throttled(store, &change).await else { return None };
-    Some(version.expect("a record that is in use was removed by a swap"))
-}
-
-pub(super) async fn swap_until_not_throttled(
-    store: &AnyRecordStore,
-    change: &Change<AnyVersion>,
-) -> SwapOutcome<AnyVersion> {
-    loop {
-        match store.swap(change).await.unwrap_or_else(|error| panic!("swap failed: {}", error.chain())) {
-            SwapOutcome::Throttled(_) => sleep(NOTICED).await,
-            outcome => return outcome,
-        }
-    }
-}
-
-impl Row {
-    pub(super) async fn new(context: &CaseContext, key: &str) -> Self {
-        Self::of(context, &context.client().await, store(context).await, key).await
-    }
-
-    /// Creates several records, without connecting a client for each of them.
-    async fn many(context: &CaseContext, count: usize) -> Vec<Self> {
-        let client = context.client().await;
-        let store = store(context).await;
-        let mut rows = Vec::new();
-        for number in 0..count {
-            // The keys are deliberately unsorted, because a store may return sorted results.
-            rows.push(Self::of(context, &client, store.clone(), &format!("{}-{number}", number * 7 % 10)).await);
-        }
-        rows
-    }
-
-    async fn of(context: &CaseContext, client: &Client, store: AnyRecordStore, key: &str) -> Self {
-        let lease = acquire_now(client, &context.request(key).with_label(r#"a "label" – 🔒"#)).await;
-        let key = context.key(key);
-        let found = read(&store, &key).await;
-        drop(lease);
-        let (record, version) = found.expect("a lock is held, but the store has no record of it");
-        Self { store, key, record, version }
-    }
-
-    /// Writes the record with a larger token.
-    pub(super) async fn change(&mut self) -> AnyVersion {
-        self.record.last_token += 1;
-        let next = swap(&self.store, &self.key, Some(&self.version), &self.record).await;
-        let next = next.expect("a swap with the present version was refused");
-        std::mem::replace(&mut self.version, next)
-    }
-
-    /// Returns a change that increases the record's last token.
-    pub(super) fn next_change(&self, expected: Option<&AnyVersion>) -> Change<AnyVersion> {
-        let next = Record { last_token: self.record.last_token + 1, ..self.record.clone() };
-        Change {
-            key: self.key.clone(),
-            expected: expected.cloned(),
-            next,
-            granted: Vec::new(),
-            answer_by: now() + LIMIT,
-        }
-    }
-
-    pub(super) async fn check_unchanged(&self, after: &str) {
-        let found = read(&self.store, &self.key).await;
-        let (record, version) = found.unwrap_or_else(|| panic!("{after} removed the record"));
-        assert_eq!(version, self.version, "{after} changed the version in the store (left)");
-        assert_eq!(record, self.record, "{after} changed the record in the store (left)");
-    }
-}
-
-pub(super) async fn store(context: &CaseContext) -> AnyRecordStore {
-    context.harness.record_store().await.expect("the harness connects a record store")
 }
 
 async fn swap_needs_the_current_version(context: CaseContext) {
@@ -352,44 +248,6 @@ async fn scan_returns_all_large_records(context: CaseContext) {
     }
 }
 
-/// Checks that the replies to writes, conflicts and scans show the same clock as the reply to a read.
-async fn all_replies_show_the_same_clock(context: CaseContext) {
-    let row = Row::new(&context, "a").await;
-    let store = &row.store;
-    let first = store.read(&row.key, now() + LIMIT).await.expect("read").reading.or_else(|| store.read_clock());
-    let first = first.expect("neither a read nor the store itself shows the store's clock");
-    // Let time pass, so that the check fails if a reply shows the time of the last write instead of the current time.
-    sleep(first.granularity + store.clock_margin() + 2 * NOTICED).await;
-    let mut compared = 0;
-    for call in ["a conflict", "a scan", "a read of a missing record", "a write"] {
-        let expected = (call == "a write").then_some(&row.version);
-        let start = now();
-        let reading = match call {
-            "a write" | "a conflict" => match store.swap(&row.next_change(expected)).await.expect("swap") {
-                SwapOutcome::Written { reading, .. } => reading,
-                SwapOutcome::Conflict(shown) => shown.and_then(|shown| shown.reading),
-                SwapOutcome::Throttled(_) => None,
-            },
-            "a scan" => store.scan(context.prefix()).try_next().await.expect("scan").and_then(|(_, row)| row.reading),
-            _ => store.read(&context.key("missing"), now() + LIMIT).await.expect("read").reading,
-        };
-        let Some(reading) = reading else { continue };
-        assert!(
-            [start, reading.sent, reading.received, now()].is_sorted(),
-            "`sent` and `received` in the clock reading of {call} do not lie within the call: {reading:?}"
-        );
-        let slack = first.granularity.max(reading.granularity) + store.clock_margin() + Duration::from_millis(20);
-        let earliest = first.at + reading.sent.since(first.received);
-        let latest = first.at + reading.received.since(first.sent);
-        let error = earliest.since(reading.at).max(reading.at.since(latest));
-        assert!(error <= slack, "the clock reading of {call} differs by {error:.1?} from that of an earlier read");
-        compared += 1;
-    }
-    if compared == 0 {
-        ignore("no reply shows the store's clock");
-    }
-}
-
 async fn records_of_any_size_are_kept(context: CaseContext) {
     let mut row = Row::new(&context, "a").await;
     let holder = row.record.holders[0].clone();
@@ -405,80 +263,6 @@ async fn records_of_any_size_are_kept(context: CaseContext) {
     assert_eq!(found[0].1.record, row.record, "scan found another record (left)");
     row.record.holders.truncate(1);
     row.change().await;
-}
-
-async fn clock_readings_are_right(context: CaseContext) {
-    let row = Row::new(&context, "a").await;
-    let reading = async || -> Option<ClockReading> {
-        let sent = now();
-        let read =
-            row.store.read(&row.key, now() + LIMIT).await.expect("read").reading.or_else(|| row.store.read_clock())?;
-        let times = [sent, read.sent, read.received, now()];
-        let order = "the start of the call, `ClockReading::sent`, `ClockReading::received`, the end of the call";
-        assert!(times.is_sorted(), "these local times must not decrease: {order}; they are {times:?}");
-        Some(read)
-    };
-    let first = reading().await.expect("neither a read nor the store itself shows the store's clock");
-    let slack = first.granularity + row.store.clock_margin() + Duration::from_millis(20);
-    sleep(Duration::from_millis(1_500).max(slack + 2 * NOTICED)).await;
-    let second = reading().await.expect("the store's clock");
-    let shown = second.at.since(first.at);
-    let least = second.sent.since(first.received);
-    let most = second.received.since(first.sent);
-    assert!(
-        shown + slack >= least && shown <= most + slack,
-        "between two readings, the store's clock went on by {shown:.1?}, and the local clock by {least:.1?} to {most:.1?}"
-    );
-    let years = Duration::from_micros(second.unix_micros).as_secs() / (365 * 24 * 3600);
-    assert!(
-        (50..200).contains(&years),
-        "unix_micros must count microseconds since 1970, but it is {}",
-        second.unix_micros
-    );
-}
-
-/// The proxy delays every reply to a client. If the client's clock readings omit this delay, the client underestimates the store's
-/// time, and writes an expiry time that is too early.
-async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
-    let store = store(&context).await;
-    let key = context.key("a");
-    let read = async || {
-        let found = store.read(&key, now() + LIMIT).await.expect("read");
-        (found.reading.or_else(|| store.read_clock()), found.record)
-    };
-    let granularity = read().await.0.map_or(Duration::ZERO, |reading| reading.granularity);
-    let slack = granularity + store.clock_margin() + Duration::from_millis(20);
-    // The delay must be longer than the slack. With a coarse clock, the case would take too long.
-    if slack > 2 * NOTICED {
-        return ignore("the store's clock is too coarse");
-    }
-    let proxy = context.proxy().await;
-    let slow = context.client_with_timeout(&proxy, PATIENCE).await;
-    let delay = slack + NOTICED;
-    proxy.delay(Direction::Down, delay);
-    // Use a short TTL. The holder's deadline has a safety margin of 1% of the TTL (rule V1), and a large margin would hide the error.
-    let lease = acquire_now(&slow, &context.request_for("a", context.ttl(10_000)).with_op_timeout(PATIENCE)).await;
-    for is_renewed in [false, true] {
-        // On a busy machine, the renewal may fail because the lease has expired.
-        if is_renewed && renew(&lease).await.is_err() {
-            ignore("the machine is too busy: the lease expired");
-            break;
-        }
-        let (Some(reading), record) = read().await else {
-            panic!("neither a read nor the store itself shows the store's clock")
-        };
-        let Some(holder) = record.holder(&lease.holder()) else {
-            ignore("the machine is too busy: the lease expired");
-            break;
-        };
-        let early = lease.deadline().at().since(reading.received).saturating_sub(holder.expires.since(reading.at));
-        assert!(
-            early <= slack,
-            "each reply took {delay:.1?}, and the client wrote an expiry time {early:.1?} before its own deadline"
-        );
-    }
-    proxy.heal().await;
-    release(&lease).await;
 }
 
 /// The case acts as the waiter, so that it can choose when to call `wait_for_change`.

@@ -1,6 +1,6 @@
 //! Uses pairs of values that a loose comparison takes for the same. `exclusion` has the case for keys.
 
-use super::record_store::{read, store};
+use super::row::{read, store};
 use crate::case::declare;
 use crate::context::{CaseContext, PATIENCE, acquire_now, expect_held, expect_holders, now, release, with_retries};
 use dlock_core::record::{Change, Record, SwapOutcome};

@@ -1,0 +1,109 @@
+//! [`Row`], and the other helpers for cases that call a record store directly.
+
+use crate::any_store::{AnyRecordStore, AnyVersion};
+use crate::context::{CaseContext, Client, NOTICED, acquire_now, now, sleep};
+use dlock_core::LockKey;
+use dlock_core::record::{Change, Record, SwapOutcome};
+use std::time::Duration;
+
+/// How long the store may take to reply.
+pub(super) const LIMIT: Duration = Duration::from_secs(5);
+
+/// A key and its stored record.
+pub(super) struct Row {
+    pub(super) store: AnyRecordStore,
+    pub(super) key: LockKey,
+    pub(super) record: Record,
+    pub(super) version: AnyVersion,
+}
+
+impl Row {
+    pub(super) async fn new(context: &CaseContext, key: &str) -> Self {
+        Self::of(context, &context.client().await, store(context).await, key).await
+    }
+
+    /// Creates several records, without connecting a client for each of them.
+    pub(super) async fn many(context: &CaseContext, count: usize) -> Vec<Self> {
+        let client = context.client().await;
+        let store = store(context).await;
+        let mut rows = Vec::new();
+        for number in 0..count {
+            // The keys are deliberately unsorted, because a store may return sorted results.
+            rows.push(Self::of(context, &client, store.clone(), &format!("{}-{number}", number * 7 % 10)).await);
+        }
+        rows
+    }
+
+    async fn of(context: &CaseContext, client: &Client, store: AnyRecordStore, key: &str) -> Self {
+        let lease = acquire_now(client, &context.request(key).with_label(r#"a "label" – 🔒"#)).await;
+        let key = context.key(key);
+        let found = read(&store, &key).await;
+        drop(lease);
+        let (record, version) = found.expect("a lock is held, but the store has no record of it");
+        Self { store, key, record, version }
+    }
+
+    /// Writes the record with a larger token.
+    pub(super) async fn change(&mut self) -> AnyVersion {
+        self.record.last_token += 1;
+        let next = swap(&self.store, &self.key, Some(&self.version), &self.record).await;
+        let next = next.expect("a swap with the present version was refused");
+        std::mem::replace(&mut self.version, next)
+    }
+
+    /// Returns a change that increases the record's last token.
+    pub(super) fn next_change(&self, expected: Option<&AnyVersion>) -> Change<AnyVersion> {
+        let next = Record { last_token: self.record.last_token + 1, ..self.record.clone() };
+        Change {
+            key: self.key.clone(),
+            expected: expected.cloned(),
+            next,
+            granted: Vec::new(),
+            answer_by: now() + LIMIT,
+        }
+    }
+
+    pub(super) async fn check_unchanged(&self, after: &str) {
+        let found = read(&self.store, &self.key).await;
+        let (record, version) = found.unwrap_or_else(|| panic!("{after} removed the record"));
+        assert_eq!(version, self.version, "{after} changed the version in the store (left)");
+        assert_eq!(record, self.record, "{after} changed the record in the store (left)");
+    }
+}
+
+pub(super) async fn store(context: &CaseContext) -> AnyRecordStore {
+    context.harness.record_store().await.expect("the harness connects a record store")
+}
+
+pub(super) async fn read(store: &AnyRecordStore, key: &LockKey) -> Option<(Record, AnyVersion)> {
+    let found = store.read(key, now() + LIMIT).await;
+    let found = found.unwrap_or_else(|error| panic!("read failed: {}", error.chain()));
+    found.version.map(|version| (found.record, version))
+}
+
+/// Returns the new version, or `None` after a conflict.
+pub(super) async fn swap(
+    store: &AnyRecordStore,
+    key: &LockKey,
+    old: Option<&AnyVersion>,
+    next: &Record,
+) -> Option<AnyVersion> {
+    let key = key.clone();
+    let expected = old.cloned();
+    let next = next.clone();
+    let change = Change { key, expected, next, granted: Vec::new(), answer_by: now() + LIMIT };
+    let SwapOutcome::Written { version, .. } = swap_until_not_throttled(store, &change).await else { return None };
+    Some(version.expect("a record that is in use was removed by a swap"))
+}
+
+pub(super) async fn swap_until_not_throttled(
+    store: &AnyRecordStore,
+    change: &Change<AnyVersion>,
+) -> SwapOutcome<AnyVersion> {
+    loop {
+        match store.swap(change).await.unwrap_or_else(|error| panic!("swap failed: {}", error.chain())) {
+            SwapOutcome::Throttled(_) => sleep(NOTICED).await,
+            outcome => return outcome,
+        }
+    }
+}
