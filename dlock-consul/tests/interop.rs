@@ -4,6 +4,7 @@
 use dlock_consul::ConsulBackend;
 use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, Release, Request};
 use dlock_fixtures::{ConsulOptions, ConsulServer, wait_until};
+use dlock_session_tests::turns::{shell_turn, take_turns};
 use futures_util::future::join_all;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -154,28 +155,6 @@ async fn semaphores_of_consul_lock_are_refused() {
     semaphore.wait().unwrap();
 }
 
-/// Increments the counter in a file. Panics if another process is changing the counter at the same time.
-fn add_one(file: &Path) {
-    let inside = file.with_extension("inside");
-    std::fs::OpenOptions::new().write(true).create_new(true).open(&inside).expect("no other process has the lock");
-    let sum: u64 = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
-    std::thread::sleep(Duration::from_millis(1));
-    std::fs::write(file, format!("{}\n", sum + 1)).unwrap();
-    std::fs::remove_file(inside).unwrap();
-}
-
-/// Increments the counter in a file `turns` times, while another process does the same.
-async fn take_turns(locks: &Locks, file: &Path, turns: usize, other: tokio::task::JoinHandle<()>) {
-    for _ in 0..turns {
-        let guard = locks.lock("a/b").acquire().await.unwrap();
-        let file = file.to_owned();
-        tokio::task::spawn_blocking(move || add_one(&file)).await.unwrap();
-        guard.release().await.unwrap();
-    }
-    other.await.unwrap();
-    assert_eq!(std::fs::read_to_string(file).unwrap().trim(), (2 * turns).to_string());
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn consul_lock_and_dlock_never_hold_together() {
     let server = ConsulServer::start();
@@ -183,13 +162,7 @@ async fn consul_lock_and_dlock_never_hold_together() {
     let locks = client(&server).await;
     let file = folder.path().join("sum");
     std::fs::write(&file, "0\n").unwrap();
-    let path = file.display();
-    let inside = file.with_extension("inside");
-    // Use the same marker file as `add_one`.
-    let program = format!(
-        "set -C; : > {0} && n=$(cat {path}) && sleep 0.001 && echo $((n + 1)) >| {path} && rm {0}",
-        inside.display()
-    );
+    let program = shell_turn(&file);
     let commands: Vec<_> = (0..100)
         .map(|_| {
             let mut command = server.command();

@@ -3,9 +3,9 @@
 
 mod support;
 
-use dlock_core::{ErrorKind, Locks};
+use dlock_core::ErrorKind;
 use dlock_fixtures::{EtcdServer, wait_until};
-use std::path::Path;
+use dlock_session_tests::turns::{shell_turn, take_turns};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use support::client;
@@ -71,28 +71,6 @@ async fn etcdctl_and_dlock_see_each_other() {
     drop(foreign);
 }
 
-/// Increments the counter in a file. Panics if another process is changing the counter at the same time.
-fn add_one(file: &Path) {
-    let inside = file.with_extension("inside");
-    std::fs::OpenOptions::new().write(true).create_new(true).open(&inside).expect("no other process has the lock");
-    let sum: u64 = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
-    std::thread::sleep(Duration::from_millis(1));
-    std::fs::write(file, format!("{}\n", sum + 1)).unwrap();
-    std::fs::remove_file(inside).unwrap();
-}
-
-/// Takes the lock `turns` times, and increments the counter in the file each time. Another process does the same.
-async fn take_turns(locks: &Locks, file: &Path, turns: usize, other: tokio::task::JoinHandle<()>) {
-    for _ in 0..turns {
-        let guard = locks.lock("a/b").acquire().await.unwrap();
-        let file = file.to_owned();
-        tokio::task::spawn_blocking(move || add_one(&file)).await.unwrap();
-        guard.release().await.unwrap();
-    }
-    other.await.unwrap();
-    assert_eq!(std::fs::read_to_string(file).unwrap().trim(), (2 * turns).to_string());
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_and_dlock_never_hold_the_lock_together() {
     let server = EtcdServer::start();
@@ -100,12 +78,7 @@ async fn etcdctl_and_dlock_never_hold_the_lock_together() {
     let folder = TempDir::new().unwrap();
     let file = folder.path().join("sum");
     std::fs::write(&file, "0\n").unwrap();
-    let path = file.display();
-    let program = format!(
-        "set -C; : > {path}.inside && n=$(cat {path}) && sleep 0.001 && echo $((n + 1)) >| {path} && rm {path}.inside"
-    );
-    // Use the same marker file as `add_one`.
-    let program = program.replace(&format!("{path}.inside"), &file.with_extension("inside").display().to_string());
+    let program = shell_turn(&file);
     let commands: Vec<_> = (0..50)
         .map(|_| {
             let mut command = server.etcdctl();

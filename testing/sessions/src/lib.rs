@@ -1,6 +1,8 @@
 //! The tests that etcd and Consul share. Each store's test starts the server, and then checks what is in it.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "these functions are tests")]
 
+pub mod turns;
+
 use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockKey, Locks, LostCause, Request};
 use std::sync::Arc;
 use std::time::Duration;
