@@ -118,6 +118,10 @@ impl TestServer for Failovers {
         self.killed = primary;
         self.server(primary).kill();
         self.wait_for_promotion(&replicas);
+        if let Servers::Sentinel(deployment) = &self.servers {
+            // Until then, a Sentinel would send clients to the empty server, where they would find their locks gone.
+            deployment.wait_until_replaced(primary);
+        }
     }
 
     fn restart_process(&mut self) {
