@@ -403,8 +403,12 @@ async fn unanswered_renewal_keeps_the_lease(context: CaseContext) {
         assert_eq!(lease.deadline().cause(), None, "a lease was lost because the reply to its renewal was lost");
         assert!(lease.deadline().at() >= before, "a renewal without a reply moved the deadline back");
         round.expect_holder(&direct, &lease).await;
-        retry("the next renewal", async || lease.renew(now() + OP_TIMEOUT).await).await;
-        assert!(lease.deadline().at() > before, "a renewal did not move the deadline");
+        // So soon after the grant, a renewal may gain less time than a slow reading of the store's clock costs (rule C3).
+        eventually(SOON, "a later renewal moves the deadline", async || {
+            retry("the next renewal", async || lease.renew(now() + OP_TIMEOUT).await).await;
+            lease.deadline().at() > before
+        })
+        .await;
         assert_eq!(release(&lease).await, Release::Released);
         round.expect_free(&direct).await;
     })
