@@ -128,6 +128,7 @@ async fn waiter_moves_to_the_next_host_if_its_host_stops_answering() {
     let ttl = Duration::from_secs(5);
     let waiting = tokio::spawn(locks.lock("k").ttl(ttl).wait_at_most(10 * ttl).acquire());
     eventually("the client waits", async || cluster[2].keys("dlock/k/").len() == 2).await;
+    dlock_session_tests::entry_is_confirmed(&locks, ttl).await;
     cluster[0].pause();
     // When the client renews its session, it notices that the server has stopped responding.
     Clock::system().sleep(ttl).await;

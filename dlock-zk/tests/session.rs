@@ -93,6 +93,7 @@ async fn clients_work_again_after_an_outage_longer_than_the_ttl() {
         one.inspect("k").await.unwrap().waiters.is_some_and(|waiters| waiters.len() == 1)
     })
     .await;
+    dlock_session_tests::entry_is_confirmed(&two, ttl).await;
     server.kill();
     assert_eq!(guard.lost().await, LostCause::Expired);
     assert!(!waiting.is_finished(), "two clients hold the lock");

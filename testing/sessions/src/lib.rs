@@ -17,6 +17,15 @@ pub async fn eventually(what: &str, mut done: impl AsyncFnMut() -> bool) {
     }
 }
 
+/// Waits until the client knows that its task with this TTL is queued for the lock `k`. The entry is in the store a moment earlier, and an
+/// outage in between would fail the task's first request.
+pub async fn entry_is_confirmed(locks: &Locks, ttl: Duration) {
+    // This task shares the entry, and gets `TimedOut` only if the store has confirmed it (rule T6).
+    let lock = locks.lock("k").ttl(ttl).wait_at_most(Duration::from_millis(1));
+    let is_busy = async || lock.acquire().await.unwrap_err().kind() == ErrorKind::TimedOut;
+    eventually("the client knows that it waits", is_busy).await;
+}
+
 /// Drops hundreds of acquire calls of `one` at random moments. After each, `two` must get the lock at once.
 pub async fn dropped_acquires_leave_a_free_lock(one: &Locks, two: &Locks) {
     let clock = Clock::system();
@@ -69,6 +78,7 @@ pub async fn waiter_gets_the_lock_after_data_loss(one: &Locks, two: &Locks, wipe
     let waiting = tokio::spawn(two.lock("k").ttl(ttl).wait_at_most(3 * LIMIT).acquire());
     let waiters = async || one.inspect("k").await.unwrap().waiters.unwrap_or_default();
     eventually("the other client waits", async || waiters().await.len() == 1).await;
+    entry_is_confirmed(two, ttl).await;
     tokio::task::block_in_place(wipe);
     let lost = tokio::time::timeout(LIMIT, guard.lost()).await.unwrap();
     assert!(matches!(lost, LostCause::SessionEnded | LostCause::Expired | LostCause::Revoked), "{lost}");
