@@ -121,6 +121,12 @@ impl World {
                 }
             }
         }
+        let is_requested = self.clients[client].request.as_ref().is_some_and(|wanted| !wanted.cancel.is_fired());
+        let is_waiting = |task: &Task| task.client == client && matches!(task.stage, Stage::Waiting);
+        assert!(
+            !is_requested || self.tasks.iter().any(is_waiting),
+            "no task waits, but the request stays in the store"
+        );
         result
     }
 
