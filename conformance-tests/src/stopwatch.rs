@@ -1,14 +1,20 @@
 //! [`Stopwatch`]: checks time limits, and allows for the delays of an overloaded machine.
 
 use crate::unchecked::ignore;
-use dlock_core::{Clock, Moment};
-use std::sync::Once;
-use std::sync::atomic::{AtomicU64, Ordering};
+use dlock_core::{Clock, Moment, locked};
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long this process has waited for a CPU so far, in microseconds.
-static STALLED: AtomicU64 = AtomicU64::new(0);
-static MEASURING: Once = Once::new();
+/// The first use starts the measuring thread.
+static NAPS: LazyLock<Mutex<Naps>> = LazyLock::new(|| {
+    std::thread::spawn(|| {
+        loop {
+            std::thread::sleep(NAP);
+            locked(&NAPS).begin_next(Instant::now());
+        }
+    });
+    Mutex::new(Naps { stalled: Duration::ZERO, began: Instant::now() })
+});
 
 /// If the measuring thread sleeps for longer than this, the process had to wait for a CPU.
 const NAP: Duration = Duration::from_millis(5);
@@ -19,18 +25,28 @@ const TIMER_SLACK: Duration = Duration::from_millis(1);
 /// A call that waited for a CPU passes if it exceeds its limit by at most this time, plus a quarter of the limit.
 const MOST_FORGIVEN: Duration = Duration::from_millis(250);
 
+/// What the measuring thread has seen.
+struct Naps {
+    /// How late the finished naps were in total.
+    stalled: Duration,
+    /// When the current nap began.
+    began: Instant,
+}
+
+impl Naps {
+    /// Includes the current nap, because a case may ask after a stall before the measuring thread has woken.
+    fn stalled(&self, now: Instant) -> Duration {
+        self.stalled + now.duration_since(self.began).saturating_sub(NAP + TIMER_SLACK)
+    }
+
+    fn begin_next(&mut self, now: Instant) {
+        *self = Self { stalled: self.stalled(now), began: now };
+    }
+}
+
+/// How long this process has waited for a CPU so far.
 fn stalled() -> Duration {
-    MEASURING.call_once(|| {
-        std::thread::spawn(|| {
-            loop {
-                let start = Instant::now();
-                std::thread::sleep(NAP);
-                let late = start.elapsed().saturating_sub(NAP + TIMER_SLACK);
-                STALLED.fetch_add(u64::try_from(late.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
-            }
-        });
-    });
-    Duration::from_micros(STALLED.load(Ordering::Relaxed))
+    locked(&NAPS).stalled(Instant::now())
 }
 
 /// Measures how long an operation takes, excluding the time spent waiting for a CPU.
@@ -70,5 +86,20 @@ impl Stopwatch {
     /// Fails the test case if the operation took longer than `limit`. Call this method as soon as the operation has ended.
     pub(crate) fn check_now(&self, limit: Duration, what: &str) {
         self.check(limit, Clock::system().now(), what);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stall_counts_once_and_before_the_measuring_thread_wakes() {
+        let (began, stall) = (Instant::now(), Duration::from_secs(1));
+        let mut naps = Naps { stalled: Duration::ZERO, began };
+        let resumed = began + NAP + TIMER_SLACK + stall;
+        assert_eq!(naps.stalled(resumed), stall);
+        naps.begin_next(resumed);
+        assert_eq!(naps.stalled(resumed + NAP), stall);
     }
 }

@@ -2,7 +2,10 @@
 
 use crate::context::{CaseContext, Client, OP_TIMEOUT, PATIENCE, eventually, expect_holders, is_unused, now, within};
 use crate::proxy::{Action, Proxy, Requests, Rule};
+use crate::stopwatch::Stopwatch;
+use crate::unchecked::ignore;
 use dlock_core::{Cancel, Error, ErrorKind, Lease, LockKey, Release, Request, Result};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,6 +22,9 @@ pub(crate) struct Round<'a> {
     nth: usize,
     part: String,
     rules: Mutex<Vec<Rule>>,
+    stopwatch: Stopwatch,
+    /// Whether a stalled machine made a call time out before the fault.
+    was_stalled: AtomicBool,
 }
 
 impl Round<'_> {
@@ -83,19 +89,28 @@ impl Round<'_> {
         match first {
             Ok(done) => done,
             Err(error) => {
-                self.check_error(&error);
+                self.check_error_of(what, &error);
                 retry(what, call).await
             }
         }
     }
 
-    /// Checks that the call failed because of the injected fault.
+    /// Checks that the call failed because of the injected fault. If a stalled machine made it fail, the case counts as ignored.
     pub(crate) fn check_error(&self, error: &Error) {
-        assert!(self.was_triggered(), "a call failed without a fault: {}", error.chain());
+        self.check_error_of("a call", error);
+    }
+
+    fn check_error_of(&self, what: &str, error: &Error) {
+        if !self.was_triggered() {
+            let failure = format!("{what} failed before {}: {}", self.fault(), error.chain());
+            assert!(error.is_retryable() && self.stopwatch.stalled() >= OP_TIMEOUT, "{failure}");
+            self.was_stalled.store(true, Ordering::SeqCst);
+            return ignore(format!("the machine is too busy: {failure}"));
+        }
         assert_eq!(
             error.kind(),
             ErrorKind::Unavailable,
-            "a call must fail as Unavailable after {}, but it failed with: {}",
+            "{what} must fail as Unavailable after {}, but it failed with: {}",
             self.fault(),
             error.chain()
         );
@@ -127,9 +142,10 @@ pub(crate) async fn for_first_requests(
 ) {
     for nth in 0..count {
         let part = round_part(variant, action, nth);
-        let round = Round { context, proxy, action, nth, part, rules: Mutex::default() };
+        let (rules, was_stalled) = Default::default();
+        let round = Round { context, proxy, action, nth, part, rules, stopwatch: Stopwatch::start(), was_stalled };
         play(&round).await;
-        if !round.was_triggered() {
+        if !round.was_triggered() && !round.was_stalled.load(Ordering::SeqCst) {
             assert!(nth > 0, "no request with the lock's key came through the proxy");
             break;
         }
