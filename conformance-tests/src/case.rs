@@ -19,7 +19,7 @@ pub struct Case {
 /// How a case must be run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flag {
-    /// The case affects the entire store, so no other case may run at the same time.
+    /// The case affects or floods the entire store, so no other case may run at the same time.
     Alone,
     /// The case takes more than two seconds. Quick mode skips it.
     Slow,

@@ -25,8 +25,8 @@ declare! {
     remaining_time_follows_renewals [OwnTtl];
     dropped_inspect_does_not_disturb_other_calls [];
     inspect_shows_all_earlier_changes [Can(Proxy)];
-    list_shows_each_held_lock_once [];
-    list_is_complete_while_other_locks_change [];
+    list_shows_each_held_lock_once Alone [];
+    list_is_complete_while_other_locks_change Alone [];
     list_takes_its_prefix_literally [];
     broken_lock_is_free_and_its_holder_is_notified [];
     breaking_an_unknown_holder_changes_nothing [];
