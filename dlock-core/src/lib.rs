@@ -15,6 +15,8 @@ mod pieces;
 pub mod record;
 #[cfg_attr(doc, doc(hidden))]
 pub mod session;
+#[cfg(test)]
+mod simulation;
 mod time;
 mod types;
 

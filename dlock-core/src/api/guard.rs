@@ -326,6 +326,7 @@ impl Held {
                     return cause;
                 }
                 tokio::select! {
+                    biased;
                     () = held.0.hold.ended.wait() => {}
                     _ = held.lease().deadline().ended() => {}
                     () = held.clock().sleep_until(held.valid_until()) => {}
@@ -347,6 +348,7 @@ impl Held {
                 return until;
             }
             tokio::select! {
+                biased;
                 moved = self.lease().deadline().moved(deadline) => deadline = moved,
                 () = self.0.hold.ended.wait(), if !has_ended => {}
             }

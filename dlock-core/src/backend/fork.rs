@@ -15,6 +15,10 @@ pub fn random_id() -> u64 {
 }
 
 pub(crate) fn random_bytes<const N: usize>() -> [u8; N] {
+    #[cfg(test)]
+    if let Some(bytes) = crate::simulation::seeded() {
+        return bytes;
+    }
     let mut bytes = [0; N];
     OsRng.try_fill_bytes(&mut bytes).expect("the operating system gives random numbers");
     bytes

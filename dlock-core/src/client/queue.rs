@@ -286,6 +286,7 @@ impl Queue {
             Err(_) => {
                 report(Progress::Queued(None));
                 tokio::select! {
+                    biased;
                     entry = self.entries.acquire() => entry.ok()?,
                     () = request.cancel().fired() => return None,
                 }

@@ -115,6 +115,7 @@ impl<'a> Acquisition<'a> {
         };
         let pass_on_cancel = async {
             tokio::select! {
+                biased;
                 () = request.cancel().fired() => cancel.fire(),
                 () = cancel.fired() => {}
             }

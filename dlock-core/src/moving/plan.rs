@@ -98,6 +98,14 @@ impl StoreMove {
         Ok(plan)
     }
 
+    /// A move between two backends that have no URLs.
+    #[cfg(test)]
+    pub(crate) fn between([old, new]: [Arc<dyn LockBackend>; 2], offset: u64, op_timeout: Duration) -> Result<Self> {
+        let new = Side::new(super::offset::OffsetBackend::wrap(new, offset));
+        let pair = Arc::new(Pair::new(Side::old(old), new, [0, offset], op_timeout)?);
+        Ok(Self { pair, both: "memory:".parse()?, new: "memory:".parse()? })
+    }
+
     /// The URL with which a client holds each lock in both stores.
     pub fn both(&self) -> &StoreUrl {
         &self.both

@@ -69,7 +69,7 @@ impl<S: RecordStore> Sender<S> {
         let Some(inner) = self.0.clone() else { return };
         let size = inner.store.max_bulk_size().max(1);
         loop {
-            tokio::time::sleep(GATHER).await;
+            inner.clock.sleep(GATHER).await;
             let (reads, writes) = {
                 let mut waiting = locked(&inner.waiting);
                 // A caller that has given up may already have withdrawn its request.

@@ -53,7 +53,7 @@ impl<S: RecordStore> RenewalBatcher<S> {
         };
         if needs_sender {
             // A separate task sends the whole batch, because the caller's future may be dropped early.
-            tokio::spawn(send_waiting(self.store.clone(), self.waiting.clone()));
+            tokio::spawn(send_waiting(self.store.clone(), self.clock.clone(), self.waiting.clone()));
         }
         reply_by(&self.clock, answer_by, outcome).await
     }
@@ -68,8 +68,8 @@ pub(super) async fn reply_by<T>(clock: &Clock, answer_by: Moment, reply: oneshot
         .unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
 }
 
-async fn send_waiting<S: RecordStore>(store: Arc<S>, waiting: Waiting<S::Version>) {
-    tokio::time::sleep(GATHER).await;
+async fn send_waiting<S: RecordStore>(store: Arc<S>, clock: Clock, waiting: Waiting<S::Version>) {
+    clock.sleep(GATHER).await;
     let mut waiting = std::mem::take(&mut *locked(&waiting));
     let mut batches = Vec::new();
     while !waiting.is_empty() {

@@ -8,6 +8,7 @@ use super::{
     Change, Entry, ExpiryTracker, ExpiryView, HandOver, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan,
     WaiterNotifier, plan_update,
 };
+use crate::time::backoff::jitter;
 use crate::types::mutex::locked;
 use crate::{Clock, Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Moment, Request, Result, backoff};
 use lru::LruCache;
@@ -284,7 +285,7 @@ impl<S: RecordStore> RecordUpdater<S> {
                 // This client's release must not wait for the end of the pause.
                 drop(write.take());
                 // The random factor prevents clients from retrying at the same time.
-                self.clock.sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+                self.clock.sleep(jitter(pause)).await;
                 // Read the record again, because it has probably changed during the pause.
                 start = None;
             }

@@ -79,7 +79,7 @@ impl<S: SessionStore> SessionBackend<S> {
         Self::new(store, Clock::system(), op_timeout)
     }
 
-    pub(super) fn new(store: S, clock: Clock, op_timeout: Duration) -> Self {
+    pub(crate) fn new(store: S, clock: Clock, op_timeout: Duration) -> Self {
         Self(Arc::new(SessionPool::new(store, clock, op_timeout)))
     }
 

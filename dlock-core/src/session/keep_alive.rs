@@ -30,6 +30,7 @@ pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, st
             return;
         }
         tokio::select! {
+            biased;
             () = stop.fired() => return,
             () = clock.sleep(pause) => {}
         }

@@ -61,6 +61,7 @@ impl<S: SessionStore> HeldEntry<S> {
         let session = &self.entry.session;
         session.clock.sleep(WATCH_AFTER).await;
         tokio::select! {
+            biased;
             _ = self.deadline.ended() => return,
             () = self.wait_until_gone() => {}
         }

@@ -7,7 +7,15 @@ use std::time::Duration;
 pub fn backoff() -> impl Iterator<Item = Duration> + Send {
     let longest = Duration::from_secs(1);
     std::iter::successors(Some(Duration::from_millis(10)), move |pause| Some((*pause * 2).min(longest)))
-        .map(|pause| pause.mul_f64(rand::random_range(0.5..1.0)))
+        .map(jitter)
+}
+
+/// Shortens a pause by up to a half, at random.
+pub(crate) fn jitter(pause: Duration) -> Duration {
+    let share: f64 = rand::random();
+    #[cfg(test)]
+    let share = crate::simulation::seeded().unwrap_or(share);
+    pause.mul_f64(0.5 + share / 2.0)
 }
 
 #[cfg(test)]

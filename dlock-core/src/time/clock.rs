@@ -7,7 +7,7 @@ use pin_project_lite::pin_project;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// A local clock: the system clock, or a manual clock that a test advances.
 ///
@@ -36,6 +36,8 @@ enum Source {
 #[derive(Debug)]
 struct ManualClock {
     now: Mutex<Moment>,
+    /// The wall clock's time at [`Moment::MIN`].
+    started: Mutex<SystemTime>,
     timers: Arc<Timers>,
 }
 
@@ -48,7 +50,8 @@ impl Clock {
     /// Creates a test clock that moves only when [`Clock::advance`] is called.
     pub fn manual() -> Self {
         let now = Mutex::new(Moment::from_nanos(1_000_000_000_000));
-        Self(Source::Manual(Arc::new(ManualClock { now, timers: Timers::manual() })))
+        let started = Mutex::new(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000));
+        Self(Source::Manual(Arc::new(ManualClock { now, started, timers: Timers::manual() })))
     }
 
     /// The current moment.
@@ -56,6 +59,30 @@ impl Clock {
         match &self.0 {
             Source::System => system_now(),
             Source::Manual(clock) => *locked(&clock.now),
+        }
+    }
+
+    /// The time of day, which an operator can set. No lease may depend on it.
+    pub(crate) fn wall(&self) -> SystemTime {
+        match &self.0 {
+            Source::System => SystemTime::now(),
+            Source::Manual(clock) => *locked(&clock.started) + self.now().since(Moment::MIN),
+        }
+    }
+
+    /// Sets the wall clock of a manual clock.
+    #[cfg(test)]
+    pub(crate) fn set_wall(&self, time: SystemTime) {
+        if let Source::Manual(clock) = &self.0 {
+            *locked(&clock.started) = time - self.now().since(Moment::MIN);
+        }
+    }
+
+    /// Advances a manual clock to its next timer.
+    #[cfg(test)]
+    pub(crate) fn advance_to_next_timer(&self) {
+        if let Source::Manual(clock) = &self.0 {
+            self.advance(clock.timers.next().since(self.now()));
         }
     }
 

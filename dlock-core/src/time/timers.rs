@@ -96,6 +96,11 @@ impl Timers {
         }
     }
 
+    #[cfg(test)]
+    pub(super) fn next(&self) -> Moment {
+        locked(&self.state).wakers.first_key_value().map_or(Moment::MAX, |((at, _), _)| *at)
+    }
+
     /// Wakes the tasks whose moment has come.
     pub(super) fn fire(&self, now: Moment) {
         let due = {

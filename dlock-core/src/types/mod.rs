@@ -9,4 +9,8 @@ pub(crate) mod mutex;
 pub(crate) mod ttl;
 
 /// A hash map with a faster hash function than the standard one. Each acquisition uses several such maps.
+#[cfg(not(test))]
 pub(crate) type FastMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
+/// A seed of the simulation must give the same order of entries each time.
+#[cfg(test)]
+pub(crate) type FastMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::FixedState>;

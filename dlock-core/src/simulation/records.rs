@@ -1,0 +1,178 @@
+//! [`Records`]: a remote record store in memory, with the batches and hand-overs of a SQL database.
+
+use super::network::Link;
+use crate::memory::Memory;
+use crate::record::{
+    Change, ClockReading, HandOver, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+};
+use crate::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Moment, Result, locked};
+use async_trait::async_trait;
+use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+pub(super) const CLOCK_MARGIN_MILLIS: u64 = 200;
+
+#[derive(Debug, Default)]
+pub(super) struct Table {
+    rows: BTreeMap<LockKey, (u64, Record)>,
+    last_version: u64,
+    /// How far the store's clock is ahead.
+    pub(super) clock_step: Duration,
+    notifier: WaiterNotifier,
+}
+
+impl Table {
+    fn put(&mut self, key: &LockKey, record: Record) -> u64 {
+        self.last_version += 1;
+        self.rows.insert(key.clone(), (self.last_version, record));
+        self.last_version
+    }
+
+    /// Returns the new version, unless the row has another version than expected.
+    fn swap(&mut self, change: &Change<u64>) -> Option<u64> {
+        let version = self.rows.get(&change.key).map(|(version, _)| *version);
+        (version == change.expected).then(|| self.put(&change.key, change.next.clone()))
+    }
+}
+
+/// The connection of one client.
+#[derive(Clone, Debug)]
+pub(super) struct Records {
+    pub(super) link: Link,
+    pub(super) table: Arc<Mutex<Table>>,
+}
+
+impl Records {
+    /// Runs a statement, and reads the store's clock.
+    async fn run<T: Send + 'static>(
+        &self,
+        effect: Effect,
+        answer_by: Moment,
+        statement: impl FnOnce(&mut Table) -> T + Send + 'static,
+    ) -> Result<(T, Option<ClockReading>)> {
+        let Self { link, table } = self.clone();
+        let clock = &self.link.clock;
+        let sent = clock.now();
+        let request = move || {
+            let mut table = locked(&table);
+            let time = StoreTime(1_800_000_000_000_000) + link.clock.now().since(Moment::MIN) + table.clock_step;
+            (statement(&mut table), time)
+        };
+        let answer = match effect {
+            Effect::Unknown => clock.timeout_at(answer_by, self.link.write(request)).await,
+            Effect::NotApplied => clock.timeout_at(answer_by, self.link.read(request)).await,
+        };
+        let (output, at) = answer.unwrap_or_else(|| Err(Error::no_answer(effect)))?;
+        let granularity = Duration::from_micros(1);
+        Ok((output, Some(ClockReading { at, granularity, unix_micros: at.0, sent, received: clock.now() })))
+    }
+
+    async fn rows(&self, keys: Vec<LockKey>, answer_by: Moment) -> Result<Vec<Snapshot<u64>>> {
+        let read = move |table: &mut Table| keys.iter().map(|key| table.rows.get(key).cloned()).collect::<Vec<_>>();
+        let (rows, reading) = self.run(Effect::NotApplied, answer_by, read).await?;
+        Ok(rows.into_iter().map(|row| Snapshot::new(row, reading)).collect())
+    }
+}
+
+#[async_trait]
+impl RecordStore for Records {
+    type Version = u64;
+
+    fn name(&self) -> &'static str {
+        "records"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { lateness: self.clock_margin() * 2, ..Memory::CAPABILITIES }
+    }
+
+    fn clock(&self) -> Clock {
+        self.link.clock.clone()
+    }
+
+    fn clock_margin(&self) -> Duration {
+        Duration::from_millis(CLOCK_MARGIN_MILLIS)
+    }
+
+    fn notifier(&self) -> WaiterNotifier {
+        locked(&self.table).notifier.clone()
+    }
+
+    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
+        Ok(self.rows(vec![key.clone()], answer_by).await?.remove(0))
+    }
+
+    async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
+        let own = change.clone();
+        let (version, reading) = self.run(Effect::Unknown, change.answer_by, move |table| table.swap(&own)).await?;
+        Ok(if version.is_some() { SwapOutcome::Written { version, reading } } else { SwapOutcome::Conflict(None) })
+    }
+
+    fn can_hand_over(&self) -> bool {
+        true
+    }
+
+    async fn hand_over(&self, change: &Change<u64>, front: &HandOver) -> Result<Option<Snapshot<u64>>> {
+        let key = change.key.clone();
+        let front = front.clone();
+        let replace = move |table: &mut Table| {
+            let text = front.after + table.rows.get(&key)?.1.encode().strip_prefix(&front.before)?;
+            let record = Record::decode(text.as_bytes()).unwrap();
+            Some((table.put(&key, record.clone()), record))
+        };
+        let (row, reading) = self.run(Effect::Unknown, change.answer_by, replace).await?;
+        Ok(row.map(|row| Snapshot::new(Some(row), reading)))
+    }
+
+    fn max_batch_size(&self) -> usize {
+        64
+    }
+
+    fn max_bulk_size(&self) -> usize {
+        64
+    }
+
+    /// The first reply only counts the written rows, so a second request must find out which they are.
+    async fn swap_many(&self, changes: &[Change<u64>]) -> Result<Vec<SwapOutcome<u64>>> {
+        let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap();
+        let own = changes.to_vec();
+        let swap = move |table: &mut Table| own.iter().map(|change| table.swap(change)).collect::<Vec<_>>();
+        let (versions, reading) = self.run(Effect::Unknown, answer_by, swap).await?;
+        let written = |version| SwapOutcome::Written { version, reading };
+        if versions.iter().all(Option::is_some) {
+            return Ok(versions.into_iter().map(written).collect());
+        }
+        let rows = self.rows(changes.iter().map(|change| change.key.clone()).collect(), answer_by).await;
+        let rows = rows.map_err(|error| error.with_effect(Effect::Unknown))?;
+        let has_found_all =
+            versions.iter().zip(&rows).all(|(version, row)| version.is_none() || row.version == *version);
+        let outcome = |(version, row): (Option<u64>, Snapshot<u64>)| match version {
+            Some(_) if row.version == version => written(version),
+            _ => SwapOutcome::Conflict(has_found_all.then_some(row)),
+        };
+        Ok(versions.into_iter().zip(rows).map(outcome).collect())
+    }
+
+    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<u64>>>> {
+        Ok(self.rows(keys.to_vec(), answer_by).await?.into_iter().map(Ok).collect())
+    }
+
+    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, at_most: Duration) -> Result<()> {
+        self.link.clock.sleep(at_most).await;
+        Ok(())
+    }
+
+    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
+        let this = self.clone();
+        let prefix = prefix.to_owned();
+        let scan = async move {
+            let (mut rows, reading) = this.run(Effect::NotApplied, Moment::MAX, |table| table.rows.clone()).await?;
+            rows.retain(|key, _| key.as_str().starts_with(&prefix));
+            Ok::<_, Error>(stream::iter(rows).map(move |(key, row)| Ok((key, Snapshot::new(Some(row), reading)))))
+        };
+        stream::once(scan).try_flatten().boxed()
+    }
+}

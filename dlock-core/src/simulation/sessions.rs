@@ -1,0 +1,318 @@
+//! [`Sessions`]: a remote session store in memory, which behaves like etcd.
+
+use super::network::Link;
+use crate::memory::Memory;
+use crate::session::{EntryMetadata, EntryMove, Queue, QueueEntry, SessionStore, TryEnqueue};
+use crate::{
+    Cancel, Capabilities, Error, ErrorKind, HolderId, Lifetime, LockInfo, LockKey, Moment, Request, Result, Standing,
+    StoreUrl, Ttl, TtlRange, locked,
+};
+use async_trait::async_trait;
+use futures_core::future::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::select_all;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+#[derive(Debug, Default)]
+pub(super) struct Server {
+    revision: i64,
+    sessions: BTreeMap<i64, StoredSession>,
+    entries: Vec<StoredEntry>,
+}
+
+#[derive(Debug)]
+struct StoredSession {
+    ttl: Duration,
+    ends: Moment,
+    /// The server refuses to add an entry for a request that was sent before this one (rule R3).
+    withdrawn_at: i64,
+}
+
+#[derive(Debug)]
+struct StoredEntry {
+    key: LockKey,
+    session: i64,
+    entry: QueueEntry,
+    is_moved: bool,
+    /// Fires when the entry is deleted or moved.
+    changed: Cancel,
+}
+
+impl Server {
+    pub(super) fn expire(&mut self, now: Moment) {
+        self.sessions.retain(|_, session| now < session.ends);
+        let open: Vec<_> = self.sessions.keys().copied().collect();
+        self.delete(|stored| !open.contains(&stored.session));
+    }
+
+    /// After a restart or an election, each session has its whole TTL again.
+    pub(super) fn restart(&mut self, now: Moment) {
+        self.sessions.values_mut().for_each(|session| session.ends = now + session.ttl);
+    }
+
+    fn delete(&mut self, which: impl Fn(&StoredEntry) -> bool) -> bool {
+        self.entries.extract_if(.., |stored| which(stored)).map(|stored| stored.changed.fire()).count() > 0
+    }
+
+    fn queue(&self, key: &LockKey) -> Queue {
+        let entries = self.entries.iter().filter(|stored| stored.key == *key).map(|stored| stored.entry.clone());
+        Queue { revision: self.revision, entries: entries.collect() }
+    }
+
+    fn refuse_requests_in_flight(&mut self, session: i64) {
+        self.sessions.entry(session).and_modify(|session| session.withdrawn_at = self.revision);
+    }
+
+    /// `None` if the session has ended.
+    fn accepts(&self, session: i64, sent_at: i64) -> Option<bool> {
+        Some(self.sessions.get(&session)?.withdrawn_at <= sent_at)
+    }
+
+    fn add(&mut self, session: i64, key: &LockKey, entry: QueueEntry) -> QueueEntry {
+        if let Some(own) =
+            self.entries.iter().find(|stored| stored.entry.name == entry.name && stored.session == session)
+        {
+            return own.entry.clone();
+        }
+        self.delete(|stored| stored.entry.name == entry.name);
+        let entry = QueueEntry { revision: Some(self.revision), ..entry };
+        self.entries.push(StoredEntry {
+            key: key.clone(),
+            session,
+            entry: entry.clone(),
+            is_moved: false,
+            changed: Cancel::new(),
+        });
+        entry
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Session {
+    id: i64,
+    /// The server's revision in the last reply.
+    revision: AtomicI64,
+    gone: Cancel,
+}
+
+/// The connection of one client.
+#[derive(Clone, Debug)]
+pub(super) struct Sessions {
+    pub(super) link: Link,
+    pub(super) server: Arc<Mutex<Server>>,
+}
+
+impl Sessions {
+    async fn read<T: Send + 'static>(&self, request: impl FnOnce(&Server) -> T + Send + 'static) -> Result<T> {
+        let server = self.server.clone();
+        self.link.read(move || request(&locked(&server))).await
+    }
+
+    async fn write<T: Send + 'static>(&self, request: impl FnOnce(&mut Server) -> T + Send + 'static) -> Result<T> {
+        let server = self.server.clone();
+        let write = move || {
+            let mut server = locked(&server);
+            server.revision += 1;
+            request(&mut server)
+        };
+        self.link.write(write).await
+    }
+
+    /// Sends a request that gives the session an entry, and repeats it if a withdrawal has come in between.
+    async fn add<T: Send + 'static>(
+        &self,
+        session: &Session,
+        request: impl Fn(&mut Server, i64) -> T + Clone + Send + 'static,
+    ) -> Result<T> {
+        loop {
+            let id = session.id;
+            let sent_at = session.revision.load(Ordering::Relaxed);
+            let request = request.clone();
+            let add = move |server: &mut Server| {
+                Some((server.revision, server.accepts(id, sent_at)?.then(|| request(server, id))))
+            };
+            let (revision, added) = self.write(add).await?.ok_or_else(|| session.has_gone())?;
+            session.revision.fetch_max(revision, Ordering::Relaxed);
+            if let Some(added) = added {
+                return Ok(added);
+            }
+        }
+    }
+}
+
+impl Session {
+    fn has_gone(&self) -> Error {
+        self.gone.fire();
+        Error::new(ErrorKind::Unavailable, "there is no such session")
+    }
+}
+
+fn entry_of(request: &Request) -> QueueEntry {
+    QueueEntry {
+        name: request.holder().to_string(),
+        id: request.holder(),
+        mode: request.mode(),
+        revision: None,
+        metadata: EntryMetadata::read(&EntryMetadata::write(request)),
+    }
+}
+
+#[async_trait]
+impl SessionStore for Sessions {
+    type Session = Session;
+
+    const NAME: &'static str = "sessions";
+
+    const CAPABILITIES: Capabilities = Capabilities {
+        ttl: TtlRange { min: Duration::from_secs(1), step: Duration::from_secs(1), max: Ttl::MAX_DURATION },
+        lifetime: Lifetime::Session,
+        lateness: Duration::from_secs(1),
+        ..Memory::CAPABILITIES
+    };
+
+    async fn connect(_: &StoreUrl) -> Result<Self> {
+        Err(Error::invalid_config("the simulated store has no URL"))
+    }
+
+    async fn open(&self, ttl: Duration) -> Result<(Session, Duration)> {
+        let clock = self.link.clock.clone();
+        let open = move |server: &mut Server| {
+            server.sessions.insert(server.revision, StoredSession { ttl, ends: clock.now() + ttl, withdrawn_at: 0 });
+            server.revision
+        };
+        let id = self.write(open).await?;
+        Ok((Session { id, revision: AtomicI64::new(id), gone: Cancel::new() }, ttl))
+    }
+
+    async fn keep_alive(&self, session: &Session) -> Result<()> {
+        let clock = self.link.clock.clone();
+        let server = self.server.clone();
+        let id = session.id;
+        let keep =
+            move || locked(&server).sessions.get_mut(&id).map(|session| session.ends = clock.now() + session.ttl);
+        self.link.read(keep).await?.ok_or_else(|| session.has_gone())
+    }
+
+    async fn ended(&self, session: &Session) {
+        session.gone.fired().await;
+    }
+
+    async fn end(&self, session: &Session) -> Result<()> {
+        let id = session.id;
+        let end = move |server: &mut Server| {
+            server.sessions.remove(&id);
+            server.delete(|stored| stored.session == id);
+        };
+        self.write(end).await
+    }
+
+    async fn entries(&self, session: &Session) -> Result<Vec<QueueEntry>> {
+        let id = session.id;
+        let own = move |stored: &StoredEntry| (stored.session == id).then(|| stored.entry.clone());
+        self.read(move |server| server.entries.iter().filter_map(own).collect()).await
+    }
+
+    async fn enqueue(&self, session: &Session, request: &Request, _: bool) -> Result<(QueueEntry, Queue)> {
+        let key = request.key().clone();
+        let entry = entry_of(request);
+        self.add(session, move |server, id| (server.add(id, &key, entry.clone()), server.queue(&key))).await
+    }
+
+    async fn try_enqueue(&self, session: &Session, request: &Request, _: bool) -> Result<TryEnqueue> {
+        let key = request.key().clone();
+        let entry = entry_of(request);
+        let try_once = move |server: &mut Server, id| {
+            let queue = server.queue(&key);
+            let own = queue.entries.iter().find(|own| own.name == entry.name).and_then(|own| queue.standing_of(own));
+            match own.unwrap_or_else(|| queue.standing_of_next(entry.mode)) {
+                Standing::Holds => TryEnqueue::Holds(server.add(id, &key, entry.clone())),
+                Standing::Waits { .. } => TryEnqueue::Held(queue.info(&key)),
+                Standing::Disagrees(other) => TryEnqueue::Disagrees(other),
+            }
+        };
+        self.add(session, try_once).await
+    }
+
+    async fn queue(&self, _: &Session, key: &LockKey) -> Result<Queue> {
+        let key = key.clone();
+        self.read(move |server| server.queue(&key)).await
+    }
+
+    async fn watch(
+        &self,
+        _: &Session,
+        _: &LockKey,
+        _: &Queue,
+        entries: &[QueueEntry],
+    ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
+        let entries = entries.to_vec();
+        let signals = move |server: &Server| -> Option<Vec<_>> {
+            let stored = |entry: &QueueEntry| server.entries.iter().find(|stored| stored.entry == *entry);
+            entries.iter().map(|entry| Some(stored(entry)?.changed.clone())).collect()
+        };
+        let Some(signals) = self.read(signals).await? else { return Ok((async {}.boxed(), None)) };
+        let changes = signals.into_iter().map(|changed| async move { changed.fired().await }.boxed());
+        Ok((select_all(changes).map(drop).boxed(), None))
+    }
+
+    async fn delete(&self, session: &Session, entry: &QueueEntry) -> Result<bool> {
+        let id = session.id;
+        let revision = entry.revision;
+        self.write(move |server| server.delete(|stored| stored.session == id && stored.entry.revision == revision))
+            .await
+    }
+
+    async fn withdraw(&self, session: &Session, request: &Request) -> Result<()> {
+        let id = session.id;
+        let entry = entry_of(request);
+        let withdraw = move |server: &mut Server| {
+            server.refuse_requests_in_flight(id);
+            server.delete(|stored| stored.entry.name == entry.name && !stored.is_moved);
+        };
+        self.write(withdraw).await
+    }
+
+    async fn inspect(&self, _: Option<&Session>, key: &LockKey) -> Result<LockInfo> {
+        let key = key.clone();
+        self.read(move |server| server.queue(&key).info(&key)).await
+    }
+
+    async fn keys(&self, _: Option<&Session>, prefix: &str) -> Result<Vec<LockKey>> {
+        let keys: Vec<_> = self.read(|server| server.entries.iter().map(|stored| stored.key.clone()).collect()).await?;
+        Ok(keys.into_iter().filter(|key: &LockKey| key.as_str().starts_with(prefix)).collect())
+    }
+
+    async fn break_lock(&self, _: Option<&Session>, _: &LockKey, holder: &HolderId) -> Result<bool> {
+        let holder = holder.clone();
+        let remove = move |server: &mut Server| {
+            let owner = server.entries.iter().find(|stored| stored.entry.id == holder).map(|stored| stored.session);
+            owner.into_iter().for_each(|session| server.refuse_requests_in_flight(session));
+            server.delete(|stored| stored.entry.id == holder)
+        };
+        self.write(remove).await
+    }
+
+    fn can_move_entries(&self) -> bool {
+        true
+    }
+
+    async fn move_entry(&self, step: &EntryMove<'_, Session>) -> Result<bool> {
+        let entry = step.entry.clone();
+        let metadata = EntryMetadata::read(&step.value);
+        let is_parked = step.from.is_none();
+        let give = move |server: &mut Server, to| {
+            let Some(stored) = server.entries.iter_mut().find(|stored| stored.entry == entry) else { return false };
+            stored.entry.metadata.clone_from(&metadata);
+            stored.is_moved = true;
+            std::mem::take(&mut stored.changed).fire();
+            let from = std::mem::replace(&mut stored.session, to);
+            server.refuse_requests_in_flight(from);
+            server.sessions.retain(|id, _| !is_parked || *id != from);
+            true
+        };
+        self.add(step.to, give).await
+    }
+}
