@@ -163,6 +163,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.origin()
     }
 
+    fn parked_origin(&self) -> Option<String> {
+        self.0.parked_origin()
+    }
+
     fn expect_turn(&self, key: &LockKey, waiter: &HolderId, record: &Record) -> Option<Duration> {
         self.0.expect_turn(key, waiter, record)
     }
@@ -289,6 +293,10 @@ impl RecordStore for BehindProxy {
 
     fn origin(&self) -> Option<String> {
         self.store.origin()
+    }
+
+    fn parked_origin(&self) -> Option<String> {
+        self.store.parked_origin()
     }
 
     fn expect_turn(&self, key: &LockKey, waiter: &HolderId, record: &Record) -> Option<Duration> {

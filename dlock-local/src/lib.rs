@@ -10,6 +10,7 @@ mod filesystem;
 mod links;
 mod liveness;
 mod lock_owner;
+mod parked;
 mod rows;
 mod schema;
 mod store;

@@ -5,6 +5,7 @@ use crate::db_thread::DbThread;
 use crate::doorbell::{Doorbell, Hearing};
 use crate::error::{JobError, JobResult};
 use crate::liveness::{Liveness, LivenessFile};
+use crate::parked::Uptime;
 use crate::rows::{read_row, try_write, write, write_front, write_queue};
 use crate::schema;
 use async_trait::async_trait;
@@ -48,6 +49,7 @@ struct StoreInner {
     identity: (u64, u64),
     db: DbThread,
     liveness: LivenessFile,
+    uptime: Uptime,
     /// `None` if this process may not use sockets.
     doorbell: Option<Doorbell>,
     notifier: WaiterNotifier,
@@ -154,6 +156,7 @@ impl LocalStore {
             identity,
             db: DbThread::start(connection)?,
             liveness,
+            uptime: Uptime::of_this_process(),
             doorbell,
             notifier: WaiterNotifier::default(),
             clock: Clock::system(),
@@ -234,7 +237,9 @@ impl StoreInner {
             snapshot.record.last_token = last_removed;
         }
         self.extend_for_commands(&mut snapshot.record);
-        let now = ClockReading::of_this_machine(&self.clock).at;
+        let reading = ClockReading::of_this_machine(&self.clock);
+        snapshot.record.holders.iter_mut().for_each(|holder| self.uptime.convert(holder, &reading));
+        let now = reading.at;
         let in_front = snapshot.record.holders.len() + 1;
         for (index, (entry, end)) in snapshot.record.entries().enumerate() {
             // A reboot resets the clock to zero, so expiry times from before the reboot may appear to be far in the future.
@@ -313,6 +318,10 @@ impl RecordStore for LocalStore {
 
     fn origin(&self) -> Option<String> {
         Some(self.0.liveness.origin().to_owned())
+    }
+
+    fn parked_origin(&self) -> Option<String> {
+        Some(self.0.uptime.origin(&ClockReading::of_this_machine(&self.0.clock)))
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<i64>> {

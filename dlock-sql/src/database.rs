@@ -75,8 +75,6 @@ pub struct Statements {
     pub insert_many: String,
     /// Returns one row for each key in the argument, which is the same as that of `update_many`.
     pub read_many: String,
-    /// Returns the versions written by `update_many` or `insert_many`. Takes the same argument as `update_many`.
-    pub updated: String,
     /// Returns the locks whose keys begin with the argument. If no lock matches, returns one row in which the lock's columns are
     /// NULL.
     pub scan: String,

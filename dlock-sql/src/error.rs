@@ -89,8 +89,9 @@ fn classify_postgres(state: &str) -> (Problem, Effect) {
         // There was a deadlock or a serialization failure.
         "40001" | "40P01" => (Problem::Conflict, NotApplied),
         "25006" => (Problem::ReadOnly, NotApplied),
-        // The server is starting up, the statement waited too long for a row, or an idle session was closed.
-        "55P03" | "57P03" | "57P05" => (Problem::Busy, NotApplied),
+        // The server is starting up, the database accepts no connections, the statement waited too long for a row, or an idle session
+        // was closed.
+        "55000" | "55P03" | "57P03" | "57P05" => (Problem::Busy, NotApplied),
         // The server has run out of disk space, memory or connections.
         state if state.starts_with("53") => (Problem::Busy, NotApplied),
         // The server is shutting down, the statement was cancelled, or a pooler has lost its connection to the server.

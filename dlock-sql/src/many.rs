@@ -9,7 +9,7 @@ use dlock_core::record::{Change, RecordStore, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, LockKey, Moment, Result};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 pub(crate) async fn read<DB: SqlDatabase>(
     store: &SqlStore<DB>,
@@ -38,31 +38,41 @@ pub(crate) async fn swap<DB: SqlDatabase>(
     let sent = Clock::system().now();
     let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap_or(sent);
     let versions: Vec<i64> = changes.iter().map(|_| dlock_core::backend::random_id().cast_signed()).collect();
-    let mut written = HashSet::new();
-    let mut time = None;
+    let mut outcomes: Vec<_> = changes.iter().map(|_| SwapOutcome::Conflict(None)).collect();
+    let mut has_written = false;
+    let in_doubt = |error: dlock_core::Error| error.with_effect(Effect::Unknown);
     for (statement, is_new) in [(&sql.update_many, false), (&sql.insert_many, true)] {
-        let some = || changes.iter().zip(&versions).filter(|(change, _)| change.expected.is_none() == is_new);
-        let count = some().count() as u64;
-        if count == 0 {
+        let some: Vec<_> = (0..changes.len()).filter(|index| changes[*index].expected.is_none() == is_new).collect();
+        if some.is_empty() {
             continue;
         }
-        let rows = Value::from_iter(some().map(|(change, next)| row(change, *next))).to_string();
-        let in_doubt = |error: dlock_core::Error| error.with_effect(Effect::Unknown);
+        let rows = Value::from_iter(some.iter().map(|index| row(&changes[*index], versions[*index]))).to_string();
         let reply = store.write(statement, &[Arg::Text(&rows)], answer_by).await;
-        let reply = if written.is_empty() { reply? } else { reply.map_err(in_doubt)? };
-        time = time.or(reading(reply.number, sent));
-        if reply.affected < count {
-            let found = store.run(&sql.updated, &[Arg::Text(&rows)], answer_by).await.map_err(in_doubt)?;
-            written.extend(found.rows.iter().filter_map(|row| row.version));
-        } else {
-            written.extend(some().map(|(_, next)| *next));
+        let reply = if has_written { reply.map_err(in_doubt)? } else { reply? };
+        has_written |= reply.affected > 0;
+        let written = |index: usize| SwapOutcome::Written {
+            version: Some(versions[index]),
+            reading: reading(reply.number, sent),
+        };
+        if reply.affected >= some.len() as u64 {
+            some.into_iter().for_each(|index| outcomes[index] = written(index));
+            continue;
+        }
+        // The reply only counts the rows. A row that another client has written since then no longer shows whether it was among them.
+        let keys: Vec<_> = some.iter().map(|index| changes[*index].key.clone()).collect();
+        let present = read(store, &keys, answer_by).await.map_err(in_doubt)?;
+        let present: Vec<_> = some.into_iter().zip(present.into_iter().map(Result::ok)).collect();
+        let is_own = |index: usize, row: &Option<Snapshot<i64>>| {
+            row.as_ref().is_some_and(|row| row.version == Some(versions[index]))
+        };
+        let has_found_all = present.iter().filter(|(index, row)| is_own(*index, row)).count() as u64 == reply.affected;
+        for (index, row) in present {
+            let is_certain = |row: &Snapshot<i64>| has_found_all || row.version == changes[index].expected;
+            outcomes[index] =
+                if is_own(index, &row) { written(index) } else { SwapOutcome::Conflict(row.filter(is_certain)) };
         }
     }
-    let outcome = |version| match written.contains(&version) {
-        true => SwapOutcome::Written { version: Some(version), reading: time },
-        false => SwapOutcome::Conflict(None),
-    };
-    Ok(versions.iter().copied().map(outcome).collect())
+    Ok(outcomes)
 }
 
 fn row(change: &Change<i64>, next: i64) -> Value {

@@ -157,10 +157,6 @@ impl SqlDatabase for MySql {
                 "SELECT {MICROS} AS number, CAST(c.name AS BINARY) AS `key`, l.version, l.record, {READ_ONLY} AS read_only \
                  FROM {CHANGES} LEFT JOIN {table} l ON l.`key` = CAST(c.name AS BINARY)"
             ),
-            updated: format!(
-                "SELECT l.version FROM {CHANGES} STRAIGHT_JOIN {table} l \
-                 ON l.`key` = CAST(c.name AS BINARY) AND l.version = c.next"
-            ),
             // The join returns a row even if the table is empty, because the client always needs `read_only`. The range lets the server
             // use the primary key; UTF-8 has no byte FF.
             scan: format!(

@@ -178,9 +178,6 @@ impl SqlDatabase for Postgres {
                 "SELECT {MICROS}, convert_to(c.name, 'UTF8') AS key, l.version, l.record, {READ_ONLY} \
                  FROM {CHANGES} LEFT JOIN {table} l ON l.key = c.name COLLATE \"C\""
             ),
-            updated: format!(
-                "SELECT l.version FROM {CHANGES} JOIN {table} l ON l.key = c.name COLLATE \"C\" AND l.version = c.next"
-            ),
             // The join returns a row even if the table is empty, because the client always needs `read_only`.
             scan: format!(
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} \

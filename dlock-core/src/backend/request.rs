@@ -2,7 +2,7 @@
 
 use crate::moving::acquisition::Halfway;
 use crate::types::mutex::locked;
-use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockInfo, LockKey, Mode, Ttl};
+use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockInfo, LockKey, Mode, Moment, Ttl};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ pub struct Request {
     tokens: u32,
     /// Whether the caller requests many locks at the same time, so that a backend may wait a moment to combine the requests.
     pub(crate) is_bulk: bool,
+    /// When the lock ends, if the request parks a finished job. The TTL is that time rounded up (rule P3).
+    pub(crate) job_ends: Option<Moment>,
     cancel: Cancel,
     progress: Arc<Mutex<Progress>>,
 }
@@ -33,6 +35,8 @@ struct Progress {
     has_confirmation: bool,
     /// Whether a failed request may still reach the store.
     is_in_doubt: bool,
+    /// Whether the request was sent to adopt a parked lock.
+    is_adoption: bool,
     /// Earlier holder ids that an in-flight request may still refer to.
     old_ids: Vec<HolderId>,
     /// How often the store has reported the state of the lock.
@@ -53,6 +57,7 @@ impl Request {
             was_queued: false,
             has_confirmation: false,
             is_in_doubt: false,
+            is_adoption: false,
             old_ids: Vec::new(),
             reports: 0,
             halfway: None,
@@ -65,6 +70,7 @@ impl Request {
             op_timeout: Duration::from_secs(5),
             tokens: 1,
             is_bulk: false,
+            job_ends: None,
             cancel: Cancel::new(),
             progress: Arc::new(Mutex::new(progress)),
         }
@@ -268,6 +274,14 @@ impl Request {
     /// Whether the acquisition was ever in the store's queue.
     pub fn was_queued(&self) -> bool {
         locked(&self.progress).was_queued
+    }
+
+    pub(crate) fn begin_adoption(&self) {
+        locked(&self.progress).is_adoption = true;
+    }
+
+    pub(crate) fn is_adoption(&self) -> bool {
+        locked(&self.progress).is_adoption
     }
 
     pub(crate) fn is_in_doubt(&self) -> bool {

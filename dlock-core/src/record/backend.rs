@@ -113,6 +113,13 @@ impl<S: RecordStore> RecordBackend<S> {
         let Updated { mut snapshot, mut view, sent: refreshed, .. } = queued;
         let ttl = queue_ttl(request.ttl().get());
         let refresh_at = refreshed + ttl / 3;
+        let own_grant = updater.grants.expect(&id);
+        // The lease expires when the queue entry would have expired (rule E6). If the lease is about to end, the waiter must extend it
+        // before using the lock.
+        let lease_of = |holder: &Holder| {
+            Some(self.lease(request, holder, refreshed, ttl))
+                .filter(|lease| lease.deadline().at().since(updater.clock.now()) > ttl / 3)
+        };
         let lease = loop {
             let time_left = refresh_at.since(updater.clock.now());
             let Some(at_most) = time_to_next_read(&snapshot.record, &id, &view).filter(|_| !time_left.is_zero()) else {
@@ -129,13 +136,13 @@ impl<S: RecordStore> RecordBackend<S> {
                 () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => {}
                 _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => {}
             }
+            if let Some(holder) = own_grant.take() {
+                return Ok(lease_of(&holder));
+            }
             snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;
             view = updater.view(key, &snapshot)?;
             if let Some(holder) = snapshot.record.holder(&id) {
-                // The lease expires when the queue entry would have expired (rule E6). If the lease is about to end, the waiter
-                // must extend it before using the lock.
-                let lease = self.lease(request, holder, refreshed, ttl);
-                break Some(lease).filter(|lease| lease.deadline().at().since(updater.clock.now()) > ttl / 3);
+                break lease_of(holder);
             }
         };
         updater.cache(key, snapshot);
@@ -169,7 +176,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
-        let Updated { answer, snapshot, view, sent } =
+        let Updated { answer, snapshot, view, sent, .. } =
             self.request(request, AcquireKind::Try).await?.ok_or_else(crowded)?;
         Ok(match answer {
             AcquireOutcome::Granted(holder) => {
@@ -271,8 +278,9 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
         let answer_by = self.0.clock.now() + request.op_timeout();
         let ttl = request.ttl();
-        let prolong =
-            |record: &mut super::Record, view: &ExpiryView| record.prolong(&parked.holder, ttl.as_millis(), view);
+        let prolong = |record: &mut super::Record, view: &ExpiryView| {
+            record.prolong(&parked.holder, ttl.as_millis(), self.0.store.parked_origin(), view).is_some()
+        };
         Ok(self.0.update(request.key(), Purpose::Renew(ttl.get()), answer_by, prolong).await?.answer)
     }
 

@@ -1,7 +1,7 @@
 //! [`Bulk`]: combines the reads and the writes for many locks into a few requests.
 
-use super::renewal_batcher::{GATHER, Reply, reply_by, send};
-use super::{Change, RecordStore, Snapshot, SwapOutcome};
+use super::renewal_batcher::{GATHER, Outcome, Reply, reply_by, send};
+use super::{Change, RecordStore, Snapshot};
 use crate::types::mutex::locked;
 use crate::{Clock, Effect, LockKey, Moment, Result};
 use std::sync::{Arc, Mutex};
@@ -44,7 +44,7 @@ impl<S: RecordStore> Bulk<S> {
         reply_by(&self.0.clock, answer_by, snapshot).await.map_err(|error| error.with_effect(Effect::NotApplied))
     }
 
-    pub(super) async fn swap(&self, change: Change<S::Version>) -> Result<SwapOutcome<S::Version>> {
+    pub(super) async fn swap(&self, change: Change<S::Version>) -> Outcome<S::Version> {
         let answer_by = change.answer_by;
         let (reply, outcome) = oneshot::channel();
         self.add(|waiting| waiting.writes.push((change, reply)));

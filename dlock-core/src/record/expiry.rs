@@ -1,6 +1,7 @@
 //! [`ExpiryTracker`]: decides which entries of a record have expired.
 
 use super::{ClockReading, Holder, Snapshot, StoreClock, StoreNow, StoreTime};
+use crate::types::label;
 use crate::{HolderId, LockKey, Moment, drift, valid_until};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -91,8 +92,12 @@ impl ExpiryTracker {
             // An expiry time that is more than one TTL in the future can't have come from the store's clock.
             let is_other_clock =
                 end > store_now.latest + entry.ttl() + uncertainty || snapshot.other_clock.contains(&entry.id);
-            if is_other_clock || self.clock.jumped_within(entry.ttl() * 2, now) {
-                let list = match self.record_end(key, &entry.id, end, entry.ttl(), now) {
+            let leap = self.clock.leap_within(entry.ttl() * 2, now);
+            if is_other_clock || leap.is_some() {
+                // Nobody renews a finished job, so it ends at its time as the clock would show it without the jump (rule P3).
+                let is_job = !is_other_clock && entry.label.starts_with(label::FINISHED);
+                let has_ended = is_job && store_now.earliest > end + self.margin + leap.unwrap_or_default();
+                let list = match has_ended || self.record_end(key, &entry.id, end, entry.ttl(), now) {
                     true => &mut view.expired,
                     false => &mut view.alive,
                 };

@@ -80,15 +80,15 @@ impl<S: RecordStore> Lease for RecordLease<S> {
         let alone = Purpose::Release { is_still_wanted: self.is_for_several_tasks };
         let purpose = if self.is_bulk { Purpose::BulkRelease } else { alone };
         let remove = pin!(async {
-            let update = updater.update(&self.key, purpose, answer_by, |record, view| record.remove(id, view));
-            Ok(update.await?.answer)
+            let updated = updater.update(&self.key, purpose, answer_by, |record, view| record.remove(id, view)).await?;
+            // An earlier write of this call may have removed the lease (rule R4).
+            Ok(updated.answer || (updated.is_repeated && updater.clock.now() < self.deadline.at()))
         });
         self.state.release(&self.deadline, &updater.clock, remove).await
     }
 
     async fn park(&self, request: &Request) -> Result<Option<Parked>> {
-        // Without an origin, the entry outlives this process.
-        let parked = self.updater.transfer(&self.holder.entry.id, request, None).await?;
+        let parked = self.updater.transfer(&self.holder.entry.id, request, self.updater.store.parked_origin()).await?;
         Ok(parked.map(|(holder, _)| Parked::new(holder.entry.id, FencingToken(holder.token))))
     }
 }

@@ -51,7 +51,7 @@
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
 // - updater.rs, write_order.rs, joint_renewals.rs, renewal_batcher.rs, bulk.rs: read and write records, and retry after conflicts
-// - backend.rs, lease.rs: the `LockBackend` and its leases
+// - backend.rs, lease.rs, own_grants.rs: the `LockBackend` and its leases
 //
 // The files of the first four lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
 // checker in testing/model-check can run them with every possible order of events. What only it needs is hidden from the docs.
@@ -65,6 +65,7 @@ mod expiry;
 mod hand_over;
 mod joint_renewals;
 mod lease;
+mod own_grants;
 mod planner;
 mod polling;
 mod renewal_batcher;

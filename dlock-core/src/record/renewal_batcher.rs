@@ -14,7 +14,8 @@ const MAX_ENTRIES: usize = 16;
 /// How long a renewal waits for other renewals to join the batch.
 pub(super) const GATHER: Duration = Duration::from_millis(1);
 
-type Outcome<V> = Result<SwapOutcome<V>>;
+/// `None` if the change may have been written, and must be computed again from the present record (rule E10).
+pub(super) type Outcome<V> = Result<Option<SwapOutcome<V>>>;
 pub(super) type Reply<V> = oneshot::Sender<Outcome<V>>;
 type Waiting<V> = Arc<Mutex<Vec<(Change<V>, Reply<V>)>>>;
 
@@ -81,17 +82,20 @@ async fn send_waiting<S: RecordStore>(store: Arc<S>, clock: Clock, waiting: Wait
 }
 
 pub(super) async fn send<S: RecordStore>(store: &S, changes: Vec<Change<S::Version>>, replies: Vec<Reply<S::Version>>) {
+    let known = |outcome| Some(outcome).filter(|outcome| !matches!(outcome, SwapOutcome::Conflict(None)));
     let outcomes = match &*changes {
-        [change] => store.swap(change).await.map(|outcome| vec![outcome]),
-        changes => store.swap_many(changes).await,
+        [change] => store.swap(change).await.map(|outcome| vec![Some(outcome)]),
+        changes => store.swap_many(changes).await.map(|outcomes| outcomes.into_iter().map(known).collect()),
     };
     let outcomes = match outcomes {
         Ok(outcomes) => outcomes.into_iter().map(Ok).collect(),
-        // One change can make the whole batch fail. Return a conflict to each caller. The callers then retry their changes in
-        // separate requests.
+        // One change can make the whole batch fail. The callers then retry their changes in separate requests.
         Err(error) if changes.len() > 1 && !error.is_retryable() => {
             tracing::debug!(error = %error.chain(), "a batch of writes failed; sending each one alone");
-            changes.iter().map(|_| Ok(SwapOutcome::Conflict(None))).collect()
+            changes
+                .iter()
+                .map(|_| Ok((error.effect() == Effect::NotApplied).then_some(SwapOutcome::Conflict(None))))
+                .collect()
         }
         Err(error) => changes.iter().map(|_| Err(error.clone())).collect::<Vec<_>>(),
     };

@@ -71,6 +71,12 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Like [`origin`](Self::origin), for the entries of parked locks, which outlive this process. A store whose clock starts over, as
+    /// an uptime does, can name the present clock here, and convert the expiry time when it reads the entry.
+    fn parked_origin(&self) -> Option<String> {
+        None
+    }
+
     /// Reads the record of a key. The result must reflect every confirmed write. dlock stops waiting at `answer_by`, which may be
     /// [`Moment::MAX`].
     ///
@@ -129,6 +135,9 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     ///
     /// If another transaction has locked a record, return [`SwapOutcome::Conflict`] for it instead of delaying the other changes.
     /// dlock then retries the change to that record in a separate request.
+    ///
+    /// Return the present record with each conflict. In a batch, `Conflict(None)` means that the change may have been written, and
+    /// then replaced by another client's.
     ///
     /// # Errors
     /// Fails if the store rejects the request or does not reply. Some records may have been written anyway.

@@ -1,6 +1,6 @@
 //! [`StoreClock`]: estimates the time on the store's clock.
 
-use crate::{Clock, Moment};
+use crate::{Clock, Moment, Ttl};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
 
@@ -72,6 +72,8 @@ pub struct StoreNow {
 pub struct StoreClock {
     estimate: Option<Estimate>,
     jumped: Option<Moment>,
+    /// How far the recent jumps may have moved the clock forward, in total.
+    leap: Duration,
 }
 
 /// An estimate of the difference between the store's clock and the local clock, in microseconds. The true difference lies between
@@ -127,7 +129,9 @@ impl StoreClock {
             Some(known) if known.low <= high && low <= known.high => {
                 Estimate { low: known.low.max(low), high: known.high.min(high), unix, at: known.at }
             }
-            Some(_) => {
+            Some(known) => {
+                let earlier = self.leap_within(Ttl::MAX_DURATION * 2, reading.received).unwrap_or_default();
+                self.leap = earlier + store_time(high - known.low).since(StoreTime(0));
                 self.jumped = Some(reading.received);
                 new
             }
@@ -146,6 +150,11 @@ impl StoreClock {
     /// Whether the store's clock has jumped recently, that is, less than `within` ago.
     pub fn jumped_within(&self, within: Duration, now: Moment) -> bool {
         self.jumped.is_some_and(|jump| now.since(jump) < within)
+    }
+
+    /// If the clock has jumped recently, returns how far it may have moved forward.
+    pub(super) fn leap_within(&self, within: Duration, now: Moment) -> Option<Duration> {
+        self.jumped_within(within, now).then_some(self.leap)
     }
 }
 

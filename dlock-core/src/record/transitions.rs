@@ -109,9 +109,9 @@ impl Record {
     }
 
     /// Gives an exclusive lock from the holder `from` to a new entry, with a new token (rule P1). If that entry already holds the lock,
-    /// renews it. `None` if neither holds the lock.
+    /// renews it with the TTL of `to`. `None` if neither holds the lock.
     pub(super) fn transfer(&mut self, from: &HolderId, to: Entry, view: &ExpiryView) -> Option<Holder> {
-        if let Some(holder) = self.renew(&to.id, view) {
+        if let Some(holder) = self.prolong(&to.id, to.ttl_ms, to.origin.clone(), view) {
             return Some(holder);
         }
         self.holders.pop_if(|holder| holder.entry.id == *from && holder.entry.mode == Mode::Exclusive)?;
@@ -119,11 +119,19 @@ impl Record {
         Some(self.grant(to, expires, view))
     }
 
-    /// Renews a lease with another TTL. Returns whether the record has the lease.
-    pub(super) fn prolong(&mut self, id: &HolderId, ttl_ms: u64, view: &ExpiryView) -> bool {
+    /// Renews a lease with another TTL and origin. `None` if the record has no such holder.
+    pub(super) fn prolong(
+        &mut self,
+        id: &HolderId,
+        ttl_ms: u64,
+        origin: Option<String>,
+        view: &ExpiryView,
+    ) -> Option<Holder> {
         self.expire_and_grant(view);
-        self.holders.iter_mut().filter(|holder| holder.entry.id == *id).for_each(|holder| holder.entry.ttl_ms = ttl_ms);
-        self.renew(id, view).is_some()
+        let entry = &mut self.holders.iter_mut().find(|holder| holder.entry.id == *id)?.entry;
+        entry.ttl_ms = ttl_ms;
+        entry.origin = origin;
+        self.renew(id, view)
     }
 
     /// Renews those of the leases that the record still has.

@@ -2,6 +2,7 @@
 
 use super::bulk::Bulk;
 use super::joint_renewals::JointRenewals;
+use super::own_grants::OwnGrants;
 use super::renewal_batcher::RenewalBatcher;
 use super::write_order::{Write, WriteOrder};
 use super::{
@@ -24,6 +25,7 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) store: Arc<S>,
     pub(super) clock: Clock,
     pub(super) notifier: WaiterNotifier,
+    pub(super) grants: OwnGrants,
     renewals: RenewalBatcher<S>,
     bulk: Bulk<S>,
     /// The result of a renewal is the record afterwards, and [`Updated::sent`].
@@ -99,6 +101,8 @@ pub(super) struct Updated<T, V> {
     pub(super) view: ExpiryView,
     /// The local time from which the lease counts: just before the client computed the expiry time and sent the request.
     pub(super) sent: Moment,
+    /// Whether an earlier write of this update may have succeeded.
+    pub(super) is_repeated: bool,
 }
 
 impl<S: RecordStore> RecordUpdater<S> {
@@ -107,6 +111,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         let store = Arc::new(store);
         Self {
             notifier: store.notifier(),
+            grants: OwnGrants::default(),
             renewals: RenewalBatcher::new(store.clone(), clock.clone()),
             bulk: Bulk::new(store.clone(), clock.clone()),
             joint: JointRenewals::new(),
@@ -162,7 +167,11 @@ impl<S: RecordStore> RecordUpdater<S> {
     ) -> Result<Option<(Holder, Moment)>> {
         let entry = Entry::of(request, origin);
         let answer_by = self.clock.now() + request.op_timeout();
-        let transfer = |record: &mut Record, view: &ExpiryView| record.transfer(from, entry.clone(), view);
+        let transfer = |record: &mut Record, view: &ExpiryView| {
+            // Nobody renews a finished job, so it needs no shortest TTL (rule P3).
+            let left = request.job_ends.and_then(|end| u64::try_from(end.since(self.clock.now()).as_millis() + 1).ok());
+            record.transfer(from, Entry { ttl_ms: left.unwrap_or(entry.ttl_ms), ..entry.clone() }, view)
+        };
         let updated = self.update(request.key(), Purpose::Acquire(entry.ttl()), answer_by, transfer).await?;
         Ok(updated.answer.map(|holder| (holder, updated.sent)))
     }
@@ -174,6 +183,23 @@ impl<S: RecordStore> RecordUpdater<S> {
         purpose: Purpose,
         last_try: Moment,
         answer_by: Moment,
+        transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
+    ) -> Result<Option<Updated<T, S::Version>>> {
+        let mut is_repeated = false;
+        match self.attempts(key, purpose, [last_try, answer_by], &mut is_repeated, transition).await {
+            Ok(Some(updated)) => Ok(Some(Updated { is_repeated, ..updated })),
+            failed if is_repeated => Err(failed.err().unwrap_or_else(crowded).with_effect(Effect::Unknown)),
+            failed => failed,
+        }
+    }
+
+    /// Sets `is_repeated` after a write that may have succeeded.
+    async fn attempts<T>(
+        self: &Arc<Self>,
+        key: &LockKey,
+        purpose: Purpose,
+        [last_try, answer_by]: [Moment; 2],
+        is_repeated: &mut bool,
         mut transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
     ) -> Result<Option<Updated<T, S::Version>>> {
         let mut write = self.begin_write(key, purpose, answer_by).await;
@@ -211,7 +237,7 @@ impl<S: RecordStore> RecordUpdater<S> {
                 UpdatePlan::Read => continue,
                 UpdatePlan::Answer(answer) => {
                     self.cache(key, snapshot.clone());
-                    return Ok(Some(Updated { answer, snapshot, view, sent }));
+                    return Ok(Some(Updated { answer, snapshot, view, sent, is_repeated: false }));
                 }
                 UpdatePlan::Write { next, granted, answer } => (next, granted, answer),
             };
@@ -225,7 +251,7 @@ impl<S: RecordStore> RecordUpdater<S> {
                 may_hand_over.then(|| HandOver::between(&snapshot.record, &change.next, &view)).flatten()
             {
                 match Box::pin(self.hand_over(&change, &front)).await? {
-                    Some(snapshot) => return Ok(Some(Updated { answer, snapshot, view, sent })),
+                    Some(snapshot) => return Ok(Some(Updated { answer, snapshot, view, sent, is_repeated: false })),
                     None => conflicts += 1,
                 }
                 continue;
@@ -235,8 +261,13 @@ impl<S: RecordStore> RecordUpdater<S> {
             } else if is_bulk && change.granted.is_empty() {
                 Box::pin(self.bulk.swap(change.clone())).await
             } else {
-                self.store.swap(&change).await
+                self.store.swap(&change).await.map(Some)
             };
+            *is_repeated |= matches!(outcome, Ok(None));
+            let outcome = outcome.map(|outcome| outcome.unwrap_or(SwapOutcome::Conflict(None)));
+            if matches!(outcome, Ok(SwapOutcome::Written { .. })) {
+                self.grants.confirm(&change.granted, &change.next);
+            }
             if !matches!(outcome, Ok(SwapOutcome::Conflict(_) | SwapOutcome::Throttled(_))) {
                 // Notify the waiters even after an error, because the record may have been written.
                 change.granted.iter().for_each(|waiter| self.notifier.notify(waiter));
@@ -252,7 +283,7 @@ impl<S: RecordStore> RecordUpdater<S> {
                     let sent = sent - lag.map_or(Duration::ZERO, |exact| exact.at.since(view.now.latest));
                     let snapshot = Snapshot { record: change.next, version, reading: None, ..snapshot };
                     self.cache(key, snapshot.clone());
-                    return Ok(Some(Updated { answer, snapshot, view, sent }));
+                    return Ok(Some(Updated { answer, snapshot, view, sent, is_repeated: false }));
                 }
                 SwapOutcome::Conflict(present) => {
                     refused = was_read.then_some(change.expected);
@@ -316,6 +347,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         front: &HandOver,
     ) -> Result<Option<Snapshot<S::Version>>> {
         let written = self.store.hand_over(change, front).await;
+        written.iter().flatten().for_each(|snapshot| self.grants.confirm(&change.granted, &snapshot.record));
         // Notify the waiter even after an error, because the record may have been written.
         change.granted.iter().filter(|_| !matches!(written, Ok(None))).for_each(|waiter| self.notifier.notify(waiter));
         Ok(written?.inspect(|snapshot| {

@@ -4,6 +4,7 @@ pub(crate) mod error;
 pub(crate) mod holder_id;
 pub(crate) mod info;
 pub(crate) mod key;
+pub(crate) mod label;
 pub(crate) mod mode;
 pub(crate) mod mutex;
 pub(crate) mod ttl;

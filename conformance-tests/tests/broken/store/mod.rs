@@ -406,6 +406,10 @@ impl RecordStore for Store {
         128
     }
 
+    fn parked_origin(&self) -> Option<String> {
+        None
+    }
+
     fn origin(&self) -> Option<String> {
         None
     }
