@@ -64,6 +64,11 @@ impl Acquire {
     pub fn last_seen(&self) -> Option<LockInfo> {
         self.queue.get()?.last_seen()
     }
+
+    /// Whether the store has confirmed a queue entry for this call.
+    pub(crate) fn was_queued(&self) -> bool {
+        self.queue.get().is_some_and(|queue| queue.was_queued())
+    }
 }
 
 impl Future for Acquire {

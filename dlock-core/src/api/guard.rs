@@ -1,9 +1,9 @@
 //! [`LockGuard`] holds a lock, and [`Held`] shows whether it is still held.
 
 use crate::client::call::Call;
-use crate::client::queue::{Claim, HoldRef};
+use crate::client::claim::{Claim, HoldRef};
 use crate::client::runtime::ClientRuntime;
-use crate::{Clock, Error, FencingToken, HolderId, Lease, Lifetime, LockKey, LostCause, Mode, Moment, Release, Result};
+use crate::{Clock, Error, FencingToken, HolderId, Lease, Lifetime, LockKey, LostCause, Mode, Moment, Result};
 use std::fmt;
 use std::ops::Deref;
 use std::pin::Pin;
@@ -57,7 +57,7 @@ impl LockGuard {
 
     pub(crate) fn start_at_least(&self, at_least: Option<Duration>) {
         if let Some(least) = at_least {
-            self.held.0.keep_until(self.clock().now() + least);
+            self.held.0.hold.keep_until(self.clock().now() + least);
         }
     }
 
@@ -88,30 +88,26 @@ impl LockGuard {
     /// - [`LeaseLost`](crate::ErrorKind::LeaseLost): the lock was lost before this call, so another client may have held it in
     ///   the meantime.
     /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store did not reply within `op_timeout`. The client retries the
-    ///   release in the background.
+    ///   release in the background. With `at_least`, the error means that the store has not kept the lock.
     pub fn release(mut self) -> ReleaseLock {
-        let (lost, unused) = self.claim.release();
-        if lost.is_none() && unused.is_none() {
+        let (lost, ending) = self.claim.end(None);
+        if lost.is_none() && ending.is_none() {
             return ReleaseLock(None);
         }
         let queue = self.held.0.queue.clone();
-        let goes_back = unused.is_some();
+        // A session keeps its leases alive, so the release must run even if the caller never polls it. So must the parking of a
+        // finished job. Any other lease expires.
+        let must_run = ending.as_ref().is_some_and(|ending| ending.is_parking() || queue.lifetime == Lifetime::Session);
         let release = async move {
-            let released = match &unused {
-                Some(ending) => queue.store.end(ending).await.and_then(|release| match release {
-                    Release::Released => Ok(()),
-                    Release::AlreadyLost => Err(ending.granted.lease.deadline().error()),
-                }),
+            let released = match ending {
+                Some(ending) => ending.carry_out(queue.store.clone()).await.map(drop),
                 None => Ok(()),
             };
             let released = lost.map_or(released, |cause| Err(Error::lost(cause)));
             released.map_err(|error| queue.store.in_context(error, "release", &queue.settings.key))
         };
-        let queue = &self.held.0.queue;
-        let call = queue.store.calls.call(release).begin();
-        // A session keeps its leases alive, so the release must run even if the caller never polls it. Without a session, the lease
-        // expires.
-        ReleaseLock(Some(if goes_back && queue.lifetime == Lifetime::Session { call.spawn() } else { call }))
+        let call = self.held.0.queue.store.calls.call(release).begin();
+        ReleaseLock(Some(if must_run { call.spawn() } else { call }))
     }
 }
 
@@ -271,7 +267,7 @@ impl Held {
     /// Lets the release free the lock at once, despite [`at_least`](crate::Lock::at_least). Call it if the job has failed, so that
     /// another machine tries.
     pub fn cancel_at_least(&self) {
-        self.0.keep_until(Moment::MIN);
+        self.0.hold.keep_until(Moment::MIN);
     }
 
     /// How much longer the lock stays held if no further renewal succeeds. Zero once the lock is lost.

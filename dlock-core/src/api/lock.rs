@@ -3,6 +3,7 @@
 use super::acquire::{self, Acquire, TryAcquire};
 use super::guard::{Held, LockGuard};
 use super::options::LockOptions;
+use crate::types::label;
 use crate::{Error, ErrorKind, LostCause, Mode, Result};
 use futures_util::FutureExt;
 use std::num::NonZeroU32;
@@ -81,11 +82,12 @@ impl Lock {
     }
 
     /// Sets the human-readable label that `inspect` shows for the lock. The default is the client's label. Labels longer than
-    /// [`Request::MAX_LABEL_BYTES`](crate::Request::MAX_LABEL_BYTES) are truncated.
+    /// [`Request::MAX_LABEL_BYTES`](crate::Request::MAX_LABEL_BYTES) are truncated. dlock marks holders with `[finished]`, `[ticket]`
+    /// and `[scope …]`, so it puts a backslash in front of such words in your label.
     ///
     /// Tasks of one client that wait for the same lock share one entry in the store, which has the label of the first task.
     pub fn label(mut self, label: impl Into<String>) -> Self {
-        self.0.label = Some(label.into().into());
+        self.0.label = Some(label::escape(label.into()).into());
         self
     }
 
@@ -162,11 +164,14 @@ impl Lock {
     /// Keeps the lock for at least this long after it was acquired, even if it is released earlier. Machines whose timers differ by less
     /// than that then run a short job only once.
     ///
-    /// The store keeps the lock, so the process may exit after the release. If the process dies before, the lock ends after its TTL. A
-    /// job that has failed can call [`Held::cancel_at_least`].
+    /// The store keeps the lock, so the process may exit after the release, or after [`close`](crate::Locks::close). If the process dies
+    /// before, the lock ends after its TTL. A job that is dropped halfway also counts as finished. A job that has failed can call
+    /// [`Held::cancel_at_least`].
     ///
-    /// The lock must be exclusive, and the time at most a day. The store rounds the remaining time up as it does a TTL, and frees the
-    /// lock as late as that of a crashed holder. ZooKeeper answers [`Unsupported`](ErrorKind::Unsupported).
+    /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning, and `release`
+    /// fails. [`run`](Lock::run) still returns the job's output.
+    ///
+    /// The lock must be exclusive, and the time at most a day. ZooKeeper answers [`Unsupported`](ErrorKind::Unsupported).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -277,7 +282,8 @@ impl Lock {
     ///
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](ErrorKind::LeaseLost) if the lock was lost before `body`
-    /// finished. After a `LeaseLost` error, `body` may have done only part of its work.
+    /// finished. After a `LeaseLost` error, `body` may have done only part of its work. A lease that expires after the end of
+    /// `body` is no loss.
     pub fn run<F, Fut, T>(&self, body: F) -> impl Future<Output = Result<T>> + use<F, Fut, T>
     where
         F: FnOnce(Held) -> Fut,

@@ -7,6 +7,7 @@ use crate::client::call::public_call;
 use crate::client::lazy::LazyBackend;
 use crate::client::runtime::ClientRuntime;
 use crate::client::settings::Settings;
+use crate::types::label;
 use crate::{Capabilities, Clock, Error, ErrorKind, HolderId, LockBackend, LockInfo, Result, Ttl};
 use futures_core::stream::BoxStream;
 use std::sync::Arc;
@@ -71,7 +72,7 @@ impl Locks {
         let settings = Settings {
             ttl: Ttl::DEFAULT.get(),
             op_timeout: LocksBuilder::OP_TIMEOUT,
-            label: default_label().into(),
+            label: label::escape(default_label()).into(),
             prefix: String::new(),
             outage: None,
             local_window: LocksBuilder::LOCAL_WINDOW,
@@ -192,12 +193,12 @@ impl Locks {
         }))
     }
 
-    /// Closes the client, including its connections and sessions. Held locks are released, and waiting calls fail with
-    /// [`ErrorKind::Closed`].
+    /// Closes the client, including its connections and sessions. Held locks end as if their guards were released, so the store keeps
+    /// those with [`at_least`](Lock::at_least). Waiting calls fail with [`ErrorKind::Closed`].
     ///
     /// Call `close` after your tasks have finished, because tasks that are still running lose their locks.
     ///
-    /// `close` waits up to `op_timeout` for calls in flight.
+    /// `close` waits up to `op_timeout` for calls in flight. In an outage, it tries to keep a lock with `at_least` until the lease ends.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -214,7 +215,7 @@ impl Locks {
     /// Cancel-safe: a call that has started is completed in the background.
     ///
     /// # Errors
-    /// Fails if a lock could not be released or a session could not be closed. The affected locks become free when their TTL
+    /// Fails if a lock could not be released or kept, or if a session could not be closed. The affected locks become free when their TTL
     /// expires.
     pub fn close(&self) -> Close {
         Close(self.0.close())
@@ -282,7 +283,7 @@ impl LocksBuilder {
     /// Sets the human-readable label that `inspect` shows for this client's locks. The default consists of the host name, process
     /// id and program name.
     pub fn label(mut self, label: impl Into<String>) -> Self {
-        self.settings.label = label.into().into();
+        self.settings.label = label::escape(label.into()).into();
         self
     }
 

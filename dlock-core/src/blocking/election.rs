@@ -2,7 +2,8 @@
 
 use super::{Items, LockGuard, Locks, block_on};
 use crate::client::runtime::ClientRuntime;
-use crate::{ErrorKind, Held, Leader, Result};
+use crate::pieces::election::log_resignation;
+use crate::{Held, Leader, Result};
 use std::fmt;
 use std::ops::Deref;
 use std::time::Duration;
@@ -57,9 +58,11 @@ impl Election {
     pub fn run<T>(&self, address: impl Into<String>, mut body: impl FnMut(Held) -> T) -> Result<T> {
         let address = address.into();
         loop {
-            match self.campaign(&address)?.0.run(&mut body) {
-                Err(error) if error.kind() == ErrorKind::LeaseLost => {}
-                ended => return ended,
+            let term = self.campaign(&address)?;
+            let output = body(term.held());
+            if term.is_valid() {
+                log_resignation(term.resign());
+                return Ok(output);
             }
         }
     }

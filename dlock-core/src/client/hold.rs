@@ -2,8 +2,8 @@
 
 use crate::types::mutex::locked;
 use crate::{Deadline, FencingToken, LostCause, Moment};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -19,6 +19,10 @@ pub(crate) struct Hold {
     state: Mutex<HoldState>,
     /// Set when the queue has seen that the hold is over. It only wakes the tasks that wait for that.
     pub(crate) ended: Ended,
+    /// The end of `at_least`.
+    kept_until: AtomicU64,
+    /// The label of the task, unless it is the client's label.
+    pub(super) label: OnceLock<Arc<str>>,
 }
 
 /// A flag that tasks can wait for. Most holds end unwatched, and `SetOnce` would lock a mutex for each of them.
@@ -86,7 +90,18 @@ impl Hold {
         now: Moment,
     ) -> Self {
         let state = Mutex::new(HoldState::Offered { until: now + LONGEST_HAND_OVER });
-        Self { lease, token, deadline, margin, state, ended: Ended::default() }
+        let (ended, kept_until, label) = Default::default();
+        Self { lease, token, deadline, margin, state, ended, kept_until, label }
+    }
+
+    /// Sets the end of `at_least`.
+    pub(crate) fn keep_until(&self, end: Moment) {
+        self.kept_until.store(end.as_nanos(), Ordering::Release);
+    }
+
+    /// The end of `at_least`, unless it has passed.
+    pub(crate) fn kept_beyond(&self, now: Moment) -> Option<Moment> {
+        Some(Moment::from_nanos(self.kept_until.load(Ordering::Acquire))).filter(|until| now < *until)
     }
 
     /// The state at the moment `now`. The answer is remembered, so that a late renewal can't revive a lost lock (rule V3).

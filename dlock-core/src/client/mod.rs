@@ -4,30 +4,37 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `claim` | owns a task's hold, and ends it |
 //! | `queue` | runs the machine of one lock, and gives tasks their holds |
 //! | `acquisition` | waits in the store's queue for one lease |
-//! | `parking` | leaves locks in the store without a holder, and takes them over |
+//! | `ending` | releases or parks a lease whose hold is over |
+//! | `parking` | takes over, prolongs and frees parked locks |
+//! | `waits` | what the scopes of a client share |
 //! | `store`, `admission`, `lazy` | requests to the backend |
 //! | `machine`, `hold` | the rules, without I/O |
 //! | `history`, `metrics` | how long locks are usually held, and what the client reports |
-//! | `call`, `young`, `runtime` | where requests run |
+//! | `call`, `young`, `watchdog`, `runtime` | where requests run |
 
 mod acquisition;
 mod admission;
 pub(crate) mod call;
+pub(crate) mod claim;
+mod ending;
 mod history;
 pub(crate) mod hold;
 pub(crate) mod lazy;
 pub(crate) mod machine;
 pub(crate) mod metrics;
-pub(crate) mod parking;
+mod parking;
 pub(crate) mod queue;
 pub(crate) mod runtime;
 pub(crate) mod settings;
 pub(crate) mod store;
+pub(crate) mod waits;
+pub(crate) mod watchdog;
 mod young;
 
-use crate::{Capabilities, Error, LockBackend, LockInfo, LockKey, Result};
+use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result};
 use call::{Call, Calls};
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
@@ -40,9 +47,11 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use store::Store;
 use tokio_util::task::TaskTracker;
+use waits::Waits;
 
 pub(crate) struct Client {
     pub(crate) store: Arc<Store>,
+    pub(crate) waits: Waits,
     queues: Arc<Queues>,
     /// The backend again, if it connects at its first use.
     lazy: Option<LazyBackend>,
@@ -58,7 +67,7 @@ impl Client {
         settings: Settings,
     ) -> Self {
         let store = Arc::new(Store::new(backend, runtime, settings));
-        Self { store, queues: Arc::default(), lazy, capabilities: OnceLock::new() }
+        Self { store, waits: Waits::new(), queues: Arc::default(), lazy, capabilities: OnceLock::new() }
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -140,18 +149,22 @@ impl Client {
         calls.call(async move {
             store.mark_closed();
             let store = &store;
-            let leases = queues.all().into_iter().flat_map(|queue| {
-                let key = queue.settings.key.clone();
-                queue.close().into_iter().map(move |granted| (key.clone(), granted))
-            });
-            let releases: Vec<_> = leases.collect();
-            let releases = releases.iter().map(|(key, granted)| async move {
-                store.release(granted).await.map_err(|error| store.in_context(error, "release", key))
-            });
-            let failed = join_all(releases).await.into_iter().find_map(Result::err);
+            let mut endings = Vec::new();
+            for queue in queues.all() {
+                for ending in queue.close().iter().filter_map(|hold| claim::end_hold(&queue, hold, None).1) {
+                    let key = queue.settings.key.clone();
+                    let ended = ending.carry_out(store.clone());
+                    endings.push(async move { ended.await.map_err(|error| store.in_context(error, "release", &key)) });
+                }
+            }
+            // The guard of a lost lock reports that itself.
+            let mut errors = join_all(endings).await.into_iter().filter_map(Result::err);
+            let failed = errors.find(|error| error.kind() != ErrorKind::LeaseLost);
             if store.runtime().check().is_err() {
                 return failed.map_or(Ok(()), Err);
             }
+            store.finished_jobs.close();
+            store.finished_jobs.wait().await;
             // If a call is still running after `op_timeout`, leave its entry in the store to expire.
             store.calls.tracker.close();
             store.clock.timeout_at(store.clock.now() + store.settings.op_timeout, store.calls.tracker.wait()).await;

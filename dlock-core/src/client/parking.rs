@@ -2,61 +2,15 @@
 
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::{Error, Lease, LockKey, Moment, Release, Request, Result, Ttl};
+use crate::{ErrorKind, Lease, LockKey, Request, Result, Ttl, backoff};
 use std::sync::Arc;
 use std::time::Duration;
-
-/// A lease that no task uses any more.
-pub(crate) struct Ending {
-    pub(crate) granted: Granted,
-    /// The request to park the lease. Without one, the lease is released.
-    pub(crate) parking: Option<Box<Request>>,
-}
 
 impl Store {
     /// The shortest TTL of this store that is at least `time`.
     pub(crate) fn parking_time(&self, time: Duration) -> Ttl {
         let range = self.backend.capabilities().ttl;
         Ttl::new(time.max(range.min).max(Ttl::MIN.get())).unwrap_or(Ttl::MAX).rounded_up_to(range.step)
-    }
-
-    /// Releases or parks a lease. If the store does not reply within `op_timeout`, the call continues in the background.
-    pub(crate) async fn end(self: &Arc<Self>, ending: &Ending) -> Result<Release> {
-        let Some(request) = &ending.parking else { return self.release(&ending.granted).await };
-        let parked = Box::pin(self.park(&ending.granted, request, false)).await?;
-        Ok(if parked.is_some() { Release::Released } else { Release::AlreadyLost })
-    }
-
-    /// Parks a lease. After an error, the client tries again in the background, and then frees the lock if `needs_result`.
-    pub(crate) async fn park(
-        self: &Arc<Self>,
-        granted: &Granted,
-        request: &Request,
-        needs_result: bool,
-    ) -> Result<Option<Parked>> {
-        self.runtime().check()?;
-        let parked = self.park_until(granted, request, self.clock.now() + request.op_timeout()).await;
-        if parked.as_ref().is_err_and(Error::is_retryable) {
-            let store = self.clone();
-            let granted = granted.clone();
-            let request = request.clone();
-            self.calls.in_background(async move {
-                let parked = store.park_until(&granted, &request, granted.lease.deadline().at()).await;
-                match parked {
-                    Ok(Some(parked)) if needs_result => store.free(request.key(), &parked).await,
-                    Ok(Some(_)) => Ok(()),
-                    Ok(None) | Err(_) => store.release(&granted).await.map(drop),
-                }
-            });
-        } else if !matches!(parked, Ok(Some(_))) {
-            // The release reports nothing new, but it frees a lock that could not be parked.
-            let _ = self.release(granted).await;
-        }
-        parked
-    }
-
-    async fn park_until(&self, granted: &Granted, request: &Request, until: Moment) -> Result<Option<Parked>> {
-        self.retry_until(until, || granted.lease.park(request)).await
     }
 
     /// Repeats the request until the store replies.
@@ -75,12 +29,44 @@ impl Store {
         self.retry_until(self.clock.now() + request.op_timeout(), || self.backend.prolong(&request, parked)).await
     }
 
-    /// Frees a parked lock whose name nobody has received.
-    pub(crate) async fn free(self: &Arc<Self>, key: &LockKey, parked: &Parked) -> Result<()> {
-        let request = self.request(key, self.settings.ttl);
-        match self.adopt(&request, parked).await? {
-            Some(lease) => self.release(&Granted::new(lease, &request)).await.map(drop),
-            None => Ok(()),
+    /// Frees a lock that `request` may have parked, although its caller has got an error.
+    pub(super) fn undo_parking(self: &Arc<Self>, granted: Granted, request: Request) {
+        let store = self.clone();
+        let time = request.ttl().get();
+        // If the repeated request parks the lock and the process then exits, the lock ends as after a crash.
+        let request = request.with_ttl(self.parking_time(time.min(granted.lease.ttl())));
+        self.runtime().spawn(self.calls.tracker.track_future(async move {
+            let _ = store.release(&granted).await;
+            let undo = || async {
+                match granted.lease.park(&request).await? {
+                    Some(parked) => store.backend.break_lock(request.key(), &parked.holder).await.map(drop),
+                    None => Ok(()),
+                }
+            };
+            store.persist(request.key(), time, undo).await;
+        }));
+    }
+
+    /// Frees a lock that is parked for `time`, but whose ticket nobody has received.
+    pub(crate) fn free(self: &Arc<Self>, key: LockKey, parked: Parked, time: Duration) {
+        let store = self.clone();
+        self.runtime().spawn(self.calls.tracker.track_future(async move {
+            store.persist(&key, time, || store.backend.break_lock(&key, &parked.holder)).await;
+        }));
+    }
+
+    /// Repeats a request after every kind of error, until the time of a parked lock is over (rule P4).
+    async fn persist<T, F: Future<Output = Result<T>>>(&self, key: &LockKey, time: Duration, request: impl Fn() -> F) {
+        let last = self.clock.now() + self.backend.capabilities().expires_within(time);
+        for (attempt, pause) in backoff().enumerate() {
+            let Err(error) = request().await else { return };
+            if attempt == 0 {
+                tracing::warn!(%key, error = %error.chain(), "a ticket that nobody has received may hold the lock; if this process ends first, break the lock");
+            }
+            if error.kind() == ErrorKind::Closed || self.clock.now() >= last {
+                return;
+            }
+            self.clock.sleep(pause).await;
         }
     }
 

@@ -1,11 +1,11 @@
 //! [`Queue`]: runs the [`Machine`] of one lock. It reads the clock, sets the timer, and carries out the machine's actions.
 
 use super::acquisition::Acquisition;
+use super::claim::Claim;
 use super::history::Kind;
 use super::hold::{Hold, LeaseId};
 use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, TaskId, Wanted};
 use super::metrics::ClientMetrics;
-use super::parking::Ending;
 use super::runtime::{runtime_is_gone, runtime_is_stalled};
 use super::store::{Granted, Store, closed};
 use super::young::{Runner, YOUTH, YoungRequest};
@@ -14,14 +14,13 @@ use crate::time::timers::Timer;
 use crate::types::FastMap;
 use crate::types::mutex::locked;
 use crate::{
-    Attempt, Clock, Error, ErrorKind, HolderInfo, Lifetime, LockInfo, LockKey, LostCause, Mode, Moment, Request,
-    Result, Ttl,
+    Attempt, Clock, Error, ErrorKind, Lifetime, LockInfo, LockKey, LostCause, Mode, Moment, Request, Result, Ttl,
 };
 use futures_util::FutureExt;
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
@@ -71,6 +70,7 @@ pub(crate) struct Queue {
     state: Mutex<State>,
     /// One permit for each of the client's entries in the store's queue for this key.
     entries: Arc<Semaphore>,
+    was_queued: AtomicBool,
     queues: Arc<Queues>,
 }
 
@@ -79,7 +79,7 @@ struct State {
     timer: Option<Timer>,
 }
 
-type Reply = oneshot::Sender<Result<Claim>>;
+pub(super) type Reply = oneshot::Sender<Result<Claim>>;
 
 impl Queues {
     pub(super) fn get(self: &Arc<Self>, store: &Arc<Store>, settings: QueueSettings, lifetime: Lifetime) -> Arc<Queue> {
@@ -104,6 +104,7 @@ impl Queues {
             kind: Kind::of(&settings.key, settings.group),
             state: Mutex::new(State { machine: Machine::new(rules), timer: None }),
             entries: of_key.entries.clone(),
+            was_queued: AtomicBool::new(false),
             queues: self.clone(),
         });
         of_key.queues.insert(settings, Arc::downgrade(&queue));
@@ -138,7 +139,7 @@ impl Drop for Queue {
 
 impl Queue {
     /// Gives the machine an event, and carries out its actions.
-    fn handle<R>(self: &Arc<Self>, event: impl FnOnce(&mut Machine<Reply, Granted>, Moment) -> R) -> R {
+    pub(super) fn handle<R>(self: &Arc<Self>, event: impl FnOnce(&mut Machine<Reply, Granted>, Moment) -> R) -> R {
         let (result, actions) = self.step(event);
         actions.into_iter().for_each(|action| self.carry_out(action));
         result
@@ -177,7 +178,7 @@ impl Queue {
             Action::Renew { id, lease, answer_by } => {
                 drop(store.runtime().spawn(self.clone().renew(id, lease, answer_by)))
             }
-            Action::Release(granted) => self.end_in_background(Ending { granted, parking: None }),
+            Action::Release(granted) => store.release_in_background(granted),
             Action::Lasts { .. } if self.settings.is_open_ended => {}
             Action::Lasts { hold, since } => self.watch_for_stuck(hold, since),
             Action::Ended { hold, cause, held } => {
@@ -220,7 +221,7 @@ impl Queue {
         }
     }
 
-    fn new_request(&self, label: Arc<str>) -> Request {
+    pub(super) fn new_request(&self, label: Arc<str>) -> Request {
         let QueueSettings { key, mode, ttl, .. } = &self.settings;
         let request = Request::new(key.clone()).with_mode(*mode).with_ttl(*ttl).with_label(label);
         request.with_op_timeout(self.store.settings.op_timeout)
@@ -280,7 +281,10 @@ impl Queue {
     }
 
     async fn acquire(self: &Arc<Self>, request: &Request, was_waiting: bool) -> Option<Granted> {
-        let report = |progress| self.handle(|machine, now| machine.progress(progress, now));
+        let report = |progress| {
+            self.was_queued.fetch_or(request.was_queued(), Ordering::Relaxed);
+            self.handle(|machine, now| machine.progress(progress, now));
+        };
         let _entry = match self.entries.try_acquire() {
             Ok(entry) => entry,
             Err(_) => {
@@ -344,19 +348,19 @@ impl Queue {
         self.handle(|machine, now| machine.renewed(id, outcome, now));
     }
 
-    fn end_in_background(&self, ending: Ending) {
-        let store = self.store.clone();
-        self.store.calls.in_background(async move { store.end(&ending).await });
-    }
-
     /// The lock's state as last reported by the store.
     pub(crate) fn last_seen(&self) -> Option<LockInfo> {
         let info = locked(&self.state).machine.last_seen();
         info.map(|info| self.store.without_prefix(info))
     }
 
-    /// Ends all waits and holds. Returns the leases, which the caller must release.
-    pub(super) fn close(self: &Arc<Self>) -> Vec<Granted> {
+    /// Whether the store has ever confirmed a queue entry of this queue.
+    pub(crate) fn was_queued(&self) -> bool {
+        self.was_queued.load(Ordering::Relaxed)
+    }
+
+    /// Ends all waits. Returns the holds, which the caller must end.
+    pub(super) fn close(self: &Arc<Self>) -> Vec<Arc<Hold>> {
         self.handle(|machine, now| machine.close(&closed(), now))
     }
 }
@@ -480,91 +484,6 @@ impl Drop for Waiting<'_> {
         self.young = None;
         if self.task.is_some() {
             self.queue.store.runtime().share_newest_task();
-        }
-    }
-}
-
-/// A task's hold on a lease, together with its queue. All handles of one guard share it.
-pub(crate) struct HoldRef {
-    pub(crate) queue: Arc<Queue>,
-    pub(crate) hold: Arc<Hold>,
-    pub(crate) granted: Granted,
-    /// The end of `at_least`.
-    keep_until: AtomicU64,
-    /// The label of the task, unless it is the client's label.
-    label: OnceLock<Arc<str>>,
-    is_released: AtomicBool,
-}
-
-impl HoldRef {
-    /// Sets the end of `at_least`.
-    pub(crate) fn keep_until(&self, end: Moment) {
-        self.keep_until.store(end.as_nanos(), Ordering::Release);
-    }
-
-    /// Moves the end of `max_hold`. `end` gets the present end and the present time.
-    pub(crate) fn limit(&self, end: impl FnOnce(Moment, Moment) -> Moment) -> Result<(), LostCause> {
-        self.queue.handle(|machine, now| machine.limit(&self.hold, |until| end(until, now), now))
-    }
-}
-
-/// Owns a hold. Dropping the claim gives the hold back. It is a single pointer, because each hand-over moves it many times.
-pub(crate) struct Claim {
-    pub(crate) shared: Arc<HoldRef>,
-}
-
-impl Claim {
-    fn new(queue: &Arc<Queue>, hold: Arc<Hold>, granted: Granted) -> Self {
-        let (keep_until, label, is_released) = Default::default();
-        Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted, keep_until, label, is_released }) }
-    }
-
-    /// Call this when the task receives its guard. Fails if the lock was lost in the meantime.
-    pub(crate) fn start(&mut self, asked: Moment, terms: &Terms) -> Result<(), LostCause> {
-        let HoldRef { queue, hold, label, .. } = &*self.shared;
-        let now = queue.handle(|machine, now| machine.start(hold, terms.max_hold, now).map(|()| now))?;
-        if !Arc::ptr_eq(&terms.label, &queue.store.settings.label) {
-            label.get_or_init(|| terms.label.clone());
-        }
-        queue.metrics().acquired(now.since(asked));
-        Ok(())
-    }
-
-    /// Gives the hold back. Returns the cause if it was already over, and the lease if the caller must end it in the store.
-    pub(crate) fn release(&mut self) -> (Option<LostCause>, Option<Ending>) {
-        let HoldRef { queue, keep_until, .. } = &*self.shared;
-        let until = Some(Moment::from_nanos(keep_until.load(Ordering::Acquire))).filter(|until| *until > Moment::MIN);
-        let left = until.map(|until| until.since(queue.store.clock.now())).filter(|left| !left.is_zero());
-        self.end(left.map(|left| (left, HolderInfo::FINISHED)))
-    }
-
-    /// Like [`release`](Self::release). With `parking`, a valid lease will be parked for that time, with that mark before its label.
-    pub(crate) fn end(&mut self, parking: Option<(Duration, &str)>) -> (Option<LostCause>, Option<Ending>) {
-        let HoldRef { queue, hold, label, is_released, .. } = &*self.shared;
-        is_released.store(true, Ordering::Relaxed);
-        if !queue.store.runtime().is_in_this_process() {
-            // The lock belongs to the parent of this forked process.
-            return (Some(LostCause::Forked), None);
-        }
-        let (lost, granted) = queue.handle(|machine, now| match parking {
-            Some(_) => machine.take_out(hold, now),
-            None => machine.release(hold, now),
-        });
-        let parking = parking.filter(|_| lost.is_none()).map(|(time, mark)| {
-            let label = format!("{mark}{}", label.get().unwrap_or(&queue.store.settings.label));
-            Box::new(queue.new_request(label.into()).with_ttl(queue.store.parking_time(time)))
-        });
-        (lost, granted.map(|granted| Ending { granted, parking }))
-    }
-}
-
-impl Drop for Claim {
-    fn drop(&mut self) {
-        if !self.shared.is_released.load(Ordering::Relaxed)
-            && let (_, Some(ending)) = self.release()
-        {
-            self.shared.queue.end_in_background(ending);
-            self.shared.queue.store.runtime().share_newest_task();
         }
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Store {
     pub(crate) metrics: ClientMetrics,
     pub(super) history: History,
     pub(super) admission: Admission,
+    /// Counts the finished jobs that the client is parking.
+    pub(super) finished_jobs: TaskTracker,
     withdrawals: Semaphore,
     is_closed: AtomicBool,
     /// The last field, so that the backend is dropped while its runtime still exists.
@@ -60,6 +62,7 @@ impl Store {
             metrics: ClientMetrics::new(backend.name()),
             history: History::new(),
             admission: Admission::new(),
+            finished_jobs: TaskTracker::new(),
             withdrawals: Semaphore::new(MAX_WITHDRAWALS),
             is_closed: AtomicBool::new(false),
             calls: Calls { runtime, tracker: TaskTracker::new(), op_timeout: settings.op_timeout },
@@ -73,10 +76,14 @@ impl Store {
     }
 
     pub(crate) fn check_open(&self) -> Result<()> {
-        if self.is_closed.load(Ordering::Acquire) && self.runtime().is_in_this_process() {
+        if self.is_closed() && self.runtime().is_in_this_process() {
             return Err(closed());
         }
         self.runtime().check()
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
     }
 
     pub(super) fn mark_closed(&self) {
@@ -159,7 +166,7 @@ impl Store {
     }
 
     /// If the store does not reply within `op_timeout`, the release continues in the background.
-    pub(crate) async fn release(self: &Arc<Self>, granted: &Granted) -> Result<Release> {
+    pub(super) async fn release(self: &Arc<Self>, granted: &Granted) -> Result<Release> {
         if self.runtime().check().is_err() {
             // The backend may need the runtime's timers, which panic after it has shut down.
             let message = "the tokio runtime of this client has shut down; the lock ends when its TTL expires";
@@ -191,6 +198,11 @@ impl Store {
             self.withdraw(request);
         }
         released
+    }
+
+    pub(super) fn release_in_background(self: &Arc<Self>, granted: Granted) {
+        let store = self.clone();
+        self.calls.in_background(async move { store.release(&granted).await });
     }
 
     /// Cancels an acquisition in the background. If the store does not reply, the client retries until the TTL has expired.

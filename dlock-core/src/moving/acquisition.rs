@@ -212,7 +212,7 @@ impl<'a> Acquisition<'a> {
         let answer_by = answer_by - answer_by.since(pair.clock.now()) / 2;
         let (new, is_switched) = join(pair.new.inspect(&info.key, answer_by), pair.is_switched(answer_by)).await;
         match (new, is_switched) {
-            (Ok(new), Ok(is_switched)) => merge(info, new, is_switched),
+            (Ok(new), Ok(_)) => merge(info, new, pair.seen_switch()),
             _ => info,
         }
     }

@@ -118,7 +118,7 @@ impl LockBackend for MovingBackend {
         let (old, new, is_switched) =
             tokio::join!(pair.old.inspect(key, by), pair.new.inspect(key, by), pair.is_switched(by));
         let (old, new) = both(old, new)?;
-        Ok(merge(old, new, is_switched?))
+        is_switched.map(|_| merge(old, new, pair.seen_switch()))
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
@@ -188,10 +188,9 @@ impl LockBackend for MovingBackend {
 }
 
 async fn list_both(pair: Arc<Pair>, prefix: String) -> BoxStream<'static, Result<LockInfo>> {
-    let is_switched = match pair.is_switched(pair.read_by()).await {
-        Ok(is_switched) => is_switched,
-        Err(error) => return stream::iter([Err(error)]).boxed(),
-    };
+    if let Err(error) = pair.is_switched(pair.read_by()).await {
+        return stream::iter([Err(error)]).boxed();
+    }
     let (old, new) = join(list(&pair, &pair.old, &prefix), list(&pair, &pair.new, &prefix)).await;
     let ((mut old, old_errors), (mut new, new_errors)) = match both(old, new) {
         Ok(listed) => listed,
@@ -200,7 +199,7 @@ async fn list_both(pair: Arc<Pair>, prefix: String) -> BoxStream<'static, Result
     let keys: BTreeSet<_> = old.keys().chain(new.keys()).cloned().collect();
     let locks = keys.into_iter().map(move |key| {
         let take = |locks: &mut Listed| locks.remove(&key).unwrap_or_else(|| LockInfo::free(key.clone()));
-        Ok(merge(take(&mut old), take(&mut new), is_switched))
+        Ok(merge(take(&mut old), take(&mut new), pair.seen_switch()))
     });
     stream::iter(locks.chain(old_errors.into_iter().chain(new_errors).map(Err))).boxed()
 }

@@ -1,6 +1,7 @@
 //! [`Half`]: a lease in one of the two stores.
 
 use super::pair::Side;
+use crate::backend::Parked;
 use crate::{Cancel, ErrorKind, Lease, Lifetime, LockKey, Moment, Release, Request, Result, backoff};
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select};
@@ -29,17 +30,42 @@ impl Half {
 
     /// Releases the lease. If the store does not reply, the release continues in the background for one TTL.
     pub(super) async fn let_go(&self, answer_by: Moment, op_timeout: Duration) {
-        if self.release(answer_by).await.is_ok() {
-            return;
+        if self.release(answer_by).await.is_err() {
+            let half = self.clone();
+            let release = move |now| {
+                let half = half.clone();
+                async move { half.release(now + op_timeout).await }
+            };
+            self.retry_in_background(self.lease.ttl(), release);
         }
-        let half = self.clone();
+    }
+
+    /// Frees this lease after `request` has parked it. If the store does not reply, this continues in the background.
+    pub(super) async fn unpark(&self, request: &Request, parked: Parked) {
+        let backend = self.side.backend.clone();
+        let key = request.key().clone();
+        let free = move |_| {
+            let (backend, key, holder) = (backend.clone(), key.clone(), parked.holder.clone());
+            async move { backend.break_lock(&key, &holder).await }
+        };
+        if free(Moment::MIN).await.is_err() {
+            self.retry_in_background(request.ttl().get(), free);
+        }
+    }
+
+    /// `request` gets the present time.
+    fn retry_in_background<T, F: Future<Output = Result<T>> + Send>(
+        &self,
+        time: Duration,
+        request: impl Fn(Moment) -> F + Send + 'static,
+    ) {
+        let clock = self.side.backend.clock();
+        let last = clock.now() + time;
         tokio::spawn(async move {
-            let clock = half.side.backend.clock();
-            let last = clock.now() + half.lease.ttl();
             for pause in backoff() {
                 clock.sleep(pause).await;
                 if clock.now() >= last
-                    || !half.release(clock.now() + op_timeout).await.is_err_and(|error| error.is_retryable())
+                    || !request(clock.now()).await.is_err_and(|error| error.kind() != ErrorKind::Closed)
                 {
                     return;
                 }

@@ -3,9 +3,7 @@
 use super::half::{Half, Keeper};
 use super::pair::{Pair, both_changed};
 use crate::backend::Parked;
-use crate::{
-    Deadline, Effect, Error, FencingToken, HolderId, Lease, LockKey, LostCause, Moment, Release, Request, Result,
-};
+use crate::{Deadline, Effect, Error, FencingToken, HolderId, Lease, LostCause, Moment, Release, Request, Result};
 use async_trait::async_trait;
 use futures_util::future::join;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +13,6 @@ use std::time::Duration;
 #[derive(Debug)]
 pub(super) struct DoubleLease {
     pair: Arc<Pair>,
-    key: LockKey,
     old: Half,
     new: Half,
     /// Whether the tokens are those of the new store.
@@ -29,14 +26,13 @@ pub(super) struct DoubleLease {
 
 impl DoubleLease {
     pub(super) fn new(pair: Arc<Pair>, request: &Request, old: Half, new: Half, is_switched: bool) -> Self {
-        let key = request.key().clone();
         let has_session = !old.has_own_ttl() || !new.has_own_ttl();
         let keeper = has_session.then(|| Keeper::start(vec![old.clone(), new.clone()], request));
         // Without a keeper, only a renewal of both leases moves the deadline.
         let limit = if has_session { Moment::MAX } else { earlier_deadline(&old, &new) };
         let deadline = Deadline::joint(limit, old.lease.deadline(), new.lease.deadline());
         let has_begun_to_park = AtomicBool::new(false);
-        Self { pair, key, old, new, is_switched, deadline, keeper, has_begun_to_park, parked: OnceLock::new() }
+        Self { pair, old, new, is_switched, deadline, keeper, has_begun_to_park, parked: OnceLock::new() }
     }
 
     fn leading(&self) -> &dyn Lease {
@@ -64,8 +60,7 @@ impl DoubleLease {
         let in_new = in_new.map_err(|error| error.with_effect(Effect::Unknown))?;
         self.parked.get_or_init(|| in_new.clone());
         match in_old {
-            // If this fails, the second parked lock ends at the same time as the first.
-            Some(parked) => drop(self.old.side.backend.break_lock(&self.key, &parked.holder).await),
+            Some(parked) => self.old.unpark(request, parked).await,
             None => self.old.let_go(answer_by, request.op_timeout()).await,
         }
         Ok(in_new)

@@ -1,8 +1,9 @@
-//! Moves locks to another store while clients keep running. `docs/MOVING.md` describes the steps, and `docs/RULES.md` the rules M1 to M4.
+//! Moves locks to another store while clients keep running. `docs/MOVING.md` describes the steps, and `docs/RULES.md` the rules M1 to M5.
 //!
 //! | module | job |
 //! |---|---|
 //! | `plan` | chooses the token offset, and makes the switch |
+//! | `left_behind` | finds the locks that only the old store has |
 //! | `backend` | the backend of a `move:` URL |
 //! | `acquisition`, `lease`, `adopted`, `half` | take a lock in both stores, and keep it |
 //! | `view` | shows the two states of a lock as one |
@@ -14,6 +15,7 @@ mod adopted;
 pub(crate) mod backend;
 mod half;
 mod lease;
+mod left_behind;
 pub(crate) mod offset;
 mod pair;
 pub(crate) mod plan;

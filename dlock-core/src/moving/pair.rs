@@ -1,9 +1,8 @@
 //! [`Pair`]: the two stores of a move, and whether the switch was made.
 
-use crate::{Clock, Effect, Error, LockBackend, LockInfo, LockKey, Moment, Result};
+use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result};
 use futures_util::future::join;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The beginning of the keys that a move uses for itself.
@@ -23,7 +22,26 @@ pub(super) struct Pair {
     pub(super) clock: Clock,
     pub(super) op_timeout: Duration,
     /// A switch is never undone.
-    has_seen_switch: AtomicBool,
+    switch: OnceLock<SeenSwitch>,
+}
+
+/// The holders that mark the switch in each store, as the client first saw them.
+#[derive(Debug)]
+pub(super) struct SeenSwitch {
+    old: Option<HolderInfo>,
+    new: Option<HolderInfo>,
+}
+
+impl SeenSwitch {
+    /// Whether this holder in the new store got its lease before the switch, and so uses its token of the old store. The stores don't
+    /// record that, so the answer can be wrong for a holder that came in the same moment.
+    pub(super) fn is_after(&self, holder: &HolderInfo) -> bool {
+        match (&self.new, &self.old) {
+            (Some(switch), _) => holder.token.zip(switch.token).is_some_and(|(holder, switch)| holder < switch),
+            (None, Some(switch)) => holder.since.zip(switch.since).is_some_and(|(holder, switch)| holder < switch),
+            (None, None) => false,
+        }
+    }
 }
 
 /// One store of a move. Its tokens include its offset.
@@ -67,7 +85,7 @@ impl Pair {
         let [old_offset, boundary] = offsets;
         let switch_key = LockKey::new(format!("{OWN_KEYS}{old_offset}-{boundary}"))?;
         let clock = old.backend.clock();
-        Ok(Self { old, new, boundary, switch_key, clock, op_timeout, has_seen_switch: AtomicBool::new(false) })
+        Ok(Self { old, new, boundary, switch_key, clock, op_timeout, switch: OnceLock::new() })
     }
 
     /// The time limit for a read. It ends before the client's own, which can't say which store is silent.
@@ -76,7 +94,11 @@ impl Pair {
     }
 
     pub(super) fn has_seen_switch(&self) -> bool {
-        self.has_seen_switch.load(Ordering::Acquire)
+        self.seen_switch().is_some()
+    }
+
+    pub(super) fn seen_switch(&self) -> Option<&SeenSwitch> {
+        self.switch.get()
     }
 
     /// Whether the switch was made before this call. Both stores keep the switch if they can, so that it survives the loss of one
@@ -87,8 +109,9 @@ impl Pair {
         }
         let key = &self.switch_key;
         let (old, new) = join(self.old.inspect(key, answer_by), self.new.inspect(key, answer_by)).await;
-        if [&old, &new].into_iter().flatten().any(has_switch) {
-            self.has_seen_switch.store(true, Ordering::Release);
+        let [in_old, in_new] = [&old, &new].map(|info| switch_in(info.as_ref().ok()?).cloned());
+        if in_old.is_some() || in_new.is_some() {
+            self.switch.get_or_init(|| SeenSwitch { old: in_old, new: in_new });
             return Ok(true);
         }
         both(old, new).map(|_| false)
@@ -100,8 +123,8 @@ impl Pair {
     }
 }
 
-pub(super) fn has_switch(info: &LockInfo) -> bool {
-    info.holders.iter().any(|holder| holder.label.as_deref() == Some(SWITCH_LABEL))
+pub(super) fn switch_in(info: &LockInfo) -> Option<&HolderInfo> {
+    info.holders.iter().filter(|holder| holder.label.as_deref() == Some(SWITCH_LABEL)).min_by_key(|holder| holder.token)
 }
 
 /// Returns both answers, or the error that matters more: one that a retry can't cure.

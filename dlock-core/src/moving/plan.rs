@@ -1,7 +1,7 @@
 //! [`StoreMove`]: what an operator does to move locks to another store.
 
-use super::backend::{Listed, MovingBackend, check_different, connect_sides, list, own_request};
-use super::pair::{OWN_KEYS, Pair, SWITCH_LABEL, Side, both, has_switch};
+use super::backend::{MovingBackend, check_different, connect_sides, own_request};
+use super::pair::{OWN_KEYS, Pair, SWITCH_LABEL, Side, both, switch_in};
 use crate::{
     Attempt, Config, Error, ErrorKind, FencingToken, HolderId, LockBackend, LockGuard, LockInfo, LockKey, Locks,
     Registry, Result, StoreUrl, Ttl,
@@ -16,8 +16,6 @@ const HEADROOM: u64 = 100_000_000_000_000;
 const LEAST_HEADROOM: u64 = HEADROOM / 10;
 /// How long a store keeps the switch.
 const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-/// A client of both stores holds a lock in only one of them for much less than this time.
-const BETWEEN_STORES: Duration = Duration::from_secs(1);
 
 /// Moves locks to another store while clients keep running, as `dlock move` does.
 ///
@@ -147,30 +145,7 @@ impl StoreMove {
     /// # Errors
     /// Fails if a store can't be reached.
     pub async fn only_in_old_store(&self, prefix: &str) -> Result<Vec<LockInfo>> {
-        let first = self.list_only_in_old_store(prefix).await?;
-        if first.is_empty() {
-            return Ok(Vec::new());
-        }
-        self.pair.clock.sleep(BETWEEN_STORES).await;
-        let second = self.list_only_in_old_store(prefix).await?;
-        // A ticket changes its id when it is adopted, so it counts even if only one listing has it.
-        let is_parked =
-            |lock: &LockInfo| lock.holders.iter().any(|holder| holder.is_ticket() || holder.is_finished_job());
-        let has_stayed = |lock: &LockInfo| lock.holders.iter().any(|holder| has_entry(&first, &lock.key, &holder.id));
-        let mut found: Listed = second.into_iter().filter(|(_, lock)| is_parked(lock) || has_stayed(lock)).collect();
-        found.extend(first.into_iter().filter(|(_, lock)| is_parked(lock)));
-        Ok(found.into_values().collect())
-    }
-
-    async fn list_only_in_old_store(&self, prefix: &str) -> Result<Listed> {
-        let pair = &self.pair;
-        let (old, new) = join(list(pair, &pair.old, prefix), list(pair, &pair.new, prefix)).await;
-        let ((mut old, _), (new, _)) = both(old, new)?;
-        old.retain(|key, lock| {
-            lock.holders.retain(|holder| !has_entry(&new, key, &holder.id));
-            lock.is_held()
-        });
-        Ok(old)
+        super::left_behind::find(&self.pair, prefix).await
     }
 
     /// Makes all clients of both stores use the new store's tokens. Call it only when no client has the old URL alone, because
@@ -196,8 +171,10 @@ impl StoreMove {
             return Ok(Switch::Stored);
         }
         // Several processes can hold a shared lock, so one can relieve another.
-        let locks = Locks::builder(self.backend()).op_timeout(pair.op_timeout).label(SWITCH_LABEL).build()?;
-        locks.lock(pair.switch_key.as_str()).shared().acquire().await.map(Switch::Held)
+        let mut lock =
+            Locks::builder(self.backend()).op_timeout(pair.op_timeout).build()?.lock(pair.switch_key.as_str());
+        lock.0.label = Some(SWITCH_LABEL.into());
+        lock.shared().acquire().await.map(Switch::Held)
     }
 
     async fn store_switch(&self, side: &Side) -> Result<()> {
@@ -205,7 +182,9 @@ impl StoreMove {
         let request = || own_request(pair.switch_key.clone(), pair.op_timeout);
         let lease = match side.backend.try_acquire(&request()).await? {
             Attempt::Acquired(lease) => lease,
-            Attempt::Held(_) if has_switch(&side.inspect(&pair.switch_key, pair.read_by()).await?) => return Ok(()),
+            Attempt::Held(_) if switch_in(&side.inspect(&pair.switch_key, pair.read_by()).await?).is_some() => {
+                return Ok(());
+            }
             Attempt::Held(_) => return Err(busy()),
         };
         // The label appears only together with the long TTL, so a crash can't leave a switch that soon expires.
@@ -225,11 +204,6 @@ impl StoreMove {
              URL to get another one, and start the move again"
         )))
     }
-}
-
-fn has_entry(locks: &Listed, key: &LockKey, id: &HolderId) -> bool {
-    let Some(lock) = locks.get(key) else { return false };
-    lock.holders.iter().any(|holder| holder.id == *id) || lock.waiters.iter().flatten().any(|waiter| waiter.id == *id)
 }
 
 fn busy() -> Error {

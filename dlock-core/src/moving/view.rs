@@ -1,10 +1,11 @@
 //! Shows the states of a lock in two stores as one.
 
+use super::pair::SeenSwitch;
 use crate::{HolderId, HolderInfo, LockInfo, WaiterInfo};
 
-/// An acquisition has the same id in both stores. It counts as a holder unless it still waits in one of them. The tokens are those
-/// that a new lease would get.
-pub(super) fn merge(old: LockInfo, new: LockInfo, is_switched: bool) -> LockInfo {
+/// An acquisition has the same id in both stores. It counts as a holder unless it still waits in one of them.
+pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -> LockInfo {
+    let is_switched = switch.is_some();
     let waits_in = |info: &LockInfo, id: &HolderId| info.waiters.iter().flatten().any(|waiter| waiter.id == *id);
     let mut merged = LockInfo::free(old.key.clone());
     merged.last_token = if is_switched { new.last_token.or(old.last_token) } else { old.last_token };
@@ -13,7 +14,7 @@ pub(super) fn merge(old: LockInfo, new: LockInfo, is_switched: bool) -> LockInfo
         let blocks =
             |other: &HolderInfo| holder.mode.zip(other.mode).is_some_and(|(own, other)| !own.is_compatible_with(other));
         match new.holders.iter().find(|other| other.id == holder.id) {
-            Some(other) => merged.holders.push(merge_holder(holder, other, is_switched)),
+            Some(other) => merged.holders.push(merge_holder(holder, other, switch)),
             // After the switch, all clients use the new store, so this one is on its way there.
             None if is_switched && new.holders.iter().any(blocks) => {
                 let HolderInfo { id, label, mode, since, .. } = holder.clone();
@@ -32,9 +33,9 @@ pub(super) fn merge(old: LockInfo, new: LockInfo, is_switched: bool) -> LockInfo
     merged
 }
 
-fn merge_holder(old: &HolderInfo, new: &HolderInfo, is_switched: bool) -> HolderInfo {
+fn merge_holder(old: &HolderInfo, new: &HolderInfo, switch: Option<&SeenSwitch>) -> HolderInfo {
     HolderInfo {
-        token: if is_switched { new.token } else { old.token },
+        token: if switch.is_none_or(|switch| switch.is_after(new)) { old.token } else { new.token },
         remaining: old.remaining.zip(new.remaining).map(|(old, new)| old.min(new)),
         since: old.since.zip(new.since).map(|(old, _)| old),
         ..old.clone()

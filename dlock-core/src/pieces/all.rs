@@ -3,7 +3,8 @@
 use super::into_lock::{IntoLock, check_client};
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
 use crate::api::lock::{after_body, until_lost};
-use crate::{Error, ErrorKind, FencingToken, Held, Lock, LockGuard, Locks, LostCause, Mode, Result};
+use crate::client::watchdog::while_polled;
+use crate::{Error, ErrorKind, FencingToken, Held, Lock, LockGuard, Locks, LostCause, Mode, Moment, Result};
 use futures_util::StreamExt;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use std::collections::BTreeMap;
@@ -109,6 +110,9 @@ impl AllLocks {
 
     /// Waits until all locks are held.
     ///
+    /// If the future is kept but not polled for a second, the client releases the locks that it has so far. At the next poll, the call
+    /// starts again.
+    ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
     ///
@@ -118,38 +122,9 @@ impl AllLocks {
     pub fn acquire(&self) -> impl Future<Output = Result<AllGuard>> + Send + use<> {
         let this = self.clone();
         async move {
-            let clock = this.locks.clock();
             let limit = this.parts.iter().filter_map(|lock| lock.0.wait_at_most).min();
-            let time_up = limit.map(|limit| clock.now() + limit);
-            let mut attempt = this.begin().await?;
-            let mut losses = 0;
-            // The first lock is requested alone. Calls for the same locks then meet there, and don't take a part each.
-            let mut together = 0;
-            loop {
-                if attempt.is_complete() {
-                    let Some(lost) = attempt.guards.iter().position(|guard| !guard.is_valid()) else {
-                        return Ok(attempt.finish());
-                    };
-                    losses += 1;
-                    attempt.keep_first(lost).await;
-                    if losses == MAX_EXPIRED {
-                        return attempt.fail(expired_too_often()).await;
-                    }
-                }
-                match attempt.try_next(together).await {
-                    Err(error) => return attempt.fail(error).await,
-                    Ok(true) if together > 0 => together = together.saturating_mul(GROWTH),
-                    Ok(_) => {
-                        let mut next = attempt.plain(attempt.guards.len());
-                        next.0.wait_at_most = time_up.map(|time_up| time_up.since(clock.now()));
-                        match next.acquire().await {
-                            Ok(guard) => attempt.guards.push(guard),
-                            Err(error) => return attempt.fail(error).await,
-                        }
-                        together = if together == 0 { usize::MAX } else { GROWTH };
-                    }
-                }
-            }
+            let time_up = limit.map(|limit| this.locks.clock().now() + limit);
+            this.attempt(|attempt| attempt.wait(time_up)).await
         }
     }
 
@@ -163,23 +138,7 @@ impl AllLocks {
     /// The same errors as [`acquire`](Self::acquire), except `TimedOut`.
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<AllGuard>>> + Send + use<> {
         let this = self.clone();
-        async move {
-            let mut attempt = this.begin().await?;
-            for together in [1, usize::MAX] {
-                match attempt.try_next(together).await {
-                    Ok(true) => {}
-                    Ok(false) => {
-                        attempt.keep_first(0).await;
-                        return Ok(None);
-                    }
-                    Err(error) => return attempt.fail(error).await,
-                }
-            }
-            match attempt.guards.iter().find_map(|guard| guard.check().err()) {
-                Some(error) => attempt.fail(error).await,
-                None => Ok(Some(attempt.finish())),
-            }
-        }
+        async move { this.attempt(Attempt::try_once).await }
     }
 
     /// Waits for all locks, runs `body`, and releases them. If one of them is lost, `body` is dropped.
@@ -216,6 +175,19 @@ impl AllLocks {
                 Some(guard) => guard.run(body).await.map(Some),
                 None => Ok(None),
             }
+        }
+    }
+
+    /// Starts again each time the caller has not polled an attempt for a second.
+    async fn attempt<T: 'static, F>(&self, make: impl Fn(Attempt) -> F + Send + Sync) -> Result<T>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        loop {
+            if let Some(ended) = while_polled(&self.locks.0.store, make(self.begin().await?)).await {
+                return ended;
+            }
+            tracing::warn!("several locks were released, because their acquire future was not polled for a second");
         }
     }
 
@@ -256,6 +228,54 @@ struct Attempt {
 }
 
 impl Attempt {
+    async fn wait(mut self, time_up: Option<Moment>) -> Result<AllGuard> {
+        let mut losses = 0;
+        // The first lock is requested alone. Calls for the same locks then meet there, and don't take a part each.
+        let mut together = 0;
+        loop {
+            if self.is_complete() {
+                let Some(lost) = self.guards.iter().position(|guard| !guard.is_valid()) else {
+                    return Ok(self.finish());
+                };
+                losses += 1;
+                self.keep_first(lost).await;
+                if losses == MAX_EXPIRED {
+                    return self.fail(expired_too_often()).await;
+                }
+            }
+            match self.try_next(together).await {
+                Err(error) => return self.fail(error).await,
+                Ok(true) if together > 0 => together = together.saturating_mul(GROWTH),
+                Ok(_) => {
+                    let mut next = self.plain(self.guards.len());
+                    next.0.wait_at_most = time_up.map(|time_up| time_up.since(next.0.client.store.clock.now()));
+                    match next.acquire().await {
+                        Ok(guard) => self.guards.push(guard),
+                        Err(error) => return self.fail(error).await,
+                    }
+                    together = if together == 0 { usize::MAX } else { GROWTH };
+                }
+            }
+        }
+    }
+
+    async fn try_once(mut self) -> Result<Option<AllGuard>> {
+        for together in [1, usize::MAX] {
+            match self.try_next(together).await {
+                Ok(true) => {}
+                Ok(false) => {
+                    self.keep_first(0).await;
+                    return Ok(None);
+                }
+                Err(error) => return self.fail(error).await,
+            }
+        }
+        match self.guards.iter().find_map(|guard| guard.check().err()) {
+            Some(error) => self.fail(error).await,
+            None => Ok(Some(self.finish())),
+        }
+    }
+
     fn is_complete(&self) -> bool {
         self.guards.len() == self.wanted.len()
     }

@@ -1,13 +1,15 @@
 //! What scopes write into the store so that other processes can follow their waits. It consists only of labels.
 //!
 //! - The label of each lock of a scope ends with ` [scope ID]`.
-//! - A scope that has waited for a second holds the shared lock `dlock-waits/NN`, where `NN` is the end of its id. The label is
+//! - A scope that announces a wait holds the shared lock `dlock-waits/NN`, where `NN` is the end of its id. The label is
 //!   `ID WAIT MODE PART/PARTS KEY`. A long key takes several leases. With only 256 such locks, stores that keep the records of unused locks
 //!   don't fill up.
 
 use crate::backend::random_id;
-use crate::{HolderId, HolderInfo, Mode, Request};
+use crate::types::label;
+use crate::{Clock, HolderId, HolderInfo, Mode, Request};
 use std::collections::BTreeMap;
+use std::time::UNIX_EPOCH;
 
 pub(super) const FOLDER: &str = "dlock-waits/";
 
@@ -18,16 +20,28 @@ const PART_BYTES: usize = 92;
 pub(super) struct ScopeId(pub(super) u64);
 
 impl ScopeId {
-    /// Adds the id to a label, which is shortened if necessary.
-    pub(super) fn mark(self, label: &str) -> String {
-        let mark = format!(" [scope {self}]");
-        format!("{}{mark}", beginning(label, Request::MAX_LABEL_BYTES - mark.len()))
+    /// The first 30 bits are the time, in steps of 16 ms, and the others are random. So an older scope usually has a smaller id, and wins
+    /// a deadlock. Any other order, as when the time wraps around, only changes who wins.
+    pub(super) fn new(clock: &Clock) -> Self {
+        let millis = clock.wall().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let steps = u64::try_from(millis / 16).unwrap_or_default();
+        Self((steps << 34 | random_id() >> 30).max(1))
     }
 
-    /// Returns the scope of a holder, and its label without the id.
+    /// Adds the id to a label, which is shortened if necessary.
+    pub(super) fn mark(self, text: &str) -> String {
+        let mark = format!(" {}{self}]", label::SCOPE);
+        format!("{}{mark}", beginning(text, Request::MAX_LABEL_BYTES - mark.len()))
+    }
+
+    /// Returns the scope of a holder, and its label without the id. A parked lock has left its scope, and only keeps its label.
     pub(super) fn of(holder: &HolderInfo) -> Option<(Self, &str)> {
-        let (label, id) = holder.label.as_ref()?.strip_suffix(']')?.rsplit_once(" [scope ")?;
-        Some((Self::read(id)?, label))
+        Self::in_label(holder.label.as_ref().filter(|_| !holder.is_parked())?)
+    }
+
+    pub(super) fn in_label(text: &str) -> Option<(Self, &str)> {
+        let (text, id) = text.strip_suffix(']')?.rsplit_once(label::SCOPE)?;
+        Some((Self::read(id)?, text.strip_suffix(' ')?))
     }
 
     fn read(text: &str) -> Option<Self> {

@@ -1,11 +1,13 @@
 //! [`Deadlock`]: finds scopes that wait for each other in a cycle (rule S1).
 
 use super::announcement::{Announcement, FOLDER, ScopeId};
-use crate::{Error, ErrorKind, HolderId, LockInfo, Locks, Mode, Result};
+use crate::client::waits::Seen;
+use crate::{Error, ErrorKind, HolderId, LockInfo, Locks, Mode, Moment, Result};
 use futures_util::TryStreamExt;
 use serde::Serialize;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
+use std::sync::Arc;
 
 /// Scopes that wait for each other in a cycle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -61,8 +63,8 @@ impl Locks {
     /// The same errors as [`Locks::inspect`].
     pub async fn deadlocks(&self) -> Result<Vec<Deadlock>> {
         let announced: Vec<LockInfo> = self.list(FOLDER).try_collect().await?;
-        let mut first_read = Search::new(self);
-        first_read.read.extend(announced.iter().map(|info| (info.key.as_str().to_owned(), info.clone())));
+        let mut first_read = Search::new(self, self.clock().now());
+        first_read.read.extend(announced.iter().map(|info| (info.key.as_str().to_owned(), Seen::new(info.clone()))));
         let mut found = Vec::new();
         for wait in announced.iter().flat_map(|info| Announcement::read(&info.holders)) {
             found.extend(first_read.confirmed_cycle(&wait).await?);
@@ -72,23 +74,45 @@ impl Locks {
     }
 }
 
-/// Reads each lock at most once.
+/// Reads each lock at most once, and shares its reads with the client's other searches.
 pub(super) struct Search<'a> {
     locks: &'a Locks,
-    read: HashMap<String, LockInfo>,
+    /// Only reads that were sent from this moment on count.
+    not_before: Moment,
+    read: HashMap<String, Arc<Seen>>,
 }
 
 impl<'a> Search<'a> {
-    pub(super) fn new(locks: &'a Locks) -> Self {
-        Self { locks, read: HashMap::new() }
+    pub(super) fn new(locks: &'a Locks, not_before: Moment) -> Self {
+        Self { locks, not_before, read: HashMap::new() }
     }
 
     /// Returns a cycle in which the scope of `start` has the largest id. So each cycle has one scope that ends it.
     pub(super) async fn confirmed_cycle(&mut self, start: &Announcement) -> Result<Option<Deadlock>> {
         let Some(cycle) = self.cycle(start).await? else { return Ok(None) };
         // The reads happen one after the other. Ids are never reused, so all that both searches see has existed at one moment.
-        let again = Search::new(self.locks).cycle(start).await?;
+        let again = Search::new(self.locks, Moment::MAX).cycle(start).await?;
         Ok(again.filter(|again| *again == cycle))
+    }
+
+    /// The scopes that hold a lock, or that its holders wait for, directly or through others.
+    pub(super) async fn scopes_behind(&mut self, key: &str) -> Result<HashSet<ScopeId>> {
+        let mut scopes = HashSet::new();
+        let mut keys = vec![key.to_owned()];
+        while let Some(key) = keys.pop() {
+            for (scope, _) in self.inspect(&key).await?.info.holders.iter().filter_map(ScopeId::of) {
+                if scopes.insert(scope) {
+                    keys.extend(self.waits_of(scope).await?.into_iter().map(|wait| wait.key));
+                }
+            }
+        }
+        Ok(scopes)
+    }
+
+    pub(super) async fn waits_of(&mut self, scope: ScopeId) -> Result<Vec<Announcement>> {
+        let mut waits = Announcement::read(&self.inspect(&scope.key()).await?.info.holders);
+        waits.retain(|wait| wait.scope == scope);
+        Ok(waits)
     }
 
     async fn cycle(&mut self, start: &Announcement) -> Result<Option<Deadlock>> {
@@ -101,8 +125,7 @@ impl<'a> Search<'a> {
                     return Ok(Some(Deadlock { waits }));
                 }
                 if scope < start.scope && seen.insert(scope) {
-                    let next = Announcement::read(&self.inspect(&scope.key()).await?.holders);
-                    paths.extend(next.into_iter().filter(|next| next.scope == scope).map(|next| (waits.clone(), next)));
+                    paths.extend(self.waits_of(scope).await?.into_iter().map(|next| (waits.clone(), next)));
                 }
             }
         }
@@ -111,7 +134,7 @@ impl<'a> Search<'a> {
 
     /// The scopes that must release a lock before `wait` can end.
     async fn in_the_way(&mut self, wait: &Announcement) -> Result<Vec<(ScopeId, ScopeWait)>> {
-        let info = self.inspect(&wait.key).await?;
+        let info = &self.inspect(&wait.key).await?.info;
         // A reader waits for other readers only if a writer is at the front of the queue.
         let first_waiter = info.waiters.iter().flatten().next();
         let waits_for_readers =
@@ -137,10 +160,13 @@ impl<'a> Search<'a> {
         Ok(found)
     }
 
-    async fn inspect(&mut self, key: &str) -> Result<&LockInfo> {
+    pub(super) async fn inspect(&mut self, key: &str) -> Result<Arc<Seen>> {
         if !self.read.contains_key(key) {
-            self.read.insert(key.to_owned(), self.locks.inspect(key).await?);
+            let client = &self.locks.0;
+            let read = client.waits.read(&client.store, client.key(key)?, self.not_before);
+            let seen = client.store.calls.call(read).await?;
+            self.read.insert(key.to_owned(), seen);
         }
-        Ok(&self.read[key])
+        Ok(self.read[key].clone())
     }
 }

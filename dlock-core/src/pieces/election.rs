@@ -1,7 +1,8 @@
 //! [`Election`]: one leader among many processes.
 
-use crate::api::lock::run_guarded;
+use crate::api::lock::until_lost;
 use crate::backend::random_id;
+use crate::types::label;
 use crate::{
     Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, Locks, ReleaseLock, Request, Result, backoff,
 };
@@ -9,6 +10,9 @@ use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use serde::Serialize;
 use std::ops::Deref;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 impl Locks {
@@ -27,7 +31,12 @@ impl Locks {
     /// # }
     /// ```
     pub fn election(&self, key: impl Into<String>) -> Election {
-        Election { locks: self.clone(), lock: self.lock(key), poll: Duration::from_secs(1) }
+        Election {
+            locks: self.clone(),
+            lock: self.lock(key),
+            poll: Duration::from_secs(1),
+            has_campaigned: Arc::default(),
+        }
     }
 }
 
@@ -39,6 +48,8 @@ pub struct Election {
     locks: Locks,
     lock: Lock,
     poll: Duration,
+    /// Whether the store has ever queued or elected this candidate.
+    has_campaigned: Arc<AtomicBool>,
 }
 
 /// The leader of an election, as the store has reported it.
@@ -81,25 +92,35 @@ impl Election {
     /// Cancel-safe: a dropped future is no longer a candidate.
     ///
     /// # Errors
-    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. An address of more than
+    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. Once the store has queued or elected this candidate,
+    /// only [`Closed`](ErrorKind::Closed) ends the call, and each other error is logged as a warning. An address of more than
     /// [`Request::MAX_LABEL_BYTES`] bytes is [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub fn campaign<A: Into<String>>(&self, address: A) -> impl Future<Output = Result<Leadership>> + Send + use<A> {
-        let address = address.into();
         let clock = self.locks.clock().clone();
-        let mut lock = self.lock.clone().label(&address);
+        let has_campaigned = self.has_campaigned.clone();
+        let mut lock = self.lock.clone().label(address);
         // Two candidates of one client must not share a lease, which has only one label.
         lock.0.owner = random_id() | 1;
         lock.0.is_open_ended = true;
         async move {
-            if address.len() > Request::MAX_LABEL_BYTES {
-                let message =
-                    format!("the address has {} bytes; use at most {}", address.len(), Request::MAX_LABEL_BYTES);
+            let bytes = lock.0.label().len();
+            if bytes > Request::MAX_LABEL_BYTES {
+                let message = format!("the address has {bytes} bytes; use at most {}", Request::MAX_LABEL_BYTES);
                 return Err(Error::invalid_config(message));
             }
             let mut pauses = backoff();
             loop {
-                match lock.acquire().await {
-                    Err(error) if error.is_retryable() => {
+                let mut acquire = lock.acquire();
+                let acquired = (&mut acquire).await;
+                has_campaigned.fetch_or(acquired.is_ok() || acquire.was_queued(), Ordering::Relaxed);
+                // A store that is closed for maintenance may answer with any error, even one about permissions.
+                let may_pass = |error: &Error| {
+                    has_campaigned.load(Ordering::Relaxed)
+                        && error.kind() != ErrorKind::Closed
+                        && lock.requested_ttl().is_ok()
+                };
+                match acquired {
+                    Err(error) if error.is_retryable() || may_pass(&error) => {
                         tracing::warn!(key = lock.0.key, error = %error.chain(), "could not campaign; trying again");
                         clock.sleep(pauses.next().unwrap_or_default()).await;
                     }
@@ -110,7 +131,7 @@ impl Election {
     }
 
     /// Campaigns, and runs `body` while this candidate is the leader. If the lease is lost, `body` is dropped, and the candidate campaigns
-    /// again. When `body` returns, the leader resigns.
+    /// again. When `body` returns, the leader resigns, and the call returns its output, whatever the store answers.
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well, and the leader resigns in the background.
@@ -127,9 +148,12 @@ impl Election {
         let address = address.into();
         async move {
             loop {
-                match run_guarded(this.campaign(address.clone()).await?.0, &mut body).await {
-                    Err(error) if error.kind() == ErrorKind::LeaseLost => {}
-                    ended => return ended,
+                let term = this.campaign(address.clone()).await?;
+                let Ok(output) = until_lost(term.lost(), &mut body, term.held()).await else { continue };
+                // A body that has seen the loss may have returned because of it.
+                if term.is_valid() || output.is_err() {
+                    log_resignation(term.resign().await);
+                    return Ok(output.unwrap_or_else(|panic| resume_unwind(panic)));
                 }
             }
         }
@@ -145,7 +169,7 @@ impl Election {
     pub async fn leader(&self) -> Result<Option<Leader>> {
         let holder = self.locks.inspect(&self.lock.0.key).await?.holders.into_iter().next();
         Ok(holder.map(|holder| Leader {
-            address: holder.label.unwrap_or_default(),
+            address: holder.label.as_deref().map(label::unescape).unwrap_or_default(),
             token: holder.token,
             holder: holder.id,
         }))
@@ -153,13 +177,17 @@ impl Election {
 
     /// Yields the present leader, and then each change. A term that is shorter than the [interval](Self::poll_every) may be missed.
     ///
-    /// An outage yields one error, and the leader again when it is over. After any other error, the stream ends.
+    /// An outage yields one error for each kind, and the leader again when it is over. The stream ends after
+    /// [`Closed`](ErrorKind::Closed). Until the store has answered once, it also ends after any other error than
+    /// [`Unavailable`](ErrorKind::Unavailable).
     pub fn changes(&self) -> BoxStream<'static, Result<Option<Leader>>> {
         // The last result, without the details of an error.
         type Seen = Option<Result<Option<Leader>, ErrorKind>>;
-        let next = |(this, last): (Self, Seen)| async move {
-            if matches!(last, Some(Err(kind)) if kind != ErrorKind::Unavailable) {
-                return None;
+        let next = |(this, last, has_answered): (Self, Seen, bool)| async move {
+            match last {
+                Some(Err(ErrorKind::Closed)) => return None,
+                Some(Err(kind)) if kind != ErrorKind::Unavailable && !has_answered => return None,
+                _ => {}
             }
             loop {
                 if last.is_some() {
@@ -168,11 +196,19 @@ impl Election {
                 let leader = this.leader().await;
                 let seen = Some(leader.clone().map_err(|error| error.kind()));
                 if seen != last {
-                    return Some((leader, (this, seen)));
+                    let has_answered = has_answered || leader.is_ok();
+                    return Some((leader, (this, seen, has_answered)));
                 }
             }
         };
-        futures_util::stream::unfold((self.clone(), None), next).boxed()
+        futures_util::stream::unfold((self.clone(), None, false), next).boxed()
+    }
+}
+
+/// The work of a leader is done, so its caller gets the output and not this error.
+pub(crate) fn log_resignation(resigned: Result<()>) {
+    if let Err(error) = resigned {
+        tracing::warn!(error = %error.chain(), "the leader has finished its work, but could not resign");
     }
 }
 

@@ -6,4 +6,5 @@ pub(crate) mod deadlock;
 pub(crate) mod election;
 pub(crate) mod into_lock;
 pub(crate) mod scope;
+mod scope_wait;
 pub(crate) mod ticket;

@@ -1,18 +1,15 @@
 //! [`Scope`]: one unit of work, whose locks are reentrant and whose deadlocks are found.
 
-use super::announcement::{Announcement, ScopeId};
-use super::deadlock::Search;
+use super::announcement::ScopeId;
 use super::into_lock::{IntoLock, check_client};
+use super::scope_wait::Wait;
 use crate::api::lock::{after_body, until_lost};
-use crate::backend::random_id;
 use crate::client::machine::timed_out;
 use crate::types::mutex::locked;
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, Locks, Mode, Moment, Result};
-use futures_util::future::{join_all, try_join_all};
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
 
 impl Locks {
     /// Opens a scope for one unit of work, such as a request. This sends nothing to the store.
@@ -31,7 +28,7 @@ impl Locks {
     /// # }
     /// ```
     pub fn scope(&self) -> Scope {
-        Scope(Arc::new(Inner { locks: self.clone(), id: ScopeId(random_id().max(1)), keys: Mutex::default() }))
+        Scope(Arc::new(Inner { locks: self.clone(), id: ScopeId::new(self.clock()), keys: Mutex::default() }))
     }
 }
 
@@ -42,11 +39,12 @@ impl Locks {
 /// one scope don't exclude each other.
 ///
 /// **Its deadlocks are found.** If scopes wait for each other in a cycle, also across processes, one of them gets
-/// [`ErrorKind::Deadlock`] after about two seconds. It must then drop its guards, so that the others can go on. This covers exclusive
+/// [`ErrorKind::Deadlock`] after about two seconds, usually the youngest. It must then drop its guards, so that the others can go on. This covers exclusive
 /// and shared locks that scopes with the same prefix hold, but no permits.
 ///
-/// A wait costs no extra request in its first second, or while the scope holds no other lock. After that, the scope holds a shared lock
-/// under `dlock-waits/`, and reads the store every second.
+/// A wait costs no extra request in its first second. After that, the scopes of a client read the lock together, about once a second. If
+/// another scope holds it, those that hold a lock themselves take a shared lock under `dlock-waits/`. A scope that holds nothing yet lets
+/// such a scope go first, if that one is older.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Scope(Arc<Inner>);
@@ -64,9 +62,6 @@ struct OfKey {
     /// Locked while a call of the scope requests the lock. Another call would otherwise wait for its own scope.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
-
-/// How long a scope waits before it announces its wait, and between two searches for a cycle.
-const PATIENCE: Duration = Duration::from_secs(1);
 
 impl Scope {
     /// Waits for a lock, unless the scope already holds it.
@@ -96,7 +91,8 @@ impl Scope {
                 return Ok(guard);
             }
             lock.0.wait_at_most = time_up.map(|time_up| time_up.since(clock.now()));
-            let guard = scope.wait(&lock, mode).await?;
+            let holds_a_lock = || scope.holds_a_lock();
+            let guard = Wait { locks: &scope.locks, scope: scope.id, lock: &lock, mode, holds_a_lock }.run().await?;
             Ok(scope.add(lock.0.key, guard))
         }
     }
@@ -190,56 +186,8 @@ impl Inner {
         ScopedGuard(guard)
     }
 
-    async fn wait(&self, lock: &Lock, mode: Mode) -> Result<LockGuard> {
-        let mut plain = lock.clone();
-        // It must not start while this call can still be dropped.
-        let at_least = plain.0.at_least.take();
-        let mut announced = Vec::new();
-        let acquired = tokio::select! {
-            biased;
-            acquired = plain.acquire() => acquired,
-            error = self.watch(lock, mode, &mut announced), if !matches!(mode, Mode::Permit { .. }) => Err(error),
-        };
-        // An announcement that outlived its wait could become part of a cycle that does not exist.
-        join_all(announced.into_iter().map(LockGuard::release)).await;
-        acquired.inspect(|guard| guard.start_at_least(at_least))
-    }
-
-    /// Resolves if this scope must end a cycle.
-    async fn watch(&self, lock: &Lock, mode: Mode, announced: &mut Vec<LockGuard>) -> Error {
-        loop {
-            self.locks.clock().sleep(PATIENCE).await;
-            // Nobody waits for a scope that holds nothing.
-            if locked(&self.keys).values().all(|of_key| of_key.guard.strong_count() == 0) {
-                continue;
-            }
-            match Box::pin(self.look(lock, mode, announced)).await {
-                Ok(Some(error)) => return error,
-                Ok(None) => {}
-                Err(error) => {
-                    tracing::warn!(key = lock.0.key, error = %error.chain(), "could not look for a deadlock; trying again");
-                }
-            }
-        }
-    }
-
-    async fn look(&self, lock: &Lock, mode: Mode, announced: &mut Vec<LockGuard>) -> Result<Option<Error>> {
-        let key = &lock.0.key;
-        if announced.is_empty() || announced.iter().any(|guard| !guard.is_valid()) {
-            let mut own = self.locks.lock(self.id.key()).shared();
-            // With the same TTL, it shares a session with the wait.
-            own.0.ttl = lock.0.ttl;
-            own.0.is_open_ended = true;
-            let parts = Announcement::labels(self.id, key, mode)
-                .into_iter()
-                .map(|label| own.clone().label(label).try_acquire());
-            *announced = try_join_all(parts).await?.into_iter().collect::<Option<_>>().unwrap_or_default();
-        }
-        let Some(first) = announced.first() else { return Ok(None) };
-        let own = Announcement { scope: self.id, key: key.clone(), mode, id: first.holder() };
-        let cycle = Search::new(&self.locks).confirmed_cycle(&own).await?;
-        let key = self.locks.0.key(key)?;
-        Ok(cycle.map(|cycle| self.locks.0.store.in_context(cycle.error(), "acquire", &key)))
+    fn holds_a_lock(&self) -> bool {
+        locked(&self.keys).values().any(|of_key| of_key.guard.strong_count() > 0)
     }
 }
 

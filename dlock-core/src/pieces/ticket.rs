@@ -5,7 +5,7 @@ use crate::backend::Parked;
 use crate::backend::parked::cannot_park;
 use crate::client::Client;
 use crate::client::store::Store;
-use crate::{Error, ErrorKind, FencingToken, HolderId, HolderInfo, LockGuard, LockKey, Locks, Mode, Result};
+use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Mode, Result};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
@@ -98,15 +98,15 @@ impl<'de> Deserialize<'de> for Ticket {
 struct Undelivered {
     store: Arc<Store>,
     ticket: Ticket,
+    time: Duration,
     is_delivered: bool,
 }
 
 impl Drop for Undelivered {
     fn drop(&mut self) {
         if !self.is_delivered && self.store.runtime().is_in_this_process() {
-            let store = self.store.clone();
             let Ticket { key, parked } = self.ticket.clone();
-            self.store.calls.in_background(async move { store.free(&key, &parked).await });
+            self.store.free(key, parked, self.time);
         }
     }
 }
@@ -122,31 +122,33 @@ impl LockGuard {
     /// Cancel-safe: if the future is dropped, the lock is released in the background.
     ///
     /// # Errors
-    /// After each error, the lock is released.
+    /// After each error, the lock is released. If the store is away, the client keeps trying that in the background until `time` is over.
     /// - [`LeaseLost`](ErrorKind::LeaseLost): the lock was lost before this call.
     /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`.
-    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the lock is not exclusive, or the time is out of range.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the lock is not exclusive, the time is out of range, or the guard's
+    ///   [`at_least`](crate::Lock::at_least) is not over. A ticket can't pass that on.
     /// - [`Unsupported`](ErrorKind::Unsupported): the store has no tickets.
     pub async fn into_ticket(mut self, time: Duration) -> Result<Ticket> {
         let queue = self.claim.shared.queue.clone();
+        let store = queue.store.clone();
         let key = queue.settings.key.clone();
         let in_context = |error| queue.store.in_context(error, "hand over", &queue.settings.key);
+        let has_at_least = self.claim.shared.hold.kept_beyond(store.clock.now()).is_some();
         self.cancel_at_least();
-        check_parking(&*queue.store.backend, queue.settings.mode, time).map_err(in_context)?;
-        let (lost, ending) = self.claim.end(Some((time, HolderInfo::TICKET)));
-        let store = queue.store.clone();
+        check_parking(&*store.backend, queue.settings.mode, time).map_err(in_context)?;
+        if has_at_least && self.is_valid() {
+            let message = "a ticket can't keep the lock's at_least; leave out at_least, or call cancel_at_least first";
+            return Err(in_context(Error::invalid_config(message)));
+        }
+        let (lost, ending) = self.claim.end(Some(store.parking_time(time)));
         let park = async move {
-            let ending = ending.ok_or_else(|| Error::lost(lost.unwrap_or(crate::LostCause::Released)))?;
-            let parked = match &ending.parking {
-                Some(request) => store.park(&ending.granted, request, true).await?,
-                None => store.end(&ending).await.map(|_| None).unwrap_or_default(),
+            let parked = match ending {
+                Some(ending) => ending.carry_out(store.clone()).await,
+                None => Ok(None),
             };
-            let deadline = ending.granted.lease.deadline();
-            let Some(parked) = parked else {
-                deadline.mark_gone(store.clock.now());
-                return Err(lost.map_or_else(|| deadline.error(), Error::lost));
-            };
-            Ok(Undelivered { store, ticket: Ticket { key, parked }, is_delivered: false })
+            let parked = lost.map_or(parked, |cause| Err(Error::lost(cause)))?;
+            let parked = parked.ok_or_else(|| Error::lost(LostCause::Released))?;
+            Ok(Undelivered { store, ticket: Ticket { key, parked }, time, is_delivered: false })
         };
         let mut made = queue.store.calls.call(park).await.map_err(in_context)?;
         made.is_delivered = true;

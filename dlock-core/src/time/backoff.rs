@@ -6,8 +6,7 @@ use std::time::Duration;
 /// not all retry at the same time.
 pub fn backoff() -> impl Iterator<Item = Duration> + Send {
     let longest = Duration::from_secs(1);
-    std::iter::successors(Some(Duration::from_millis(10)), move |pause| Some((*pause * 2).min(longest)))
-        .map(jitter)
+    std::iter::successors(Some(Duration::from_millis(10)), move |pause| Some((*pause * 2).min(longest))).map(jitter)
 }
 
 /// Shortens a pause by up to a half, at random.

@@ -1,5 +1,6 @@
 //! [`LockInfo`]: who holds a lock, and who waits for it.
 
+use super::label;
 use crate::{FencingToken, HolderId, LockKey, Mode};
 use serde::{Serialize, Serializer};
 use std::time::{Duration, SystemTime};
@@ -50,26 +51,29 @@ pub struct HolderInfo {
     /// time only for display, because it may come from the holder's clock. In JSON, the time is an RFC 3339 timestamp.
     #[serde(serialize_with = "as_rfc3339")]
     pub since: Option<SystemTime>,
+    /// When a finished job ends by the wall clock, in a store that has no clock of its own (rule P3).
+    #[serde(skip)]
+    pub(crate) job_ends: Option<SystemTime>,
 }
 
 impl HolderInfo {
-    /// The beginnings of the labels of parked locks. Every client and every tool of the store shows them.
-    pub(crate) const FINISHED: &str = "[finished] ";
-    pub(crate) const TICKET: &str = "[ticket] ";
-
     /// Whether the job has ended, and the store keeps the lock only because of [`at_least`](crate::Lock::at_least).
     pub fn is_finished_job(&self) -> bool {
-        self.label.as_ref().is_some_and(|label| label.starts_with(Self::FINISHED))
+        self.label.as_ref().is_some_and(|label| label.starts_with(label::FINISHED))
     }
 
     /// Whether the store keeps the lock for a [`Ticket`](crate::Ticket) that nobody has adopted yet.
     pub fn is_ticket(&self) -> bool {
-        self.label.as_ref().is_some_and(|label| label.starts_with(Self::TICKET))
+        self.label.as_ref().is_some_and(|label| label.starts_with(label::TICKET))
+    }
+
+    pub(crate) fn is_parked(&self) -> bool {
+        self.is_finished_job() || self.is_ticket()
     }
 
     /// Creates a holder with this id. All other fields are `None`.
     pub fn new(id: HolderId) -> Self {
-        Self { id, label: None, mode: None, token: None, remaining: None, since: None }
+        Self { id, label: None, mode: None, token: None, remaining: None, since: None, job_ends: None }
     }
 }
 

@@ -184,10 +184,8 @@ impl<L: Clone> Leases<L> {
         }
     }
 
-    /// Ends all holds, and returns the leases.
-    pub(super) fn close<T>(&mut self, now: Moment, actions: &mut Vec<Action<T, L>>) -> Vec<L> {
-        let ids: Vec<_> = self.all.keys().copied().collect();
-        ids.into_iter().filter_map(|id| self.remove(id, now, actions)).collect()
+    pub(super) fn holds(&self) -> Vec<Arc<Hold>> {
+        self.all.values().flat_map(|lease| &lease.users).map(|user| user.hold.clone()).collect()
     }
 
     fn remove<T>(&mut self, id: LeaseId, now: Moment, actions: &mut Vec<Action<T, L>>) -> Option<L> {

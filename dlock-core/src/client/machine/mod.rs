@@ -249,11 +249,11 @@ impl<T, L: Clone> Machine<T, L> {
         self.settle(now);
     }
 
-    /// The client is closed. Returns the leases, which the caller must release.
-    pub(crate) fn close(&mut self, error: &Error, now: Moment) -> Vec<L> {
+    /// The client is closed. Returns the holds, which the caller must end.
+    pub(crate) fn close(&mut self, error: &Error, now: Moment) -> Vec<Arc<Hold>> {
         self.refuse(error, |_| true);
         self.settle(now);
-        self.leases.close(now, &mut self.actions)
+        self.leases.holds()
     }
 
     /// Cancels a request that no task needs, and makes the request that the tasks need. Every event that changes the waiters, the request

@@ -1,0 +1,96 @@
+//! [`Claim`]: owns a task's hold, and ends it.
+
+use super::ending::{Ending, Parking};
+use super::hold::Hold;
+use super::queue::{Queue, Terms};
+use super::store::Granted;
+use crate::types::label;
+use crate::{LostCause, Moment, Ttl};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A task's hold on a lease, together with its queue. All handles of one guard share it.
+pub(crate) struct HoldRef {
+    pub(crate) queue: Arc<Queue>,
+    pub(crate) hold: Arc<Hold>,
+    pub(crate) granted: Granted,
+    is_released: AtomicBool,
+}
+
+impl HoldRef {
+    /// Moves the end of `max_hold`. `end` gets the present end and the present time.
+    pub(crate) fn limit(&self, end: impl FnOnce(Moment, Moment) -> Moment) -> Result<(), LostCause> {
+        self.queue.handle(|machine, now| machine.limit(&self.hold, |until| end(until, now), now))
+    }
+}
+
+/// Owns a hold. Dropping the claim gives the hold back. It is a single pointer, because each hand-over moves it many times.
+pub(crate) struct Claim {
+    pub(crate) shared: Arc<HoldRef>,
+}
+
+impl Claim {
+    pub(super) fn new(queue: &Arc<Queue>, hold: Arc<Hold>, granted: Granted) -> Self {
+        Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted, is_released: AtomicBool::new(false) }) }
+    }
+
+    /// Call this when the task receives its guard. Fails if the lock was lost in the meantime.
+    pub(crate) fn start(&mut self, asked: Moment, terms: &Terms) -> Result<(), LostCause> {
+        let HoldRef { queue, hold, .. } = &*self.shared;
+        let now = queue.handle(|machine, now| machine.start(hold, terms.max_hold, now).map(|()| now))?;
+        if !Arc::ptr_eq(&terms.label, &queue.store.settings.label) {
+            hold.label.get_or_init(|| terms.label.clone());
+        }
+        queue.metrics().acquired(now.since(asked));
+        Ok(())
+    }
+
+    /// Gives the hold back: see [`end_hold`].
+    pub(crate) fn end(&mut self, ticket: Option<Ttl>) -> (Option<LostCause>, Option<Ending>) {
+        let HoldRef { queue, hold, is_released, .. } = &*self.shared;
+        is_released.store(true, Ordering::Relaxed);
+        if !queue.store.runtime().is_in_this_process() {
+            // The lock belongs to the parent of this forked process.
+            return (Some(LostCause::Forked), None);
+        }
+        end_hold(queue, hold, ticket)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if !self.shared.is_released.load(Ordering::Relaxed)
+            && let (_, Some(ending)) = self.end(None)
+        {
+            let store = &self.shared.queue.store;
+            store.calls.in_background(ending.carry_out(store.clone()));
+            store.runtime().share_newest_task();
+        }
+    }
+}
+
+/// Ends a hold. Every guard ends here, whether it is released, dropped, made a ticket for the time `ticket`, or ended by `close`.
+///
+/// Returns the cause if the hold was already over, and what the caller must do in the store unless another task uses the lease.
+pub(super) fn end_hold(
+    queue: &Arc<Queue>,
+    hold: &Arc<Hold>,
+    ticket: Option<Ttl>,
+) -> (Option<LostCause>, Option<Ending>) {
+    let store = &queue.store;
+    let (kept_until, (lost, granted)) = queue.handle(|machine, now| match hold.kept_beyond(now) {
+        None if ticket.is_none() => (None, machine.release(hold, now)),
+        kept_until => (kept_until, machine.take_out(hold, now)),
+    });
+    let request =
+        |mark: &str| queue.new_request(format!("{mark}{}", hold.label.get().unwrap_or(&store.settings.label)).into());
+    let ending = granted.map(|granted| {
+        let parking = match (lost, ticket, kept_until) {
+            (None, Some(time), _) => Some(Parking::Ticket(request(label::TICKET).with_ttl(time))),
+            (None, None, Some(until)) => Some(Parking::job(store, request(label::FINISHED), hold.token, until)),
+            _ => None,
+        };
+        Ending::new(granted, parking)
+    });
+    (lost, ending)
+}

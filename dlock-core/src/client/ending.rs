@@ -1,0 +1,143 @@
+//! [`Ending`]: releases or parks a lease whose hold is over, and decides what the holder is told (rules K4 and P3).
+
+use super::store::{Granted, Store};
+use crate::backend::Parked;
+use crate::{Effect, Error, ErrorKind, FencingToken, LostCause, Moment, Release, Request, Result};
+use std::sync::Arc;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+/// A lease that no task uses any more.
+pub(crate) struct Ending {
+    granted: Granted,
+    /// The lease's deadline when its hold ended.
+    deadline: Moment,
+    /// Without this, the lease is released.
+    parking: Option<Box<Parking>>,
+}
+
+pub(super) enum Parking {
+    Job(FinishedJob),
+    Ticket(Request),
+}
+
+/// A lock that must stay until the end of its `at_least`. If this value is dropped before that is settled, it logs a warning. So the
+/// warning also appears if the runtime shuts down first.
+pub(super) struct FinishedJob {
+    request: Request,
+    token: FencingToken,
+    until: Moment,
+    failure: Option<Error>,
+    /// `close` waits for the parking.
+    _in_flight: TaskTrackerToken,
+}
+
+impl Drop for FinishedJob {
+    fn drop(&mut self) {
+        if let Some(error) = &self.failure {
+            let key = self.request.key();
+            tracing::warn!(%key, token = %self.token, error = %error.chain(), "the lock was not kept for at_least");
+        }
+    }
+}
+
+impl Parking {
+    pub(super) fn job(store: &Store, mut request: Request, token: FencingToken, until: Moment) -> Self {
+        request.job_ends = Some(until);
+        let message = "the tokio runtime has ended first; await `release` or `close` before the program exits";
+        let failure = Some(Error::new(ErrorKind::Closed, message));
+        Self::Job(FinishedJob { request, token, until, failure, _in_flight: store.finished_jobs.token() })
+    }
+}
+
+impl Ending {
+    pub(super) fn new(granted: Granted, parking: Option<Parking>) -> Self {
+        Self { deadline: granted.lease.deadline().at(), granted, parking: parking.map(Box::new) }
+    }
+
+    pub(crate) fn is_parking(&self) -> bool {
+        self.parking.is_some()
+    }
+
+    /// Returns the name of the parked lock if the hold has become a ticket.
+    pub(crate) async fn carry_out(mut self, store: Arc<Store>) -> Result<Option<Parked>> {
+        match self.parking.take().map(|parking| *parking) {
+            None => match store.release(&self.granted).await? {
+                Release::Released => Ok(None),
+                Release::AlreadyLost => self.loss(&store).map_or(Ok(None), Err),
+            },
+            // Boxed to keep the future of a plain release small.
+            Some(Parking::Job(mut job)) => {
+                store.runtime().check()?;
+                let kept = Box::pin(self.keep_for_job(&store, &job)).await;
+                job.failure = kept.as_ref().err().cloned();
+                kept.map(|()| None)
+            }
+            Some(Parking::Ticket(request)) => Box::pin(self.keep_for_ticket(&store, request)).await.map(Some),
+        }
+    }
+
+    /// The store no longer has the lease. Returns an error if the lease may have ended during the hold. After the deadline, an expiry
+    /// explains it, and the hold was over by then (rule K4).
+    fn loss(&self, store: &Store) -> Option<Error> {
+        let deadline = self.granted.lease.deadline();
+        let now = store.clock.now();
+        deadline.mark_gone(now);
+        let is_explained = match deadline.cause() {
+            Some(LostCause::Expired) => true,
+            // `close` ends the client's sessions.
+            Some(LostCause::SessionEnded) if store.is_closed() => true,
+            _ => now >= self.deadline,
+        };
+        (!is_explained).then(|| deadline.error())
+    }
+
+    /// Tries for as long as the store may still have the lease.
+    async fn keep_for_job(&self, store: &Arc<Store>, job: &FinishedJob) -> Result<()> {
+        let FinishedJob { request, until, .. } = job;
+        let left = || until.since(store.clock.now());
+        let last = self.deadline.max(store.clock.now() + request.op_timeout()).min(*until);
+        let park = || async {
+            let parked = self.granted.lease.park(&request.clone().with_ttl(store.parking_time(left()))).await;
+            parked.inspect_err(|error| request.record_effect(error))
+        };
+        let parked = store.retry_until(last, park).await;
+        if matches!(parked, Ok(Some(_))) {
+            return Ok(());
+        }
+        // If an earlier attempt has parked the lock, it may have ended at its time.
+        let loss = if matches!(parked, Ok(None)) && !request.is_in_doubt() { self.loss(store) } else { None };
+        store.release_in_background(self.granted.clone());
+        let message = "the store has not kept the lock for at_least, so the job may run again";
+        match (loss, parked) {
+            (Some(loss), _) => Err(loss),
+            _ if left().is_zero() => Ok(()),
+            (None, Err(error)) => Err(Error::new(error.kind(), message).with_effect(error.effect()).with_source(error)),
+            (None, Ok(_)) => Err(Error::new(ErrorKind::Unavailable, message)),
+        }
+    }
+
+    async fn keep_for_ticket(&self, store: &Arc<Store>, request: Request) -> Result<Parked> {
+        store.runtime().check()?;
+        let lease = &self.granted.lease;
+        match store.retry_until(store.clock.now() + request.op_timeout(), || lease.park(&request)).await {
+            Ok(Some(parked)) => Ok(parked),
+            Err(error) if error.effect() == Effect::Unknown => {
+                store.undo_parking(self.granted.clone(), request);
+                Err(error)
+            }
+            refused => {
+                if refused.is_ok() {
+                    lease.deadline().mark_gone(store.clock.now());
+                }
+                let error = refused.err().unwrap_or_else(|| lease.deadline().error());
+                if error.is_retryable() {
+                    // During an outage, waiting for the release would only delay the error.
+                    store.release_in_background(self.granted.clone());
+                } else {
+                    let _ = store.release(&self.granted).await;
+                }
+                Err(error)
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! [`Waits`]: what the scopes of one client share, so that their searches for deadlocks stay cheap in a crowd (rule S2).
+
+use super::store::Store;
+use crate::types::FastMap;
+use crate::types::mutex::locked;
+use crate::{BoxFuture, LockInfo, LockKey, Moment, Result};
+use futures_util::FutureExt;
+use futures_util::future::Shared;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// How many requests the scopes of a client have in flight for their searches. The other connections stay free for the locks.
+const MAX_REQUESTS: usize = 4;
+
+/// No search uses a read that is older than this.
+pub(crate) const OLDEST_READ: Duration = Duration::from_secs(1);
+
+pub(crate) struct Waits {
+    /// The newest read of each lock, and when it was sent. A read that still waits for its turn is newer than every moment.
+    reads: Mutex<FastMap<LockKey, Read>>,
+    requests: Arc<Semaphore>,
+    /// The announced waits, each with its key and its scope. The store does not show those that wait in the client (rule T5).
+    pub(crate) announced: Mutex<BTreeSet<(String, u64)>>,
+}
+
+struct Read {
+    sent: Arc<Mutex<Moment>>,
+    answer: Shared<BoxFuture<Result<Arc<Seen>>>>,
+}
+
+/// A lock as one read has shown it.
+#[derive(Debug)]
+pub(crate) struct Seen {
+    pub(crate) info: LockInfo,
+    /// How many scopes have announced their waits because of this read.
+    announcements: AtomicUsize,
+}
+
+impl Seen {
+    pub(crate) fn new(info: LockInfo) -> Arc<Self> {
+        Arc::new(Self { info, announcements: AtomicUsize::new(0) })
+    }
+
+    /// Counts an announcement, and returns how many came before.
+    pub(crate) fn count_announcement(&self) -> usize {
+        self.announcements.fetch_add(1, Ordering::Relaxed)
+    }
+}
+
+impl Waits {
+    pub(super) fn new() -> Self {
+        Self { reads: Mutex::default(), requests: Arc::new(Semaphore::new(MAX_REQUESTS)), announced: Mutex::default() }
+    }
+
+    /// Returns the answer to a read that was sent at `not_before` or later. It runs on the client's runtime, because others wait for it.
+    pub(crate) fn read(
+        &self,
+        store: &Arc<Store>,
+        key: LockKey,
+        not_before: Moment,
+    ) -> Shared<BoxFuture<Result<Arc<Seen>>>> {
+        let mut reads = locked(&self.reads);
+        if let Some(read) = reads.get(&key).filter(|read| *locked(&read.sent) >= not_before) {
+            return read.answer.clone();
+        }
+        if reads.len() == reads.capacity() {
+            let oldest = store.clock.now() - OLDEST_READ;
+            reads.retain(|_, read| *locked(&read.sent) >= oldest);
+        }
+        let sent = Arc::new(Mutex::new(Moment::MAX));
+        let inspect = {
+            let store = store.clone();
+            let key = key.clone();
+            let sent = sent.clone();
+            let requests = self.requests.clone();
+            async move {
+                let _turn = requests.acquire().await;
+                *locked(&sent) = store.clock.now();
+                store.check_open()?;
+                store.read("inspect", Some(&key), store.backend.inspect(&key)).await.map(Seen::new)
+            }
+        };
+        let answer = store.runtime().run(inspect).boxed().shared();
+        reads.insert(key, Read { sent, answer: answer.clone() });
+        answer
+    }
+}
