@@ -31,6 +31,8 @@ struct OwnEntry {
     is_confirmed: bool,
     /// Whether the entry may have come from another session, or gone to one.
     may_be_moved: bool,
+    /// Whether the server has not confirmed the last move of the entry.
+    is_moving: bool,
     /// Whether the session also holds this lock's `.lock` key, which `consul lock` uses.
     consul_lock: ConsulLockState,
     /// Fires when the entry is gone. `None` if the entry is not watched.
@@ -66,6 +68,7 @@ impl ConsulSession {
             unanswered: 0,
             is_confirmed: false,
             may_be_moved: false,
+            is_moving: false,
             consul_lock: ConsulLockState::Free,
             gone: None,
         };
@@ -79,14 +82,19 @@ impl ConsulSession {
         let Some(own) = entries.get_mut(name) else { return };
         own.unanswered = own.unanswered.saturating_sub(1);
         own.is_confirmed |= is_added;
+        own.is_moving &= !is_added;
         if own.unanswered == 0 && !own.is_confirmed {
-            entries.remove(name);
+            entries.remove(name).and_then(|own| own.gone).iter().for_each(Cancel::fire);
         }
     }
 
-    /// Records that a request in flight moves this entry to or from the session.
+    /// Records that a request in flight moves this entry to or from the session. Its watchers must ask the server from now on.
     pub(crate) fn on_move(&self, name: &str) {
-        self.change(name, |own| own.may_be_moved = true);
+        self.change(name, |own| {
+            own.may_be_moved = true;
+            own.is_moving = true;
+            own.gone.take().iter().for_each(Cancel::fire);
+        });
     }
 
     /// Whether another session may hold the entry.
@@ -123,16 +131,17 @@ impl ConsulSession {
         locked(&self.entries).values().map(|own| own.entry.clone()).collect()
     }
 
-    /// Returns a signal that fires when the entry is gone. Returns `None` if the entry belongs to another session. If the signal has
+    /// Returns a signal that fires when the entry is gone. Returns `None` if the entry may belong to another session. If the signal has
     /// already fired, the caller must read the queue again.
     pub(crate) fn watch(&self, name: &str) -> Option<Cancel> {
-        self.change(name, |own| {
+        let watch = |own: &mut OwnEntry| {
             let gone = own.gone.take().unwrap_or_default();
             if !gone.is_fired() {
                 own.gone = Some(gone.clone());
             }
             gone
-        })
+        };
+        self.change(name, |own| (!own.is_moving).then(|| watch(own)))?
     }
 
     /// The names of the watched entries, except those known to be deleted.

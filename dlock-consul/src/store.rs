@@ -7,7 +7,7 @@ use crate::queues::Queues;
 use crate::session::ConsulSession;
 use async_trait::async_trait;
 use dlock_core::backend::retry_connect;
-use dlock_core::session::{EntryMove, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
+use dlock_core::session::{EntryMetadata, EntryMove, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
 use dlock_core::{
     Capabilities, Clock, Config, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey,
     Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
@@ -94,10 +94,13 @@ impl ConsulStore {
             }
             return self.query(async move { client.wait_for_key(&name, index, QUERY).await.map(drop) });
         }
+        let metadata = entry.metadata.clone();
         self.query(async move {
             loop {
                 let (latest, found) = client.wait_for_key(&name, index, QUERY).await?;
-                if found.is_none_or(|found| found.session.is_none()) {
+                // A move changes the entry's value.
+                if found.is_none_or(|found| found.session.is_none() || EntryMetadata::read(&found.value()) != metadata)
+                {
                     return Ok(());
                 }
                 // If the index has become smaller, the servers have restored a backup. Start again from zero.
@@ -413,6 +416,23 @@ mod tests {
         }
         store.end(&session).await.unwrap();
         assert!(server.keys("").is_empty());
+    }
+
+    #[tokio::test]
+    async fn waiter_that_arrives_while_its_client_loses_an_adoption_sees_the_release() {
+        let server = ConsulServer::start();
+        let store = store(&server).await;
+        let (winner, _) = store.open(TTL).await.unwrap();
+        let (loser, _) = store.open(TTL).await.unwrap();
+        let [request, ..] = requests();
+        let (entry, queue) = store.enqueue(&winner, &request, false).await.unwrap();
+        // The adoption is in flight when the wait begins, and is then refused.
+        loser.on_add(&entry);
+        loser.on_move(&entry.name);
+        let (gone, _) = store.watch(&loser, request.key(), &queue, &queue.entries).await.unwrap();
+        loser.on_reply(&entry.name, false);
+        assert!(store.delete(&winner, &entry).await.unwrap());
+        tokio::time::timeout(TTL / 2, gone).await.expect("the waiter is woken");
     }
 
     #[tokio::test]

@@ -467,8 +467,17 @@ impl SessionStore for EtcdStore {
         let put = TxnOp::put(name, step.value.clone(), Some(PutOptions::new().with_lease(step.to.lease)));
         let mark = step.from.map(|_| self.put_mark(old.lease()));
         let is_unchanged = Compare::mod_revision(name, CompareOp::Equal, old.mod_revision());
-        let txn = Txn::new().when([is_unchanged]).and_then([put].into_iter().chain(mark).collect::<Vec<_>>());
-        let is_moved = step.to.check(self.txn(txn).await)?.succeeded();
+        // Move nothing if the client has given the adoption up in the meantime (rule R3).
+        let own_mark = self.names.mark(&step.to.name());
+        let is_wanted =
+            Compare::mod_revision(own_mark.as_str(), CompareOp::Equal, step.to.mark.load(Ordering::Acquire));
+        let operations: Vec<_> = [put].into_iter().chain(mark).collect();
+        let txn = Txn::new().when([is_unchanged, is_wanted]).and_then(operations).or_else([TxnOp::get(own_mark, None)]);
+        let response = step.to.check(self.txn(txn).await)?;
+        if let Some(TxnOpResponse::Get(present)) = response.op_responses().pop() {
+            step.to.mark.store(present.kvs().first().map_or(0, KeyValue::mod_revision), Ordering::Release);
+        }
+        let is_moved = response.succeeded();
         if is_moved && step.from.is_none() {
             // If this fails, the empty session stays until its TTL has expired.
             let _ = self

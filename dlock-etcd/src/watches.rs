@@ -4,9 +4,7 @@ use crate::connection::Connection;
 use crate::error::from_etcd;
 use crate::store::LONGEST;
 use dlock_core::{Clock, Error, ErrorKind, Result, locked};
-use etcd_client::{
-    Compare, CompareOp, Error as EtcdError, ResponseHeader, Txn, WatchFilterType, WatchOptions, WatchResponse,
-};
+use etcd_client::{Compare, CompareOp, Error as EtcdError, ResponseHeader, Txn, WatchOptions, WatchResponse};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use std::collections::HashMap;
@@ -34,7 +32,7 @@ struct Watch {
     keys: Vec<String>,
     /// Receives the revision at which the watch began.
     began: Option<oneshot::Sender<i64>>,
-    /// Dropping this sender wakes the watch's owner. This happens when a key is deleted or the stream breaks.
+    /// Dropping this sender wakes the watch's owner. This happens when a key is deleted or moved, or the stream breaks.
     _changed: oneshot::Sender<()>,
 }
 
@@ -55,7 +53,7 @@ impl Watches {
         Self { connection, op_timeout, commands, last_id: AtomicI64::new(0) }
     }
 
-    /// Returns the watch's start revision and a future. The future resolves when one of the keys is deleted or the stream breaks.
+    /// Returns the watch's start revision and a future. The future resolves when one of the keys is deleted or moved, or the stream breaks.
     pub(crate) async fn watch(&self, keys: Vec<String>) -> Result<(i64, BoxFuture<'static, ()>)> {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let (began, revision) = oneshot::channel();
@@ -196,7 +194,7 @@ async fn serve(
 /// Returns the smallest key range that includes every key in `watch.keys`.
 fn request(watch: &Watch, number: i64) -> (String, WatchOptions) {
     let first = watch.keys.iter().min().cloned().unwrap_or_default();
-    let options = WatchOptions::new().with_watch_id(number).with_filters([WatchFilterType::NoPut]);
+    let options = WatchOptions::new().with_watch_id(number);
     match watch.keys.iter().max().filter(|last| **last != first) {
         Some(last) => (first, options.with_range(format!("{last}\0"))),
         None => (first, options),
@@ -214,8 +212,8 @@ fn on_response(watched: &mut HashMap<i64, Watch>, response: &WatchResponse) -> R
     if let Some(began) = watch.began.take_if(|_| response.created()) {
         let _ = began.send(response.header().map_or(i64::MAX, ResponseHeader::revision));
     }
-    let mut deleted = response.events().iter().filter_map(|event| event.kv());
-    if deleted.any(|deleted| watch.keys.iter().any(|key| key.as_bytes() == deleted.key())) {
+    let mut changed = response.events().iter().filter_map(|event| event.kv());
+    if changed.any(|changed| watch.keys.iter().any(|key| key.as_bytes() == changed.key())) {
         watched.remove(&id);
     }
     Ok(())

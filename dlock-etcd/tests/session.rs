@@ -5,7 +5,7 @@ mod support;
 
 use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, LostCause, Request};
 use dlock_etcd::EtcdBackend;
-use dlock_fixtures::EtcdServer;
+use dlock_fixtures::{EtcdServer, Peer};
 use std::time::{Duration, Instant};
 use support::{backend, client, eventually};
 
@@ -143,4 +143,21 @@ async fn one_reachable_host_is_enough() {
     for _ in 0..20 {
         locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: starts a cluster, and waits for the end of a job"]
+async fn finished_job_ends_at_its_time_after_an_election() {
+    let cluster = EtcdServer::start_cluster(&[Peer::free(), Peer::free(), Peer::free()]);
+    let clock = Clock::system();
+    let job = client(&cluster[0]).await.lock("job").at_least(Duration::from_secs(8));
+    let began = job.run(async |_| clock.now()).await.unwrap();
+    clock.sleep_until(began + Duration::from_secs(6)).await;
+    // The fields of a status are the address, the id, the version, the size, and whether the member leads.
+    let status = |member: &EtcdServer| member.ctl(&["endpoint", "status"]).split(", ").map(str::to_owned).collect();
+    let statuses: Vec<Vec<_>> = cluster.iter().map(status).collect();
+    let leader = statuses.iter().position(|status| status[4] == "true").unwrap();
+    cluster[leader].ctl(&["move-leader", &statuses[(leader + 1) % 3][1]]);
+    clock.sleep_until(began + Duration::from_secs(10)).await;
+    assert!(job.try_run(async |_| ()).await.unwrap().is_some(), "the next run was skipped");
 }

@@ -1,5 +1,6 @@
 //! [`SessionBackend`]: turns any [`SessionStore`] into a [`LockBackend`].
 
+use super::finished_job;
 use super::lease::SessionLease;
 use super::open_session::{EntryRef, OpenSession};
 use super::parking::Mover;
@@ -109,6 +110,22 @@ impl<S: SessionStore> SessionBackend<S> {
         Ok(Attempt::Acquired(Arc::new(SessionLease::new(self.0.clone(), entry, own, request.key().clone()))))
     }
 
+    /// If a finished job that has ended is in the way, removes it and tries again.
+    async fn try_enqueue(&self, entry: &EntryRef<S>, request: &Request, answer_by: Moment) -> Result<TryEnqueue> {
+        let store = &self.0.store;
+        let session = &entry.session;
+        let try_once = || entry.add(answer_by, store.try_enqueue(&session.handle, request, entry.is_repeated));
+        let tried = try_once().await?;
+        let TryEnqueue::Held(info) = &tried else { return Ok(tried) };
+        match finished_job::holding(info, &self.0.clock) {
+            Some((job, ends)) if ends <= self.0.clock.now() => {
+                session.call(answer_by, store.break_lock(Some(&session.handle), request.key(), &job)).await?;
+                try_once().await
+            }
+            _ => Ok(tried),
+        }
+    }
+
     async fn enqueue_and_wait(&self, entry: &EntryRef<S>, request: &Request) -> Result<WaitOutcome> {
         let answer_by = self.0.clock.now() + request.op_timeout();
         let added = self.0.store.enqueue(&entry.session.handle, request, entry.is_repeated);
@@ -143,6 +160,7 @@ impl<S: SessionStore> SessionBackend<S> {
             }
             let info = queue.info(key);
             let has_details = info.holders.iter().all(|holder| holder.label.is_some());
+            let (job, job_ends) = finished_job::holding(&info, &self.0.clock).unzip();
             request.report_queued(Some(info));
             let read = || session.call(answer_by(), store.queue(handle, key));
             let blocking = queue.blocking(&own);
@@ -162,6 +180,14 @@ impl<S: SessionStore> SessionBackend<S> {
                 }
                 _ = session.deadline.ended() => return Ok(WaitOutcome::Gone),
                 next = next => next?,
+                () = self.0.clock.sleep_until(job_ends.unwrap_or(Moment::MAX)) => {
+                    // The wall clock may have been set back in the meantime.
+                    let has_ended = !finished_job::as_of_now(queue.info(key), &self.0.clock).is_held();
+                    if let Some(job) = job.filter(|_| has_ended) {
+                        session.call(answer_by(), store.break_lock(Some(handle), key, &job)).await?;
+                    }
+                    read().await?
+                }
                 () = self.report_details(request, has_details) => read().await?,
             };
         }
@@ -201,8 +227,7 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
         let answer_by = self.0.clock.now() + request.op_timeout();
         let entry = self.need_entry(request, answer_by).await?;
-        let tried = self.0.store.try_enqueue(&entry.session.handle, request, entry.is_repeated);
-        match entry.add(answer_by, tried).await {
+        match self.try_enqueue(&entry, request, answer_by).await {
             Ok(TryEnqueue::Holds(own)) => self.grant(entry, own, request).await,
             Ok(TryEnqueue::Held(info)) => {
                 entry.forget();
@@ -253,13 +278,17 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
         if let Some(session) = self.0.current(request.ttl()) {
             session.call(answer_by, self.0.store.withdraw(&session.handle, request)).await?;
             session.forget_entry(&request.holder());
+            if request.is_adoption() {
+                Mover::new(&self.0, request).undo_adoption(&session).await?;
+            }
         }
         Ok(())
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
         let session = self.0.any();
-        self.0.store.inspect(session.as_ref().map(|session| &session.handle), key).await
+        let info = self.0.store.inspect(session.as_ref().map(|session| &session.handle), key).await?;
+        Ok(finished_job::as_of_now(info, &self.0.clock))
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
@@ -295,6 +324,7 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     }
 
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
+        request.begin_adoption();
         let mover = Mover::new(&self.0, request);
         let session = self.0.get(request.ttl(), self.0.clock.now() + request.op_timeout()).await?;
         // Another task of this client may adopt the entry, so this call never forgets it. The clean-up deletes what nobody needs.

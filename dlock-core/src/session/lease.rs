@@ -166,10 +166,12 @@ impl<S: SessionStore> Lease for SessionLease<S> {
         let HeldEntry { entry, own, deadline, release, .. } = &*self.held;
         let session = &entry.session;
         let delete = async {
+            // If the deletion fails, the clean-up repeats it, although the program may keep a handle of this lease for ever (rule R5).
+            entry.forget();
             match session.call(answer_by, session.store.delete(&session.handle, own)).await {
                 // The store deletes the entries of an ended session.
                 Err(_) if session.has_ended() => Ok(false),
-                deleted => deleted.inspect(|_| entry.forget()),
+                deleted => deleted,
             }
         };
         release.release(deadline, &session.clock, delete).await

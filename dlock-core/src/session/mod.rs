@@ -19,6 +19,7 @@
 
 mod backend;
 mod deprecated;
+mod finished_job;
 mod keep_alive;
 mod lease;
 mod names;
@@ -126,6 +127,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// - For a held lock, `queue` contains only the watched entry, and `queue.revision` is the revision that created it. The store may
     ///   have discarded its history since then. The watch must work anyway.
     /// - The future must also resolve if the watch loses its connection.
+    /// - The future should also resolve when an entry is [moved](Self::move_entry). Otherwise, a waiter may see the end of a finished
+    ///   job 30 s late.
     async fn watch(
         &self,
         session: &Self::Session,
@@ -161,7 +164,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// place. Returns `false` and changes nothing unless [`EntryMove::applies_to`] the present entry.
     ///
     /// Afterwards, no [`delete`](Self::delete) or [`withdraw`](Self::withdraw) of the earlier session may remove the entry, and no late
-    /// request of that session may add it again (rule P2).
+    /// request of that session may add it again (rule P2). A move that arrives after a `withdraw` of the session `to` should have no
+    /// effect. Otherwise, the entry blocks others until that session's next clean-up (rule R5).
     async fn move_entry(&self, _step: &EntryMove<'_, Self::Session>) -> Result<bool> {
         Err(crate::backend::parked::cannot_park())
     }

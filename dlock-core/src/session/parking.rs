@@ -9,6 +9,7 @@ use super::queue::Moved;
 use super::{EntryMetadata, QueueEntry, SessionStore};
 use crate::backend::Parked;
 use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Mode, Moment, Request, Result};
+use std::time::UNIX_EPOCH;
 
 /// How many tokens at the end of a revision's range are kept for adoptions.
 pub(super) const ADOPTIONS: u64 = 256;
@@ -68,7 +69,7 @@ impl<'a, S: SessionStore> Mover<'a, S> {
     /// Returns the entry as it is after the adoption.
     pub(super) async fn adopt(&self, session: &OpenSession<S>, parked: &Parked) -> Result<Option<QueueEntry>> {
         let token = FencingToken(parked.token.0.saturating_add(1));
-        let moved = Moved { by: self.request.holder(), token, parked: false };
+        let moved = Moved { by: self.request.holder(), token, parked: false, until: None };
         loop {
             let Some(entry) = self.find(&session.handle, &parked.holder).await? else { return Ok(None) };
             // After a lost reply, the entry may be in an earlier session of this client, so it is moved once more.
@@ -96,6 +97,18 @@ impl<'a, S: SessionStore> Mover<'a, S> {
         }
     }
 
+    /// Deletes the entry if this request has adopted it. Its name has the id of its first holder, so a withdrawal does not find it.
+    pub(super) async fn undo_adoption(&self, session: &OpenSession<S>) -> Result<()> {
+        let store = &self.pool.store;
+        let queue = session.call(self.answer_by, store.queue(&session.handle, self.request.key())).await?;
+        if let Some(own) =
+            queue.entries.first().filter(|entry| entry.moved().is_some_and(|moved| moved.by == self.request.holder()))
+        {
+            session.call(self.answer_by, store.delete(&session.handle, own)).await?;
+        }
+        Ok(())
+    }
+
     /// Returns `false` if there is no entry that `may_move`. Without a `label`, the entry keeps its label and its time.
     async fn move_to_new_session(
         &self,
@@ -105,12 +118,15 @@ impl<'a, S: SessionStore> Mover<'a, S> {
         label: Option<&str>,
     ) -> Result<bool> {
         let store = &self.pool.store;
-        let moved = Moved { by: self.request.holder(), token: parked.token, parked: true };
+        let clock = &self.pool.clock;
+        let job_ends = self.request.job_ends.map(|end| clock.wall() + end.since(clock.now()));
+        let until = job_ends.and_then(|end| u64::try_from(end.duration_since(UNIX_EPOCH).ok()?.as_millis() + 1).ok());
+        let moved = Moved { by: self.request.holder(), token: parked.token, parked: true, until };
         let opened = self.call(store.open(self.request.ttl().get())).await;
         let (to, _) = opened.map_err(|error| error.with_effect(Effect::NotApplied))?;
         let is_moved = loop {
             let Some(entry) = self.find(from.unwrap_or(&to), &parked.holder).await? else { break false };
-            if entry.moved() == Some(&moved) {
+            if entry.moved().is_some_and(|last| last.by == moved.by) {
                 break true;
             }
             let Some(old) = entry.metadata.clone().filter(|_| may_move(&entry)) else { break false };
@@ -141,5 +157,5 @@ impl<'a, S: SessionStore> Mover<'a, S> {
 }
 
 fn is_parked_as(entry: &QueueEntry, parked: &Parked) -> bool {
-    entry.moved().is_some_and(|moved| moved.parked && moved.token == parked.token)
+    entry.moved().is_some_and(|moved| moved.parked && moved.until.is_none() && moved.token == parked.token)
 }

@@ -55,6 +55,9 @@ pub(super) struct Moved {
     pub(super) token: FencingToken,
     /// Whether no client keeps the entry's session alive.
     pub(super) parked: bool,
+    /// When a finished job ends, in milliseconds since the Unix epoch. Its session may last much longer (rule P3).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) until: Option<u64>,
 }
 
 /// When the client added an entry, by the client's clock.
@@ -131,6 +134,7 @@ impl QueueEntry {
             info.label = Some(metadata.label.clone());
             info.since = metadata.since();
             info.mode = Some(self.mode);
+            info.job_ends = self.moved().and_then(|moved| UNIX_EPOCH.checked_add(Duration::from_millis(moved.until?)));
             info.token = match metadata.since {
                 _ if self.newer_format().is_some() => None,
                 // In format 1, the token is the revision itself.
@@ -273,6 +277,18 @@ mod tests {
             let holder = queue.info(&LockKey::new("a").unwrap()).holders.remove(0);
             assert_eq!((holder.label.as_deref(), holder.token), (Some("old"), Some(FencingToken(1))));
             assert_eq!(holder.since, Some(UNIX_EPOCH + Duration::from_secs(1_770_000_000)));
+        }
+    }
+
+    #[test]
+    fn finished_job_has_its_end_unless_an_older_client_has_parked_it() {
+        for (until, ends) in [("", None), (r#","until":7000"#, Some(UNIX_EPOCH + Duration::from_secs(7)))] {
+            let mut queue = queue(&[Exclusive]);
+            let value =
+                format!(r#"{{"label":"[finished] a","since":"","moved":{{"by":"1","token":9,"parked":true{until}}}}}"#);
+            queue.entries[0].metadata = EntryMetadata::read(value.as_bytes());
+            assert_eq!(queue.entries[0].metadata.as_ref().unwrap().encode(), value.as_bytes());
+            assert_eq!(queue.info(&LockKey::new("a").unwrap()).holders[0].job_ends, ends);
         }
     }
 
