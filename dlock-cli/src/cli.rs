@@ -148,7 +148,10 @@ pub(crate) struct MoveArgs {
     /// Make the switch to the new store's fencing tokens; run this between the two rollouts
     #[arg(long)]
     pub(crate) switch: bool,
-    /// With --switch: don't look for locks that are held only in the old store, and allow a second token_offset
+    /// With --switch: allow a second token_offset for the old store, because this move is that of another program
+    #[arg(long, requires = "switch")]
+    pub(crate) separate: bool,
+    /// With --switch: like --separate, and also make the switch while running holders use only the old store
     #[arg(long, requires = "switch")]
     pub(crate) force: bool,
     /// Print JSON with the URL of each step

@@ -95,6 +95,11 @@ pub(crate) fn print(text: &str) -> io::Result<()> {
     }
 }
 
+/// One word for a shell.
+pub(crate) fn quoted(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

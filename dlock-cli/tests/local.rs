@@ -201,3 +201,24 @@ fn error_names_the_process_that_keeps_the_file_locked() {
     owner.execute_batch("ROLLBACK").unwrap();
     assert_eq!(store.output(&["run", "--try", "k", "--", "true"]).status.code(), Some(0));
 }
+
+/// A time namespace gives a process any uptime, and so stands in for another boot.
+#[test]
+fn parked_locks_end_at_their_time_whatever_the_uptime() {
+    let store = TestStore::local();
+    let with_uptime = |offset: &str, arguments: &[&str]| {
+        let mut command = store.unshare(&["--time", "--fork", "--boottime", offset]);
+        command.arg(DLOCK).args(arguments).output().unwrap().status.code()
+    };
+    let job = |key, least| ["run", "--try", "--at-least", least, "--exit-early", key, "--", "true"];
+    for (key, time) in [("long", "10m"), ("short", "1s")] {
+        assert_eq!(with_uptime("100000", &job(key, time)), Some(0));
+        assert_eq!(with_uptime("100000", &["acquire", &format!("{key}-ticket"), "--for", time]), Some(0));
+    }
+    std::thread::sleep(std::time::Duration::from_millis(1_500));
+    let try_once = |offset, key| with_uptime(offset, &["run", "--try", key, "--", "true"]);
+    for offset in ["0", "99998", "200000"] {
+        assert_eq!(["long", "long-ticket"].map(|key| try_once(offset, key)), [Some(75); 2], "{offset}");
+    }
+    assert_eq!(["short", "short-ticket"].map(|key| try_once("99998", key)), [Some(0); 2]);
+}

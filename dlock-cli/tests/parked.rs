@@ -5,6 +5,7 @@
 mod common;
 
 use common::{SOON, TestStore, stderr, wait_for_exit};
+use std::io::{Read, Write};
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
 
@@ -136,4 +137,68 @@ async fn deadlocks_prints_a_cycle_whose_scopes_are_not_polled() {
     let json: serde_json::Value =
         serde_json::from_slice(&store.output(&["--prefix", "shop", "deadlocks", "--json"]).stdout).unwrap();
     assert_eq!(json["waits"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn job_is_kept_although_the_store_is_away_when_it_ends() {
+    let store = TestStore::redis();
+    let server = store.server.as_ref().unwrap();
+    let url = format!("{}?op_timeout=500ms", store.url);
+    for (key, ttl, is_kept) in [("kept", "60s", true), ("late", "3s", false)] {
+        let line = format!("echo {key} >> $J; read line; true");
+        let mut job = store.dlock(&[
+            "--url",
+            &url,
+            "run",
+            "--ttl",
+            ttl,
+            "--try",
+            "--at-least",
+            "5m",
+            "--exit-early",
+            key,
+            "-c",
+            &line,
+        ]);
+        let mut job = job.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        store.wait_for(key, SOON);
+        server.pause();
+        drop(job.stdin.take());
+        if is_kept {
+            std::thread::sleep(Duration::from_secs(2));
+            server.resume();
+        }
+        let (code, message) = wait_for_exit(job, 2 * SOON);
+        server.resume();
+        assert_eq!((code, message.contains("the job may run again")), (Some(0), !is_kept), "{message}");
+    }
+    assert!(stdout(&store.output(&["show", "kept"])).contains("the job has finished"));
+}
+
+#[test]
+fn acquire_says_how_to_free_a_ticket_whose_reply_was_lost() {
+    let store = TestStore::redis();
+    let port = store.server.as_ref().unwrap().port();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("redis://{}?op_timeout=1s", listener.local_addr().unwrap());
+    // Forwards one connection, up to and including the request that parks the lock.
+    let relay = std::thread::spawn(move || {
+        let mut client = listener.accept().unwrap().0;
+        let mut server = std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let (mut replies, mut back) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+        std::thread::spawn(move || std::io::copy(&mut replies, &mut back));
+        let mut buffer = vec![0; 1 << 16];
+        while let Ok(length @ 1..) = client.read(&mut buffer) {
+            if String::from_utf8_lossy(&buffer[..length]).contains("[ticket] ") {
+                client.shutdown(std::net::Shutdown::Both).unwrap();
+            }
+            server.write_all(&buffer[..length]).unwrap();
+        }
+    });
+    let failed = store.output(&["--url", &url, "acquire", "deploy", "--for", "30m"]);
+    relay.join().unwrap();
+    assert_eq!((failed.status.code(), stdout(&failed)), (Some(69), String::new()), "{failed:?}");
+    assert!(stderr(&failed).contains("`dlock break 'deploy'`"), "{failed:?}");
+    assert!(stdout(&store.output(&["show", "deploy"])).contains("kept for a ticket"));
+    assert!(store.output(&["break", "deploy"]).status.success());
 }

@@ -2,6 +2,7 @@
 
 use crate::cli::{MoveArgs, StoreArgs};
 use crate::exit::{CONFIG, Failure, HELD_BY_OTHERS, LOST, USAGE, print_message};
+use crate::text::quoted;
 use crate::{store, switches, text};
 use dlocks::{HolderInfo, LockGuard, LockInfo, Severity, StoreMove, StoreUrl, Switch};
 use std::process::ExitCode;
@@ -50,11 +51,11 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
              because clients with another number would get smaller tokens",
             others.join(" and token_offset=")
         );
-        if args.switch && !args.force {
+        if args.switch && !args.force && !args.separate {
             let _ = plan.backend().close().await;
             return Err(Failure::new(
                 CONFIG,
-                format!("{message}; for the separate move of another program, add --force"),
+                format!("{message}; for the separate move of another program, add --separate"),
             ));
         }
         print_message(&format!("warning: {message}"));
@@ -169,18 +170,12 @@ fn print_json(plan: &StoreMove, [old, new]: [&Named; 2], is_switched: bool) -> R
     Ok(text::print(&text::printable_json(&format!("{report:#}\n")))?)
 }
 
-/// One word for a shell.
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
 async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&Named; 2]) -> Result<(), Failure> {
     let prefix = store.prefix.as_deref().or(plan.both().param("prefix")).filter(|prefix| !prefix.is_empty());
     let prefix = prefix.map_or_else(String::new, |prefix| format!("{prefix}/"));
-    let left_behind = async || if args.force { Ok(Vec::new()) } else { plan.only_in_old_store(&prefix).await };
-    if !plan.is_switched().await? {
+    if !args.force && !plan.is_switched().await? {
         let is_running = |holder: &HolderInfo| !holder.is_finished_job() && !holder.is_ticket();
-        let mut locks = left_behind().await?;
+        let mut locks = plan.only_in_old_store(&prefix).await?;
         locks.retain(|lock| lock.holders.iter().any(is_running));
         if !locks.is_empty() {
             let message = format!(
@@ -192,10 +187,10 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
         }
     }
     let switch = plan.switch().await.map_err(about_the_stores)?;
-    let locks = left_behind().await?;
+    let locks = plan.only_in_old_store(&prefix).await?;
     let wait = format!(
         "the switch is made, but don't begin step 3 yet, because these locks are held only in the old store; run this command again when \
-         they have ended{}",
+         they have ended, or with --prefix if they belong to another program{}",
         describe(&locks)
     );
     match (locks.is_empty(), &switch) {

@@ -3,7 +3,7 @@
 use crate::cli::{AcquireArgs, StoreArgs};
 use crate::exit::{self, Failure, HELD_BY_OTHERS, SOFTWARE, USAGE, print_message};
 use crate::{store, text};
-use dlocks::{LockGuard, Locks, Ticket};
+use dlocks::{Effect, LockGuard, Locks, Ticket};
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(crate) async fn acquire(store: &StoreArgs, args: AcquireArgs) -> Result<Exit
 
 async fn take_and_print(locks: &Locks, args: &AcquireArgs) -> Result<(), Failure> {
     let guard = take(locks, args).await?;
-    let ticket = guard.into_ticket(args.time).await?;
+    let ticket = guard.into_ticket(args.time).await.map_err(|error| without_ticket(error, args))?;
     let line = match args.json {
         true => serde_json::json!({ "ticket": ticket, "key": args.key, "token": ticket.token() }).to_string(),
         false => ticket.to_string(),
@@ -38,6 +38,20 @@ async fn take_and_print(locks: &Locks, args: &AcquireArgs) -> Result<(), Failure
         return Err(Failure::new(SOFTWARE, format!("could not print the ticket, and released the lock: {error}")));
     }
     Ok(())
+}
+
+/// The store may have made the ticket although its reply was lost, and this process can't wait until it is back.
+fn without_ticket(error: dlocks::Error, args: &AcquireArgs) -> Failure {
+    let may_stay = error.effect() == Effect::Unknown;
+    let Failure { code, mut message } = error.into();
+    if may_stay {
+        let time = text::duration(args.time);
+        let key = text::quoted(&args.key);
+        message += &format!(
+            "; the lock may stay held for {time}: if `dlock show {key}` names this ticket, free it with `dlock break {key}`"
+        );
+    }
+    Failure::new(code, message)
 }
 
 async fn take(locks: &Locks, args: &AcquireArgs) -> Result<LockGuard, Failure> {

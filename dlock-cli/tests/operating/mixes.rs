@@ -228,3 +228,35 @@ async fn key_and_label_of_the_switch_never_change() {
     assert_eq!(holder.label.unwrap(), "[finished] the switch of a move; keep it while any client has a move: URL");
     assert!(holder.remaining.unwrap() > Duration::from_secs(9 * 365 * 24 * 60 * 60));
 }
+
+#[tokio::test]
+async fn sitting_leader_keeps_its_token_through_the_switch() {
+    let mix = Mix::in_memory("leader").await;
+    let election = mix.both.election("leader");
+    let term = election.campaign("one").await.unwrap();
+    let before = election.leader().await.unwrap();
+    mix.switch().await;
+    assert_eq!(election.leader().await.unwrap(), before);
+    assert_eq!(connect(mix.plan.both()).await.election("leader").leader().await.unwrap(), before);
+    term.resign().await.unwrap();
+    let term = election.campaign("two").await.unwrap();
+    assert_eq!(election.leader().await.unwrap().unwrap().token, Some(term.token()));
+}
+
+#[tokio::test]
+async fn chain_of_adoptions_in_the_old_store_is_found() {
+    let mix = Mix::in_memory("chain").await;
+    let ticket = mix.both.lock("a").acquire().await.unwrap().into_ticket(LONG).await.unwrap();
+    mix.switch().await;
+    let mut guard = mix.both.adopt(&ticket).await.unwrap();
+    let chain = async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            guard = mix.both.adopt(&guard.into_ticket(LONG).await.unwrap()).await.unwrap();
+        }
+    };
+    tokio::select! {
+        found = mix.plan.only_in_old_store("") => assert_eq!(found.unwrap().len(), 1),
+        never = chain => never,
+    }
+}

@@ -177,3 +177,27 @@ fn run_takes_its_label_from_the_url() {
     assert!(succeeds(&["--url", &store.url, "show", "a"]).contains("from-the-url"));
     assert!(holder.wait_with_output().unwrap().status.success());
 }
+
+#[test]
+fn no_flag_announces_the_last_step_while_a_ticket_is_only_in_the_old_store() {
+    let (old, new) = (TestStore::local(), TestStore::local());
+    succeeds(&Steps::of(&old.url, &new.url).switch());
+    for flag in ["--separate", "--force"] {
+        let second = Steps::of(&old.url, &new.url);
+        let ticket = succeeds(&["--url", &second.both, "acquire", "deploy", "--for", "30m"]);
+        assert!(fails(78, &second.switch()).contains("--separate"));
+        assert!(fails(75, &["move", "--switch", flag, &second.both]).contains("don't begin step 3"));
+        succeeds(&["--url", &second.both, "release", ticket.trim()]);
+        assert!(succeeds(&["move", "--switch", flag, &second.both]).contains(&second.new));
+    }
+}
+
+#[test]
+fn running_holder_stops_the_switch_whatever_its_label() {
+    let (old, new) = (TestStore::local(), TestStore::local());
+    let steps = Steps::of(&old.url, &new.url);
+    let holder = hold(&format!("{}?label=[ticket]%20OPS-12", old.url), "k");
+    assert!(!succeeds(&["--url", &old.url, "show", "k"]).contains("kept for a ticket"));
+    assert!(fails(75, &["move", "--switch", "--separate", &steps.both]).contains("was not made"));
+    holder.wait_with_output().unwrap();
+}

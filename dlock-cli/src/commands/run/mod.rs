@@ -157,7 +157,9 @@ async fn release(
         Some(Err(error)) if error.kind() == ErrorKind::LeaseLost => {
             return Err(lost(key, error.lost_cause().unwrap_or(LostCause::Expired)));
         }
-        // The command finished while the lock was held, so a failed release does not change the exit status.
+        // The command finished while the lock was held, so a failed release does not change the exit status. The library has already
+        // warned about a lock that it could not keep.
+        Some(Err(_)) if kept_until.is_some() => {}
         Some(Err(error)) => messages::queue(&format!("{}; the lock is free after its TTL", error.chain())),
         Some(Ok(())) if args.verbose => messages::queue(&match kept_until {
             Some(until) => format!(
