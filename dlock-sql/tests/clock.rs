@@ -125,3 +125,17 @@ async fn locks_stay_exclusive_if_the_clock_of_mariadb_is_set() {
     let server = Server::MariaDb(MariaDbServer::start_with(&[], Some(&clock)));
     locks_stay_exclusive_if_the_clock_is_set(server, clock, "SELECT UNIX_TIMESTAMP()").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finished_job_ends_at_its_time_after_a_small_step_of_the_clock() {
+    let clock = FakeClock::new();
+    let server = MariaDbServer::start_with(&[], Some(&clock));
+    let locks = common::connect(&format!("{}?create=true", server.url())).await.unwrap();
+    // With each renewal of this lock, the client reads the store's clock.
+    let _other = locks.lock("other").ttl(TTL).acquire().await.unwrap();
+    let job = locks.lock("job").at_least(TTL);
+    for step in [0.1, 0.0, 0.1] {
+        assert!(job.try_run(async |_| clock.set(step)).await.unwrap().is_some(), "a run was skipped");
+        tokio::time::sleep(TTL + Duration::from_secs(1)).await;
+    }
+}

@@ -151,3 +151,34 @@ async fn a_pooler_is_detected_and_may_restart() {
     guard.release().await.unwrap();
     tokio::time::timeout(SOON, waiting).await.unwrap().unwrap().unwrap().release().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn election_outlasts_a_database_that_accepts_no_connections() {
+    use futures_util::StreamExt;
+    let server = Server::postgres();
+    server.sql("CREATE DATABASE app");
+    let url = format!("{}/app?create=true&ttl=2s", server.url().rsplit_once('/').unwrap().0);
+    let (terms, mut elected) = tokio::sync::mpsc::unbounded_channel();
+    let mut candidates = tokio::task::JoinSet::new();
+    for address in ["one", "two"] {
+        let terms = terms.clone();
+        let lead = move |held| {
+            terms.send(held).unwrap();
+            std::future::pending::<()>()
+        };
+        candidates.spawn(common::connect(&url).await.unwrap().election("leader").run(address, lead));
+    }
+    let first: dlock_core::Held = elected.recv().await.unwrap();
+    let mut changes = common::connect(&url).await.unwrap().election("leader").changes();
+    assert!(changes.next().await.unwrap().unwrap().is_some());
+    server.sql("ALTER DATABASE app ALLOW_CONNECTIONS false");
+    server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'app'");
+    first.lost().await;
+    while changes.next().await.unwrap().is_ok() {}
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    server.sql("ALTER DATABASE app ALLOW_CONNECTIONS true");
+    while !matches!(changes.next().await.expect("the observer goes on"), Ok(Some(leader)) if leader.token > Some(first.token()))
+    {
+    }
+    assert!(candidates.try_join_next().is_none(), "a candidate has given up");
+}

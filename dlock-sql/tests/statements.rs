@@ -19,6 +19,13 @@ struct Log {
 }
 
 impl Log {
+    fn postgres() -> Self {
+        let settings = ["log_statement=all", "logging_collector=on", "log_directory=log", "log_filename=all"];
+        let server = PostgresServer::start_with(&settings, None);
+        let path = server.folder().join("data/log/all");
+        Self { server: Server::Postgres(server), path, words: ["LOG:  execute", "LOG:  statement:"] }
+    }
+
     /// Writes a unique string to the log, and returns it.
     fn mark(&self) -> String {
         let mark = format!("mark {:016x}.", rand::random::<u64>());
@@ -78,10 +85,7 @@ async fn each_request_is_one_statement(log: &Log, parameters: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_request_is_one_statement_in_postgres() {
-    let settings = ["log_statement=all", "logging_collector=on", "log_directory=log", "log_filename=all"];
-    let server = PostgresServer::start_with(&settings, None);
-    let path = server.folder().join("data/log/all");
-    let log = Log { server: Server::Postgres(server), path, words: ["LOG:  execute", "LOG:  statement:"] };
+    let log = Log::postgres();
     each_request_is_one_statement(&log, "create=true&pool=2").await;
     each_request_is_one_statement(&log, "pool=2&pooler=true").await;
 }
@@ -202,4 +206,38 @@ async fn renewals_do_not_grow_the_table_in_mariadb() {
         server.sql("SELECT data_length + index_length FROM information_schema.tables WHERE table_name = 'dlock_locks'")
     };
     renewals_do_not_grow_the_table(Server::mariadb(), size).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes ten seconds, and its counts grow on a busy machine"]
+async fn crowd_of_scopes_costs_at_most_twice_the_statements_of_plain_locks() {
+    let log = Log::postgres();
+    let locks = connect(&format!("{}?create=true", log.server.url())).await.unwrap();
+    let hot = locks.lock("hot").wait_at_most(Duration::from_secs(30));
+    let mut counts = Vec::new();
+    for has_scope in [false, true] {
+        let before = log.mark();
+        // The crowd waits long enough for its searches to begin.
+        let first = locks.scope().acquire("hot").await.unwrap();
+        let requests: tokio::task::JoinSet<_> = (0..1_000)
+            .map(|number| {
+                let own = locks.lock(format!("{has_scope}/{number}"));
+                let hot = hot.clone();
+                let scope = locks.scope();
+                let work = async |_| tokio::time::sleep(Duration::from_millis(2)).await;
+                async move {
+                    match has_scope {
+                        true => scope.run(own, |_| scope.run(hot, work)).await?,
+                        false => own.run(|_| hot.run(work)).await?,
+                    }
+                }
+            })
+            .collect();
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        first.release().await.unwrap();
+        requests.join_all().await.into_iter().for_each(Result::unwrap);
+        counts.push(log.since(&before).len());
+    }
+    println!("statements of plain locks and of scopes: {counts:?}");
+    assert!(counts[1] <= 2 * counts[0], "{counts:?}");
 }

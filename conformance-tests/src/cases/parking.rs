@@ -1,6 +1,6 @@
 //! Cases for locks that the store keeps without a holder: finished jobs and tickets.
 
-use super::inject::{SOON, for_each_request, retry};
+use super::inject::{Round, SOON, for_each_request, retry};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, in_time, is_unused, now,
@@ -8,8 +8,8 @@ use crate::context::{
 };
 use crate::proxy::{Action, Proxy, Requests};
 use crate::unchecked::ignore;
-use dlock_core::{ErrorKind, Locks};
-use futures_util::future::join_all;
+use dlock_core::{ErrorKind, Lifetime, Locks};
+use futures_util::future::{join, join_all};
 use futures_util::poll;
 use std::time::Duration;
 
@@ -22,6 +22,13 @@ declare! {
     late_calls_of_a_parked_lease_change_nothing [];
     unanswered_calls_can_be_repeated [Can(Proxy)];
     dropped_calls_leave_nothing [];
+    finished_job_ends_at_its_time Slow [];
+    finished_job_ends_at_its_time_after_a_restart Alone Slow [Can(Restart), LeasesSurviveRestart];
+    finished_job_is_kept_after_a_short_outage Slow [Can(Proxy)];
+    failed_ticket_leaves_nothing Slow [Can(Proxy)];
+    failed_adoption_leaves_nothing Slow [Can(Proxy)];
+    ticket_does_not_drop_at_least [];
+    label_does_not_make_a_holder_parked [];
 }
 
 /// Longer than any case.
@@ -62,9 +69,10 @@ async fn finished_job_keeps_the_lock_without_its_client(context: CaseContext) {
     job("done").try_run(async |_| ()).await.expect("try_run").expect("the lock is free");
     job("failed").run(async |held| held.cancel_at_least()).await.expect("run");
     drop(job("dropped").acquire().await.expect("acquire"));
+    let _in_scope = job("closed").acquire().await.expect("acquire");
     locks.close().await.expect("close");
     assert!(is_unused(&other, &context.key("failed")).await, "a failed job has kept its lock");
-    for key in ["done", "dropped"] {
+    for key in ["done", "dropped", "closed"] {
         expect_held(&other, &context.request(key)).await;
         let holder = only_holder(&other, &context.key(key)).await;
         assert!(holder.is_finished_job() || !context.capabilities.shows.label, "the label is {:?}", holder.label);
@@ -213,4 +221,152 @@ async fn dropped_calls_leave_nothing(context: CaseContext) {
     }
     within(PATIENCE, "close", locks.close()).await.expect("close");
     assert!(is_unused(&other, &context.key("job")).await, "a job that never ran has kept its lock");
+}
+
+/// How long after the end of `at_least` the next client may have to wait. A session's own end does not count.
+fn job_lateness(context: &CaseContext, least: Duration) -> Duration {
+    match context.capabilities.lifetime {
+        Lifetime::Session => Duration::from_secs(1) + context.hand_over_limit(),
+        Lifetime::Lease => context.expiry_limit(least.max(context.capabilities.ttl.min)) - least,
+    }
+}
+
+async fn finished_job_ends_at_its_time(context: CaseContext) {
+    let Some(other) = parking_client(&context).await else { return };
+    let locks = context.locks().await;
+    let least = Duration::from_secs(4);
+    let job = async |key| locks.lock(context.name(key)).at_least(least).acquire().await.expect("acquire");
+    let (tried, awaited) = (job("tried").await, job("awaited").await);
+    let over = now() + least;
+    // This waiter has seen the job only while it was running.
+    let waiting = wait_for(&other, &context.request("awaited"));
+    context.queued(&other, "awaited", 1).await;
+    for guard in [tried, awaited] {
+        guard.release().await.expect("release");
+    }
+    let limit = over + job_lateness(&context, least);
+    let next =
+        in_time(limit.since(now()), "a waiter follows a finished job", waiting.granted("the waiter gets the lock"))
+            .await;
+    sleep(limit.since(now())).await;
+    assert!(is_unused(&other, &context.key("tried")).await, "inspect shows a finished job after its time");
+    for lease in [next.lease, acquire_now(&other, &context.request("tried")).await] {
+        release(&lease).await;
+    }
+}
+
+async fn finished_job_ends_at_its_time_after_a_restart(context: CaseContext) {
+    if parking_client(&context).await.is_none() {
+        return;
+    }
+    let least = Duration::from_secs(6);
+    let job = context.locks().await.lock(context.name("a")).at_least(least);
+    let over = job.run(async |_| now() + least).await.expect("run");
+    sleep(least * 2 / 3).await;
+    context.harness.restart().await.expect("the harness restarts the server");
+    let next = context.client().await;
+    sleep((over + job_lateness(&context, least)).since(now())).await;
+    release(&acquire_now(&next, &context.request("a")).await).await;
+}
+
+async fn finished_job_is_kept_after_a_short_outage(context: CaseContext) {
+    let Some(direct) = parking_client(&context).await else { return };
+    let proxy = context.proxy().await;
+    let locks = context.locks_through(&proxy).await;
+    let guard = locks.lock(context.name("a")).at_least(LONG).acquire().await.expect("acquire");
+    proxy.cut().await;
+    let outage = async {
+        sleep(2 * OP_TIMEOUT).await;
+        proxy.heal().await;
+    };
+    let (released, ()) = within(PATIENCE, "the release ends after the outage", join(guard.release(), outage)).await;
+    released.expect("the client has given up while its lease was valid");
+    let holder = only_holder(&direct, &context.key("a")).await;
+    assert!(holder.is_finished_job() || !context.capabilities.shows.label, "the label is {:?}", holder.label);
+    direct.break_lock(&context.key("a"), &holder.id).await.expect("break_lock");
+}
+
+/// Runs `call`. When it loses a reply, the store is away for `time`.
+async fn with_outage<T>(round: &Round<'_>, proxy: &Proxy, time: Duration, call: impl Future<Output = T>) -> T {
+    let rule = round.arm();
+    let mut call = std::pin::pin!(call);
+    let output = tokio::select! {
+        output = &mut call => output,
+        () = rule.triggered() => {
+            proxy.cut().await;
+            join(call, sleep(time)).await.0
+        }
+    };
+    rule.end();
+    proxy.heal().await;
+    output
+}
+
+async fn failed_ticket_leaves_nothing(context: CaseContext) {
+    let Some(direct) = parking_client(&context).await else { return };
+    let proxy = context.proxy().await;
+    let locks = context.locks_through(&proxy).await;
+    if !parks_behind(&context, &proxy, locks.backend()).await {
+        return ignore("the parked locks are not behind the proxy");
+    }
+    let ttl = context.ttl(2_000);
+    for_each_request(&context, &proxy, &[Action::LoseReply], async |round| {
+        let guard = retry("acquire", async || locks.lock(round.name()).ttl(ttl).acquire().await).await;
+        // The outage outlasts the lease.
+        match with_outage(round, &proxy, ttl + OP_TIMEOUT, guard.into_ticket(LONG)).await {
+            Ok(ticket) => drop(locks.adopt(&ticket).await.expect("adopt")),
+            Err(error) => round.check_error(&error),
+        }
+        let is_free = async || is_unused(&direct, &round.key()).await;
+        eventually(context.expiry_limit(ttl) + SOON, "a ticket that nobody has received ends", is_free).await;
+    })
+    .await;
+}
+
+async fn failed_adoption_leaves_nothing(context: CaseContext) {
+    let Some(direct) = parking_client(&context).await else { return };
+    let proxy = context.proxy().await;
+    let locks = context.locks_through(&proxy).await;
+    if !parks_behind(&context, &proxy, locks.backend()).await {
+        return ignore("the parked locks are not behind the proxy");
+    }
+    let owner = context.locks().await;
+    for_each_request(&context, &proxy, &[Action::LoseReply], async |round| {
+        let guard = owner.lock(round.name()).acquire().await.expect("acquire");
+        let ticket = guard.into_ticket(LONG).await.expect("into_ticket");
+        with_outage(round, &proxy, 2 * OP_TIMEOUT, locks.adopt(&ticket))
+            .await
+            .map_or_else(|error| round.check_error(&error), drop);
+        // The ticket may be unused.
+        drop(owner.adopt(&ticket).await);
+        round.expect_free(&direct).await;
+    })
+    .await;
+}
+
+async fn ticket_does_not_drop_at_least(context: CaseContext) {
+    let Some(other) = parking_client(&context).await else { return };
+    let locks = context.locks().await;
+    let job = locks.lock(context.name("a")).at_least(LONG);
+    let error = job.acquire().await.expect("acquire").into_ticket(LONG).await.expect_err("a ticket has lost at_least");
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{}", error.chain());
+    eventually(SOON, "a refused ticket frees the lock", async || is_unused(&other, &context.key("a")).await).await;
+    let guard = job.acquire().await.expect("acquire");
+    guard.cancel_at_least();
+    let ticket = guard.into_ticket(LONG).await.expect("into_ticket");
+    locks.adopt(&ticket).await.expect("adopt").release().await.expect("release");
+}
+
+async fn label_does_not_make_a_holder_parked(context: CaseContext) {
+    let other = context.client().await;
+    let locks = context.locks().await;
+    for label in ["[ticket] OPS-12", "[finished] backup"] {
+        let election = locks.election(context.name("a"));
+        let leadership = election.campaign(label).await.expect("campaign");
+        let holder = only_holder(&other, &context.key("a")).await;
+        assert!(!holder.is_ticket() && !holder.is_finished_job(), "a running holder is shown as {:?}", holder.label);
+        let address = election.leader().await.expect("leader").expect("a leader").address;
+        assert!(address == label || !context.capabilities.shows.label, "the address {label:?} has become {address:?}");
+        leadership.resign().await.expect("resign");
+    }
 }

@@ -6,9 +6,9 @@ use crate::context::{
     CaseContext, PATIENCE, acquire_now, eventually, expect_held, inspect, is_unused, only_holder, release, sleep,
     within,
 };
-use crate::proxy::Action;
+use crate::proxy::{Action, Direction};
 use crate::unchecked::ignore;
-use dlock_core::{ErrorKind, Locks, LostCause};
+use dlock_core::{Cancel, ErrorKind, Held, Locks, LostCause};
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use std::sync::Mutex;
@@ -27,6 +27,11 @@ declare! {
     scope_takes_its_own_lock_again [Shared];
     one_scope_of_a_cycle_gets_the_error [Shared];
     extended_max_hold_keeps_the_lock [];
+    finished_work_on_many_busy_locks_is_no_loss Slow [Can(Proxy)];
+    expiry_after_the_body_is_no_loss Slow [Can(Proxy), QuickExpiry];
+    broken_leader_whose_body_has_returned_is_done [];
+    unpolled_wait_for_all_keeps_nothing [];
+    finished_job_of_a_scope_is_no_deadlock Slow [Shared];
 }
 
 async fn all_locks_are_held_or_none(context: CaseContext) {
@@ -229,16 +234,17 @@ async fn scope_takes_its_own_lock_again(context: CaseContext) {
     reader.release().await.expect("release");
 }
 
+/// With the prefix, the announcements of the scopes are among the keys of this case.
+async fn with_own_prefix(context: &CaseContext) -> Locks {
+    let prefix = context.name("p").replace('/', "-");
+    Locks::builder(context.client().await).ttl(context.ttl(10_000)).prefix(prefix).build().expect("a client")
+}
+
 async fn one_scope_of_a_cycle_gets_the_error(context: CaseContext) {
     if !context.capabilities.shows.label || !context.harness.key_prefix().is_empty() {
         return ignore("scopes need labels, and keys outside the harness's prefix");
     }
-    // With the prefix, the announcements of the scopes are among the keys of this case.
-    let prefix = context.name("p").replace('/', "-");
-    let client = async || {
-        Locks::builder(context.client().await).ttl(context.ttl(10_000)).prefix(&prefix).build().expect("a client")
-    };
-    let clients = [client().await, client().await];
+    let clients = [with_own_prefix(&context).await, with_own_prefix(&context).await];
     let scopes = clients.each_ref().map(Locks::scope);
     let first = scopes[0].acquire("a").await.expect("acquire");
     let second = scopes[1].acquire(clients[1].lock("b").shared()).await.expect("acquire");
@@ -269,4 +275,116 @@ async fn extended_max_hold_keeps_the_lock(context: CaseContext) {
         "the lock has ended at its first limit"
     );
     assert_eq!(guard.extend_max_hold(PATIENCE).expect_err("a lost lock was revived").kind(), ErrorKind::LeaseLost);
+}
+
+async fn finished_work_on_many_busy_locks_is_no_loss(context: CaseContext) {
+    let proxy = context.proxy().await;
+    let locks = Locks::builder(context.client_with_timeout(&proxy, PATIENCE / 3).await).op_timeout(PATIENCE / 3);
+    let locks = locks.ttl(context.ttl(60_000)).build().expect("a client");
+    let other = context.locks().await;
+    proxy.delay(Direction::Down, Duration::from_millis(20));
+    for round in 0..2 {
+        let part = |number| format!("{round}k{number}");
+        let work = locks.all((10..22).map(|number| context.name(&part(number)))).run(async |_| {
+            // A waiter makes one release conflict, and the other client takes a second lock right after its release.
+            let waiter = tokio::spawn(other.lock(context.name(&part(12))).run(async |_| ()));
+            context.queued(other.backend(), &part(12), 1).await;
+            let tried = other.lock(context.name(&part(15)));
+            let rival = tokio::spawn(async move {
+                while tried.try_run(async |_| ()).await?.is_none() {
+                    sleep(Duration::from_millis(1)).await;
+                }
+                Ok(())
+            });
+            [waiter, rival]
+        });
+        let others =
+            within(PATIENCE, "the work ends", work).await.expect("work whose locks were valid is reported as lost");
+        for task in others {
+            crate::context::joined(within(PATIENCE, "the other client gets its locks", task).await).expect("run");
+        }
+    }
+}
+
+async fn expiry_after_the_body_is_no_loss(context: CaseContext) {
+    let proxy = context.proxy().await;
+    let direct = context.client().await;
+    // The release must still be waiting when the store is back.
+    let locks = Locks::builder(context.client_through(&proxy).await).ttl(context.ttl(2_000)).op_timeout(PATIENCE);
+    let locks = locks.build().expect("a client");
+    for key in ["run", "election"] {
+        let has_ended = Cancel::new();
+        let body = |held: Held| {
+            assert!(!has_ended.is_fired(), "a body that has returned runs again");
+            async {
+                let held = held;
+                proxy.cut().await;
+                has_ended.fire();
+                held.is_valid()
+            }
+        };
+        let work = async {
+            match key {
+                "run" => locks.lock(context.name(key)).run(body).await,
+                _ => locks.election(context.name(key)).run("host", body).await,
+            }
+        };
+        let outage = async {
+            has_ended.fired().await;
+            sleep(context.ttl(2_000)).await;
+            eventually(PATIENCE, "the lease expires", async || is_unused(&direct, &context.key(key)).await).await;
+            proxy.heal().await;
+        };
+        let (output, ()) = within(PATIENCE, "the call ends after the outage", join(work, outage)).await;
+        assert!(output.expect("the output of a finished body"), "the lock was lost before the end of the body");
+    }
+}
+
+async fn broken_leader_whose_body_has_returned_is_done(context: CaseContext) {
+    let other = context.client().await;
+    let terms = Mutex::new(0);
+    let election = context.locks().await.election(context.name("a")).ttl(context.ttl(60_000));
+    let lead = election.run("host", async |held| {
+        assert!(other.break_lock(held.key(), &held.holder()).await.expect("break_lock"));
+        // A store that reports the break at once may stop this body before it returns.
+        *terms.lock().expect("a counter") += usize::from(held.is_valid());
+    });
+    within(PATIENCE, "a leader whose body has returned stops campaigning", lead).await.expect("run");
+    assert_eq!(*terms.lock().expect("a counter"), 1, "how often the body has returned");
+}
+
+async fn unpolled_wait_for_all_keeps_nothing(context: CaseContext) {
+    let other = context.client().await;
+    let locks = context.locks().await;
+    let lease = acquire_now(&other, &context.request("b")).await;
+    let mut acquire = Box::pin(locks.all(["a", "b"].map(|key| context.name(key))).acquire());
+    tokio::select! {
+        acquired = &mut acquire => panic!("the wait has ended: {acquired:?}"),
+        () = context.queued(&other, "b", 1) => {}
+    }
+    eventually(2 * SOON, "a call that is not polled frees its locks", async || {
+        is_unused(&other, &context.key("a")).await
+    })
+    .await;
+    release(&lease).await;
+    within(PATIENCE, "the call goes on", acquire).await.expect("acquire").release().await.expect("release");
+}
+
+async fn finished_job_of_a_scope_is_no_deadlock(context: CaseContext) {
+    let clients = [with_own_prefix(&context).await, with_own_prefix(&context).await];
+    if !context.capabilities.shows.label || !context.harness.key_prefix().is_empty() || !clients[0].backend().can_park()
+    {
+        return ignore("the case needs labels, parked locks, and keys outside the harness's prefix");
+    }
+    let scopes = clients.each_ref().map(Locks::scope);
+    let own = scopes[0].acquire("own").await.expect("acquire");
+    let wanted = scopes[1].acquire("b").await.expect("acquire");
+    scopes[0].run(clients[0].lock("job").at_least(Duration::from_secs(4)), async |_| ()).await.expect("run");
+    let after_the_job = async {
+        let ran = scopes[1].run("job", async |_| ()).await;
+        wanted.release().await.and(ran)
+    };
+    let (first, second) =
+        within(PATIENCE, "both scopes get their locks", join(scopes[0].run("b", async |_| ()), after_the_job)).await;
+    first.and(second).and(own.release().await).expect("a wait for a finished job is no deadlock");
 }

@@ -35,7 +35,6 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 #[test]
-#[ignore = "it finds faults that are not fixed yet"]
 fn clients_keep_their_promises() {
     if let Some(seed) = variable("SEED") {
         let history = world::run(seed);
