@@ -24,6 +24,8 @@ pub(crate) struct Waits {
     requests: Arc<Semaphore>,
     /// The announced waits, each with its key and its scope. The store does not show those that wait in the client (rule T5).
     pub(crate) announced: Mutex<BTreeSet<(String, u64)>>,
+    /// The keys of the cycles that scopes of this client have just ended, and until when a new scope stays away from them (rule S3).
+    pub(crate) settling: Mutex<FastMap<String, Moment>>,
 }
 
 struct Read {
@@ -52,7 +54,12 @@ impl Seen {
 
 impl Waits {
     pub(super) fn new() -> Self {
-        Self { reads: Mutex::default(), requests: Arc::new(Semaphore::new(MAX_REQUESTS)), announced: Mutex::default() }
+        Self {
+            reads: Mutex::default(),
+            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            announced: Mutex::default(),
+            settling: Mutex::default(),
+        }
     }
 
     /// Returns the answer to a read that was sent at `not_before` or later. It runs on the client's runtime, because others wait for it.

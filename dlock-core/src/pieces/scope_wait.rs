@@ -15,6 +15,9 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// The other scopes of a cycle often announce their waits a moment later, so the pauses after an announcement begin with this one.
 const FIRST_PAUSE: Duration = Duration::from_millis(125);
 
+/// The time that the waiters of a freed lock get to give way and queue again, before the scope that has ended the cycle joins them.
+const SETTLING: Duration = Duration::from_millis(250);
+
 /// For each read of a lock, this many of a client's waiters announce themselves without a sign of a cycle.
 const ANNOUNCEMENTS_PER_READ: usize = 4;
 
@@ -52,6 +55,12 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         // It must not start while this call can still be dropped.
         let at_least = plain.0.at_least.take();
         let finds_cycles = !matches!(self.mode, Mode::Permit { .. });
+        let has_time = |now| time_up.is_none_or(|time_up| now + PATIENCE < time_up);
+        let settled = locked(&self.locks.0.waits.settling).get(&self.lock.0.key).copied();
+        if let Some(settled) = settled.filter(|settled| began < *settled && has_time(began) && !(self.holds_a_lock)()) {
+            clock.sleep_until(settled).await;
+            plain.0.wait_at_most = time_up.map(|time_up| time_up.since(clock.now()));
+        }
         loop {
             let mut announced = None;
             let acquired = tokio::select! {
@@ -60,8 +69,7 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
                 error = self.watch(&mut announced), if finds_cycles => Err(error),
             };
             let now = clock.now();
-            let has_time = time_up.is_none_or(|time_up| now + PATIENCE < time_up);
-            let may_give_way = finds_cycles && now >= began + PATIENCE && has_time && !(self.holds_a_lock)();
+            let may_give_way = finds_cycles && now >= began + PATIENCE && has_time(now) && !(self.holds_a_lock)();
             let acquired = match announced.is_some() || may_give_way {
                 true => Box::pin(self.finish(acquired, announced, may_give_way)).await,
                 false => Some(acquired),
@@ -131,9 +139,12 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
             *announced = self.announce().await?;
         }
         let Some(Announced { wait, .. }) = announced else { return Ok(None) };
-        let cycle = search.confirmed_cycle(wait).await?;
-        let key = locks.0.key(&lock.0.key)?;
-        Ok(cycle.map(|cycle| locks.0.store.in_context(cycle.error(), "acquire", &key)))
+        let Some(cycle) = search.confirmed_cycle(wait).await? else { return Ok(None) };
+        let now = locks.clock().now();
+        let mut settling = locked(&locks.0.waits.settling);
+        settling.retain(|_, settled| now < *settled);
+        settling.extend(cycle.waits.iter().map(|wait| (wait.key.clone(), now + SETTLING)));
+        Ok(Some(locks.0.store.in_context(cycle.error(), "acquire", &locks.0.key(&lock.0.key)?)))
     }
 
     /// A cycle needs a scope as the holder. In a crowd, most waits end by themselves, so only a few are announced on suspicion (rule S2).
