@@ -2,8 +2,10 @@
 
 use super::lease::RecordLease;
 use super::planner::QueueSpeed;
+use super::retry::Purpose;
 use super::transitions::queue_ttl;
-use super::updater::{Purpose, RecordUpdater, Updated, crowded};
+use super::update::{Update, Updated, crowded};
+use super::updater::RecordUpdater;
 use super::{
     AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, MAX_ENTRIES, RecordStore, Snapshot, time_to_next_read,
 };
@@ -70,7 +72,7 @@ impl<S: RecordStore> RecordBackend<S> {
             }
             record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
         };
-        let Some(updated) = self.0.try_update(request.key(), purpose, last_try, answer_by, acquire).await? else {
+        let Some(updated) = Update::run(&self.0, request.key(), purpose, last_try, answer_by, acquire).await? else {
             return Ok(None);
         };
         match updated.answer {

@@ -1,6 +1,7 @@
 //! [`RecordLease`]: a held lock.
 
-use super::updater::{Purpose, RecordUpdater};
+use super::retry::Purpose;
+use super::updater::RecordUpdater;
 use super::{Holder, RecordStore};
 use crate::backend::Parked;
 use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result};

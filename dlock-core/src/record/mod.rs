@@ -47,17 +47,18 @@
 // - document.rs: `Record` and its JSON
 // - transitions.rs, hand_over.rs: acquire, renew and remove, as functions of a record
 // - store_clock.rs, expiry.rs: the time on the store's clock, and which entries have expired
-// - planner.rs: when a client writes, and when it reads
+// - planner.rs, retry.rs: when a client writes, when it reads, and when it tries again
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
-// - updater.rs, write_order.rs, joint_renewals.rs, renewal_batcher.rs, bulk.rs: read and write records, and retry after conflicts
+// - update.rs: the compare-and-swap of one update
+// - updater.rs, write_order.rs, joint_renewals.rs, batcher.rs: what the updates of a client share
 // - backend.rs, lease.rs, own_grants.rs: the `LockBackend` and its leases
 //
 // The files of the first four lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
 // checker in testing/model-check can run them with every possible order of events. What only it needs is hidden from the docs.
 
 mod backend;
-mod bulk;
+mod batcher;
 mod connect;
 mod deprecated;
 mod document;
@@ -68,10 +69,11 @@ mod lease;
 mod own_grants;
 mod planner;
 mod polling;
-mod renewal_batcher;
+mod retry;
 mod store;
 mod store_clock;
 mod transitions;
+mod update;
 mod updater;
 mod write_order;
 

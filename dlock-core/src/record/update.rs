@@ -1,0 +1,205 @@
+//! [`Update`]: changes one record by compare-and-swap, and starts over after each conflict.
+
+use super::retry::{Purpose, Retries};
+use super::updater::RecordUpdater;
+use super::{Change, ExpiryView, HandOver, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update};
+use crate::time::backoff::jitter;
+use crate::{Effect, Error, ErrorKind, FencingToken, LockKey, Moment, Result, backoff};
+use std::sync::Arc;
+use std::time::Duration;
+
+#[derive(Debug)]
+pub(super) struct Updated<T, V> {
+    pub(super) answer: T,
+    /// The record after the update.
+    pub(super) snapshot: Snapshot<V>,
+    pub(super) view: ExpiryView,
+    /// The local time from which the lease counts: just before the client computed the expiry time and sent the request.
+    pub(super) sent: Moment,
+    /// Whether an earlier write of this update may have succeeded.
+    pub(super) is_repeated: bool,
+}
+
+pub(super) struct Update<'a, S: RecordStore> {
+    updater: &'a Arc<RecordUpdater<S>>,
+    key: &'a LockKey,
+    retries: Retries<S::Version>,
+    /// Whether the update shares its first requests with those for other locks.
+    is_bulk: bool,
+    is_repeated: bool,
+}
+
+/// What the store has done with one write.
+enum Swapped<V> {
+    /// The record is as the update wants it. The values are that record, and by how much the clock reading behind its
+    /// expiry time lagged (rule C3).
+    Done(Snapshot<V>, Duration),
+    Conflict(Option<Snapshot<V>>),
+    Throttled(Error),
+}
+
+impl<S: RecordStore> Update<'_, S> {
+    /// Applies `transition` to the record. Returns `None` if the writes of other clients have won every conflict until `last_try`.
+    pub(super) async fn run<T>(
+        updater: &Arc<RecordUpdater<S>>,
+        key: &LockKey,
+        purpose: Purpose,
+        last_try: Moment,
+        answer_by: Moment,
+        mut transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
+    ) -> Result<Option<Updated<T, S::Version>>> {
+        let clock = &updater.clock;
+        let mut turn = updater.begin_write(key, purpose, answer_by).await;
+        let retries = Retries::new(purpose, clock.now(), last_try, answer_by);
+        let mut update = Update { updater, key, retries, is_bulk: updater.is_for_bulk(purpose), is_repeated: false };
+        let mut throttled_pauses = backoff();
+        // In bulk, a read costs little, but a wrong guess that there is no record can fail the writes of other locks too.
+        let cached = updater.cached(key, purpose).filter(|snapshot| !update.is_bulk || snapshot.version.is_some());
+        // The record for the next attempt, and whether the store has reported it.
+        let mut known = cached.map(|snapshot| (snapshot, false));
+        loop {
+            let (snapshot, was_read) = match known.take() {
+                Some(known) => known,
+                None => (update.read().await.map_err(|error| update.failed(error))?, true),
+            };
+            // Read the local clock before computing the lease's expiry time, because the process may be paused between the two
+            // steps (rule E3).
+            let sent = clock.now();
+            update.retries.begin(&snapshot, was_read, sent);
+            let view = updater.view(key, &snapshot)?;
+            let plan = plan_update(&snapshot.record, was_read, purpose == Purpose::Withdraw, |record| {
+                transition(record, &view)
+            });
+            let (swapped, answer) = match plan {
+                UpdatePlan::Read => continue,
+                UpdatePlan::Answer(answer) => (Swapped::Done(snapshot.clone(), Duration::ZERO), answer),
+                UpdatePlan::Write { next, granted, answer } => {
+                    let change =
+                        Change { key: key.clone(), expected: snapshot.version.clone(), next, granted, answer_by };
+                    (update.write(change, &snapshot, &view, sent).await.map_err(|error| update.failed(error))?, answer)
+                }
+            };
+            match swapped {
+                Swapped::Done(snapshot, lag) => {
+                    updater.cache(key, snapshot.clone());
+                    return Ok(Some(Updated {
+                        answer,
+                        snapshot,
+                        view,
+                        sent: sent - lag,
+                        is_repeated: update.is_repeated,
+                    }));
+                }
+                Swapped::Throttled(error) => {
+                    let pause = update.retries.throttled(throttled_pauses.next().unwrap_or_default(), clock.now());
+                    let (pause, is_current) = pause.ok_or_else(|| update.failed(error))?;
+                    drop(turn.take());
+                    clock.sleep(pause).await;
+                    known = is_current.then_some((snapshot, was_read));
+                }
+                Swapped::Conflict(present) => {
+                    if let Some(pause) = update.retries.conflict(snapshot.version, was_read, sent, clock.now()) {
+                        // This client's release must not wait for the end of the pause.
+                        drop(turn.take());
+                        clock.sleep(jitter(pause)).await;
+                    } else {
+                        known = present.map(|present| (present, true));
+                    }
+                    if update.retries.is_over(clock.now()) {
+                        let is_busy = update.retries.others_write && !update.is_repeated;
+                        return if is_busy { Ok(None) } else { Err(update.failed(crowded())) };
+                    }
+                }
+            }
+        }
+    }
+
+    /// After a write that may have succeeded, no error may say that the store is unchanged (rule E10).
+    fn failed(&self, error: Error) -> Error {
+        if self.is_repeated { error.with_effect(Effect::Unknown) } else { error }
+    }
+
+    fn is_in_bulk(&self) -> bool {
+        self.is_bulk && self.retries.may_stay_in_bulk()
+    }
+
+    async fn read(&self) -> Result<Snapshot<S::Version>> {
+        match self.is_in_bulk() {
+            true => Box::pin(self.updater.bulk.read(self.key, self.retries.answer_by)).await,
+            false => self.updater.read(self.key, self.retries.answer_by).await,
+        }
+    }
+
+    /// Sends a change of the record `before`, and tells the waiters to which it grants the lock.
+    async fn write(
+        &mut self,
+        change: Change<S::Version>,
+        before: &Snapshot<S::Version>,
+        view: &ExpiryView,
+        sent: Moment,
+    ) -> Result<Swapped<S::Version>> {
+        let updater = self.updater;
+        if !change.next.holders.is_empty() {
+            FencingToken(change.next.last_token).check_range()?;
+        }
+        let granted = change.granted.clone();
+        let is_release = matches!(self.retries.purpose, Purpose::Release { .. });
+        let may_hand_over = is_release && self.retries.is_first_write() && updater.store.can_hand_over();
+        let swapped = match may_hand_over.then(|| HandOver::between(&before.record, &change.next, view)).flatten() {
+            Some(front) => Box::pin(self.hand_over(&change, &front)).await,
+            None => self.swap(change, before, view, sent).await,
+        };
+        if let Ok(Swapped::Done(after, _)) = &swapped {
+            updater.grants.confirm(&granted, &after.record);
+        }
+        // Notify the waiters even after an error, because the record may have been written.
+        if matches!(swapped, Ok(Swapped::Done(..)) | Err(_)) {
+            granted.iter().for_each(|waiter| updater.notifier.notify(waiter));
+        }
+        swapped
+    }
+
+    async fn hand_over(&self, change: &Change<S::Version>, front: &HandOver) -> Result<Swapped<S::Version>> {
+        let Some(after) = self.updater.store.hand_over(change, front).await? else {
+            return Ok(Swapped::Conflict(None));
+        };
+        self.updater.observe_write(after.reading.as_ref());
+        Ok(Swapped::Done(after, Duration::ZERO))
+    }
+
+    async fn swap(
+        &mut self,
+        change: Change<S::Version>,
+        before: &Snapshot<S::Version>,
+        view: &ExpiryView,
+        sent: Moment,
+    ) -> Result<Swapped<S::Version>> {
+        let updater = self.updater;
+        let is_first_renewal = matches!(self.retries.purpose, Purpose::Renew(_)) && self.retries.is_first_write();
+        let batcher =
+            if is_first_renewal { Some(&updater.renewals) } else { self.is_in_bulk().then_some(&updater.bulk) };
+        let outcome = match batcher.filter(|batcher| batcher.accepts(&change)) {
+            Some(batcher) => Box::pin(batcher.swap(change.clone())).await?,
+            None => Some(updater.store.swap(&change).await?),
+        };
+        self.is_repeated |= outcome.is_none();
+        Ok(match outcome.unwrap_or(SwapOutcome::Conflict(None)) {
+            SwapOutcome::Written { version, reading } => {
+                updater.observe_write(reading.as_ref());
+                if !self.is_in_bulk() {
+                    updater.record_round_trip(sent);
+                }
+                let exact = reading.filter(|_| updater.store.read_times_may_lag());
+                let lag = exact.map_or(Duration::ZERO, |exact| exact.at.since(view.now.latest));
+                let (dead, other_clock) = (before.dead.clone(), before.other_clock.clone());
+                Swapped::Done(Snapshot { record: change.next, version, reading: None, dead, other_clock }, lag)
+            }
+            SwapOutcome::Conflict(present) => Swapped::Conflict(present),
+            SwapOutcome::Throttled(error) => Swapped::Throttled(error),
+        })
+    }
+}
+
+pub(super) fn crowded() -> Error {
+    Error::new(ErrorKind::Unavailable, "too many clients change this lock at the same time")
+}
