@@ -3,6 +3,7 @@
 use crate::client::call::Call;
 use crate::client::claim::{Claim, HoldRef};
 use crate::client::runtime::ClientRuntime;
+use crate::client::store::Store;
 use crate::{Clock, Error, FencingToken, HolderId, Lease, Lifetime, LockKey, LostCause, Mode, Moment, Result};
 use std::fmt;
 use std::ops::Deref;
@@ -21,7 +22,7 @@ use std::time::Duration;
 #[must_use = "dropping the guard releases the lock"]
 pub struct LockGuard {
     held: Held,
-    pub(crate) claim: Claim,
+    claim: Claim,
 }
 
 /// The future of [`LockGuard::release`].
@@ -59,6 +60,10 @@ impl LockGuard {
         if let Some(least) = at_least {
             self.held.0.hold.keep_until(self.clock().now() + least);
         }
+    }
+
+    pub(crate) fn into_claim(self) -> Claim {
+        self.claim
     }
 
     /// Limits a guard that has no `max_hold` yet.
@@ -186,7 +191,7 @@ impl Held {
     /// ```
     pub fn fence_floor(&self) -> Option<FencingToken> {
         let floor = self.lease().fence_floor()?;
-        Some(if self.0.queue.settings.mode == Mode::Exclusive { self.0.hold.token } else { floor })
+        Some(if self.mode() == Mode::Exclusive { self.0.hold.token } else { floor })
     }
 
     /// The TTL that the store granted.
@@ -349,6 +354,19 @@ impl Held {
                 () = self.0.hold.ended.wait(), if !has_ended => {}
             }
         }
+    }
+
+    pub(crate) fn mode(&self) -> Mode {
+        self.0.queue.settings.mode
+    }
+
+    /// Whether the time of `at_least` is still running.
+    pub(crate) fn has_at_least(&self) -> bool {
+        self.0.hold.kept_beyond(self.clock().now()).is_some()
+    }
+
+    pub(crate) fn store(&self) -> &Arc<Store> {
+        &self.0.queue.store
     }
 
     pub(crate) fn runtime(&self) -> &ClientRuntime {

@@ -1,8 +1,8 @@
 //! [`Request`]: what a backend needs to know about one acquisition.
 
-use crate::moving::acquisition::Halfway;
 use crate::types::mutex::locked;
 use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockInfo, LockKey, Mode, Moment, Ttl};
+use std::any::Any;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ struct Progress {
     old_ids: Vec<HolderId>,
     /// How often the store has reported the state of the lock.
     reports: u32,
-    /// Set during a move, between two calls.
-    halfway: Option<Box<Halfway>>,
+    /// What a backend remembers from one call to the next.
+    carried: Option<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Request {
@@ -60,7 +60,7 @@ impl Request {
             is_adoption: false,
             old_ids: Vec::new(),
             reports: 0,
-            halfway: None,
+            carried: None,
         };
         Self {
             key,
@@ -171,7 +171,7 @@ impl Request {
 
     /// Returns a copy that has the given holder id and does not share its state with the original.
     pub(crate) fn snapshot(&self, holder: HolderId) -> Self {
-        let progress = Progress { holder, old_ids: Vec::new(), halfway: None, ..locked(&self.progress).clone() };
+        let progress = Progress { holder, old_ids: Vec::new(), carried: None, ..locked(&self.progress).clone() };
         Self { progress: Arc::new(Mutex::new(progress)), ..self.clone() }
     }
 
@@ -182,12 +182,13 @@ impl Request {
         Self { progress, ..self.clone() }
     }
 
-    pub(crate) fn set_halfway(&self, halfway: Halfway) {
-        locked(&self.progress).halfway = Some(Box::new(halfway));
+    /// Keeps a value for the next call with this request.
+    pub(crate) fn carry(&self, value: impl Any + Send + Sync) {
+        locked(&self.progress).carried = Some(Arc::new(value));
     }
 
-    pub(crate) fn take_halfway(&self) -> Option<Halfway> {
-        locked(&self.progress).halfway.take().map(|halfway| *halfway)
+    pub(crate) fn take_carried<T: Any + Send + Sync>(&self) -> Option<T> {
+        Arc::into_inner(locked(&self.progress).carried.take()?.downcast().ok()?)
     }
 
     /// Gives the acquisition a new holder id. The client withdraws `ids`.

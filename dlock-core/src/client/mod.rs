@@ -4,6 +4,7 @@
 //!
 //! | module | job |
 //! |---|---|
+//! | `waiting` | a task that waits for a lock |
 //! | `claim` | owns a task's hold, and ends it |
 //! | `queue` | runs the machine of one lock, and gives tasks their holds |
 //! | `acquisition` | waits in the store's queue for one lease |
@@ -30,6 +31,7 @@ pub(crate) mod queue;
 pub(crate) mod runtime;
 pub(crate) mod settings;
 pub(crate) mod store;
+mod waiting;
 pub(crate) mod waits;
 pub(crate) mod watchdog;
 mod young;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 /// What a request remembers between two calls, while it holds the lock only in the old store.
 #[derive(Clone, Debug)]
-pub(crate) struct Halfway {
+pub(super) struct Halfway {
     old: Half,
     /// The request for the new store. It has the same holder id, but its own place in a queue.
     request: Request,
@@ -76,7 +76,7 @@ impl<'a> Acquisition<'a> {
     }
 
     fn resume(&self) -> Option<Halfway> {
-        self.request.take_halfway().filter(|halfway| halfway.old.lease.holder() == self.request.holder())
+        self.request.take_carried::<Halfway>().filter(|halfway| halfway.old.lease.holder() == self.request.holder())
     }
 
     fn halfway(&self, lease: Arc<dyn Lease>) -> Halfway {
@@ -139,7 +139,7 @@ impl<'a> Acquisition<'a> {
         let failed = |halfway: Halfway, error: Error| {
             halfway.request.record_effect(&error);
             if is_intact(&halfway) {
-                request.set_halfway(halfway);
+                request.carry(halfway);
             } else {
                 self.start_again(&halfway);
             }

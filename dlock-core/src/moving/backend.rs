@@ -1,6 +1,6 @@
 //! [`MovingBackend`]: holds each lock in two stores.
 
-use super::acquisition::Acquisition;
+use super::acquisition::{Acquisition, Halfway};
 use super::adopted::AdoptedLease;
 use super::half::Half;
 use super::pair::{OWN_KEYS, Pair, Side, both, both_changed};
@@ -107,7 +107,7 @@ impl LockBackend for MovingBackend {
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
         let Pair { old, new, .. } = &*self.0;
-        drop(request.take_halfway());
+        drop(request.take_carried::<Halfway>());
         let (old, new) = join(old.call(old.backend.withdraw(request)), new.call(new.backend.withdraw(request))).await;
         both_changed(old, new).map(drop)
     }

@@ -10,7 +10,7 @@
 //! | `pair` | the two stores, and whether the switch was made |
 //! | `offset` | adds `token_offset` to the tokens of a store |
 
-pub(crate) mod acquisition;
+mod acquisition;
 mod adopted;
 pub(crate) mod backend;
 mod half;

@@ -171,7 +171,7 @@ impl Inner {
             return Ok(None);
         };
         guard.check()?;
-        let held = guard.claim.shared.queue.settings.mode;
+        let held = guard.mode();
         if held == mode || (held, mode) == (Mode::Exclusive, Mode::Shared) {
             return Ok(Some(ScopedGuard(guard)));
         }

@@ -128,19 +128,19 @@ impl LockGuard {
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the lock is not exclusive, the time is out of range, or the guard's
     ///   [`at_least`](crate::Lock::at_least) is not over. A ticket can't pass that on.
     /// - [`Unsupported`](ErrorKind::Unsupported): the store has no tickets.
-    pub async fn into_ticket(mut self, time: Duration) -> Result<Ticket> {
-        let queue = self.claim.shared.queue.clone();
-        let store = queue.store.clone();
-        let key = queue.settings.key.clone();
-        let in_context = |error| queue.store.in_context(error, "hand over", &queue.settings.key);
-        let has_at_least = self.claim.shared.hold.kept_beyond(store.clock.now()).is_some();
-        self.cancel_at_least();
-        check_parking(&*store.backend, queue.settings.mode, time).map_err(in_context)?;
+    pub async fn into_ticket(self, time: Duration) -> Result<Ticket> {
+        let held = self.held();
+        let store = held.store().clone();
+        let key = held.key().clone();
+        let in_context = |error| held.store().in_context(error, "hand over", held.key());
+        let has_at_least = held.has_at_least();
+        held.cancel_at_least();
+        check_parking(&*store.backend, held.mode(), time).map_err(in_context)?;
         if has_at_least && self.is_valid() {
             let message = "a ticket can't keep the lock's at_least; leave out at_least, or call cancel_at_least first";
             return Err(in_context(Error::invalid_config(message)));
         }
-        let (lost, ending) = self.claim.end(Some(store.parking_time(time)));
+        let (lost, ending) = self.into_claim().end(Some(store.parking_time(time)));
         let park = async move {
             let parked = match ending {
                 Some(ending) => ending.carry_out(store.clone()).await,
@@ -150,7 +150,7 @@ impl LockGuard {
             let parked = parked.ok_or_else(|| Error::lost(LostCause::Released))?;
             Ok(Undelivered { store, ticket: Ticket { key, parked }, time, is_delivered: false })
         };
-        let mut made = queue.store.calls.call(park).await.map_err(in_context)?;
+        let mut made = held.store().calls.call(park).await.map_err(in_context)?;
         made.is_delivered = true;
         Ok(made.ticket.clone())
     }
