@@ -30,8 +30,10 @@ jobs:
             task: verify --full
           - name: tests
             task: test --full
-          - name: earlier release
+          - name: release 7c605ca7
             task: compat 7c605ca7
+          - name: release b98f3f50
+            task: compat b98f3f50
           - name: minimum Rust versions
             task: minimum-rust
           - name: packages

@@ -1,29 +1,65 @@
 //! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in both orders.
 
 use super::client::Client;
+use super::{moves, parked};
 use crate::shell::TaskResult;
 use std::time::{Duration, Instant};
 
 type Check = fn(&Client, &Client, &str) -> TaskResult;
 
-pub(super) const CHECKS: &[(&str, Check)] = &[
-    ("exclusion", exclusion),
-    ("tokens", tokens),
-    ("wake-up", wake_up),
-    ("order", order),
-    ("shared locks", |one, other, key| two_holders(one, other, key, &["--shared"], &[])),
-    ("permits", |one, other, key| two_holders(one, other, key, &["--permits=2"], &["--permits=2"])),
-    ("ls and show", ls_and_show),
-    ("break", break_lock),
-    ("killed holder", killed_holder),
+pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
+    ("exclusion", Needs::Locks, exclusion),
+    ("tokens", Needs::Locks, tokens),
+    ("wake-up", Needs::Locks, wake_up),
+    ("order", Needs::Locks, order),
+    ("shared locks", Needs::Locks, |one, other, key| two_holders(one, other, key, &["--shared"], &[])),
+    ("permits", Needs::Locks, |one, other, key| two_holders(one, other, key, &["--permits=2"], &["--permits=2"])),
+    ("ls and show", Needs::Locks, ls_and_show),
+    ("break", Needs::Locks, break_lock),
+    ("killed holder", Needs::Locks, killed_holder),
+    ("ticket is adopted once", Needs::Parking, parked::ticket_is_adopted_once),
+    ("ticket ends at its new time", Needs::Parking, parked::ticket_ends_at_its_new_time),
+    ("finished job is skipped", Needs::Parking, parked::finished_job_is_skipped),
+    ("finished job ends", Needs::Parking, parked::finished_job_ends),
+    ("move out of the store", Needs::Moves, moves::out_of_the_store),
+    ("move into the store", Needs::Moves, moves::into_the_store),
 ];
 
-/// The exit codes of `dlock run`.
-const HELD: i32 = 75;
-const LOST: i32 = 76;
+/// The exit codes of `dlock`.
+pub(super) const HELD: i32 = 75;
+pub(super) const LOST: i32 = 76;
+const UNSUPPORTED: i32 = 78;
 
-fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> TaskResult {
+/// What a check needs from the earlier release and from the store.
+#[derive(Clone, Copy)]
+pub(super) enum Needs {
+    Locks,
+    /// Tickets and finished jobs, which came with the same release.
+    Parking,
+    Moves,
+}
+
+impl Needs {
+    /// Returns why the check does not apply. Only the earlier release is asked, so a check fails if the checkout has lost a feature.
+    pub(super) fn lack(self, old: &Client) -> TaskResult<Option<&'static str>> {
+        let code = |arguments: &[&str]| old.output(arguments).map(|output| output.status.code());
+        Ok(match self {
+            Self::Moves if code(&["move", "--help"])? != Some(0) => Some("the earlier release has no moves"),
+            Self::Parking if code(&["acquire", "--help"])? != Some(0) => Some("the earlier release parks no locks"),
+            Self::Parking if code(&["acquire", "--try", "--for=1s", "probe"])? == Some(UNSUPPORTED) => {
+                Some("the store parks no locks")
+            }
+            _ => None,
+        })
+    }
+}
+
+pub(super) fn ensure(holds: bool, otherwise: impl FnOnce() -> String) -> TaskResult {
     if holds { Ok(()) } else { Err(otherwise()) }
+}
+
+pub(super) fn ensure_growth(tokens: &[u64]) -> TaskResult {
+    ensure(tokens.is_sorted_by(|earlier, later| earlier < later), || format!("the tokens do not grow: {tokens:?}"))
 }
 
 /// The keys contain the characters that some store escapes.
@@ -31,7 +67,7 @@ fn exclusion(one: &Client, other: &Client, key: &str) -> TaskResult {
     for ending in ["", "user:{42}", "50%-off", "/a//b/../C d.", "Ä🔒\"'*\\", &"x".repeat(200)] {
         let key = format!("{key}{ending}");
         let holder = one.hold(&key, &[])?;
-        other.expect(HELD, &["run", "--try", &key, "--", "true"])?;
+        other.expect_held(&key)?;
         holder.release()?;
     }
     Ok(())
@@ -44,7 +80,7 @@ fn tokens(one: &Client, other: &Client, key: &str) -> TaskResult {
         tokens.extend(holder.token());
         holder.release()?;
     }
-    ensure(tokens.is_sorted_by(|earlier, later| earlier < later), || format!("the tokens do not grow: {tokens:?}"))
+    ensure_growth(&tokens)
 }
 
 /// A waiter that nobody wakes finds the free lock only when it refreshes its queue entry, after about five seconds.

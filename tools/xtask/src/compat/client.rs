@@ -1,5 +1,6 @@
 //! [`Client`]: the `dlock` command of one release, and the processes that it starts.
 
+use super::checks::HELD;
 use crate::shell::{TaskResult, interrupted};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ pub(super) struct Client {
     /// `old` or `new`. This is also the label of the client's locks.
     pub(super) name: &'static str,
     program: PathBuf,
-    url: String,
+    pub(super) url: String,
     folder: PathBuf,
 }
 
@@ -41,21 +42,39 @@ impl Client {
         Self { name, program: program.to_owned(), url: url.to_owned(), folder: folder.to_owned() }
     }
 
+    /// The same release with another URL.
+    pub(super) fn at(&self, url: &str) -> Self {
+        Self::new(self.name, &self.program, url, &self.folder)
+    }
+
+    /// The URL of a further store, which is a file with this name.
+    pub(super) fn local_url(&self, name: &str) -> String {
+        format!("local:{}.db", self.folder.join(name).display())
+    }
+
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         command.args(arguments).env("DLOCK_URL", &self.url).stdin(Stdio::null());
         command
     }
 
+    pub(super) fn output(&self, arguments: &[&str]) -> TaskResult<Output> {
+        self.command(arguments).output().map_err(|error| format!("{}: {error}", self.program.display()))
+    }
+
     /// Runs the command, and fails unless it exits with `code`.
     pub(super) fn expect(&self, code: i32, arguments: &[&str]) -> TaskResult<Output> {
-        let output =
-            self.command(arguments).output().map_err(|error| format!("{}: {error}", self.program.display()))?;
+        let output = self.output(arguments)?;
         if output.status.code() == Some(code) {
             return Ok(output);
         }
         let errors = String::from_utf8_lossy(&output.stderr);
         Err(format!("{} `dlock {}` ended with {}, not {code}: {errors}", self.name, arguments.join(" "), output.status))
+    }
+
+    /// Fails unless others hold the lock.
+    pub(super) fn expect_held(&self, key: &str) -> TaskResult {
+        self.expect(HELD, &["run", "--try", key, "--", "true"]).map(drop)
     }
 
     /// Runs a subcommand that prints one JSON value.

@@ -2,6 +2,8 @@
 
 mod checks;
 mod client;
+mod moves;
+mod parked;
 
 use crate::install::{build_programs, built_program, provide_all};
 use crate::shell::{TaskResult, at, cargo, interrupted, output, root, run};
@@ -41,11 +43,15 @@ pub(crate) fn compat(options: &Compat) -> TaskResult {
         let new = Client::new("new", &new, &url, folder.path());
         // The old command comes first, so the new one opens what the old one has set up.
         for (one, other) in [(&old, &new), (&new, &old)] {
-            for (check, run_check) in checks::CHECKS {
+            for (check, needs, run_check) in checks::CHECKS {
                 if interrupted() {
                     return Err("interrupted".to_owned());
                 }
                 let what = format!("{name}: {check} ({} first)", one.name);
+                if let Some(lack) = needs.lack(&old)? {
+                    println!("n/a     {what}: {lack}");
+                    continue;
+                }
                 match run_check(one, other, &format!("{check}-{}", one.name).replace(' ', "-")) {
                     Ok(()) => println!("ok      {what}"),
                     Err(why) => {
