@@ -52,6 +52,32 @@ pub enum Mode {
     Permit(u32),
 }
 
+/// Something that is built on a lock, and that one task of each worker uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Piece {
+    /// A job with `at_least`.
+    Job,
+    /// A job with `at_least`, whose client is closed.
+    Close,
+    /// Making a ticket.
+    Ticket,
+    /// Renewing and adopting a ticket of any worker.
+    Adoption,
+    /// Several locks at once.
+    All,
+    /// Two locks in a scope.
+    Scope,
+    /// A term as the leader.
+    Election,
+}
+
+impl Piece {
+    /// Every piece.
+    pub const ALL: [Self; 7] =
+        [Self::Job, Self::Close, Self::Ticket, Self::Adoption, Self::All, Self::Scope, Self::Election];
+}
+
 /// An event in the history of a worker process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
@@ -80,7 +106,7 @@ pub enum WorkerEvent {
     },
     /// The task did not get the lock. `at` is the time just after the end of the attempt.
     NotAcquired {
-        /// `held`, `cancelled`, or the name of the error's `ErrorKind`.
+        /// `held`, `cancelled`, `deadlock` where a scope may be in a cycle, or the name of the error's `ErrorKind`.
         why: String,
         /// The error message.
         error: Option<String>,
@@ -119,6 +145,61 @@ pub enum WorkerEvent {
         how: String,
         /// The error message.
         error: Option<String>,
+    },
+    /// The lock that the task has just acquired has `at_least`.
+    KeptAtLeast {
+        /// The time of `at_least` in milliseconds.
+        ms: u64,
+    },
+    /// The task has turned its lock into a ticket. `at` is the time just before the call.
+    TicketMade {
+        /// The ticket's text.
+        ticket: String,
+        /// The ticket's fencing token.
+        token: u64,
+        /// The time of the ticket, and of each of its renewals, in milliseconds.
+        ms: u64,
+    },
+    /// A task renews a ticket. `at` is the time just before the call, which has an id of its own.
+    TicketRenewalStarted {
+        /// The ticket's text.
+        ticket: String,
+    },
+    /// The renewal has succeeded. `at` is the time just after the call.
+    TicketRenewed,
+    /// The attempt that has just started is the adoption of a ticket.
+    Adopts {
+        /// The ticket's text.
+        ticket: String,
+    },
+    /// A call such as `run` has started its body. The call has an id of its own.
+    BodyStarted,
+    /// The body returns. `at` is the time just before it checks its locks for the last time.
+    BodyReturned {
+        /// The earliest deadline of its locks, or 0 if one is lost.
+        until: Nanos,
+    },
+    /// The call that has run a body has returned.
+    RunFinished {
+        /// `output`, `skipped`, or the name of the error's `ErrorKind`.
+        how: String,
+        /// The error message.
+        error: Option<String>,
+    },
+    /// A task has got the locks of a piece, and has finished with them.
+    PieceUsed {
+        /// Which piece.
+        piece: Piece,
+    },
+    /// A call was still waiting long after the last fault.
+    NotServed {
+        /// The key or the piece.
+        what: String,
+    },
+    /// dlock has logged a warning.
+    Warned {
+        /// The message and all other fields.
+        text: String,
     },
     /// The process was stopped or got no CPU time. `at` is the time at which the process resumed.
     Suspended {
@@ -182,6 +263,10 @@ pub enum NemesisEvent {
         /// The fault, with its targets.
         fault: crate::schedule::Fault,
     },
+    /// The switch of a move has been made.
+    Switched,
+    /// No lock lives only in the old store, so workers that start from now on may use only the new one.
+    OldStoreLeft,
     /// All faults are over, and all servers are ready again.
     AllEnded,
 }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`schedule`](mod@schedule) | which faults occur, and when; the seed determines both |
 //! | `nemesis`, `proxy`, `store`, `redis_failover` | how faults are injected |
+//! | `moving` | the steps of a move between two stores |
 //! | `worker`, `resource` | the processes that take locks, and the process to which they write |
 //! | [`history`] | what the processes record |
 //! | [`mod@check`] | the checker, which only needs the histories |
@@ -15,6 +16,7 @@
 
 pub mod check;
 pub mod history;
+mod moving;
 mod nemesis;
 mod proxy;
 mod redis_failover;

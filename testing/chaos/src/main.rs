@@ -78,7 +78,7 @@ struct Run {
     /// The number of worker processes
     #[arg(long, default_value_t = 6)]
     workers: u32,
-    /// The number of tasks in each worker process
+    /// The number of tasks that take plain locks in each worker process
     #[arg(long, default_value_t = 4)]
     tasks: u32,
 }

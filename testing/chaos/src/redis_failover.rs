@@ -82,7 +82,8 @@ impl Failovers {
     /// Returns the primary for the next failover, and its replicas. In a cluster, the primaries of the workers' keys take turns.
     fn next_victim(&self) -> (usize, Vec<usize>) {
         self.wait_until_ready();
-        let (key, _) = crate::worker::KEYS[self.count.fetch_add(1, Ordering::Relaxed) % crate::worker::KEYS.len()];
+        let keys = crate::worker::keys();
+        let (key, _) = keys[self.count.fetch_add(1, Ordering::Relaxed) % keys.len()];
         let primary = match &self.servers {
             Servers::Sentinel(deployment) => deployment.primary(),
             Servers::Cluster(cluster) => cluster.primary_of(key, 0).expect("the cluster is healthy"),

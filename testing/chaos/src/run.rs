@@ -2,17 +2,19 @@
 
 use crate::check::{Report, check};
 use crate::history::{ProbeEvent, Recorder, RunInfo, Timed, millis};
+use crate::moving;
 use crate::nemesis::{Member, Nemesis, WorkerProcess};
 use crate::proxy::Proxy;
 use crate::schedule::{Targets, schedule};
 use crate::store::Store;
-use crate::worker::{KEYS, LONGEST_TTL, Usage};
+use crate::worker::{LONGEST_TTL, SERVED_WITHIN, Usage, keys};
 use dlock_core::locked;
 use dlock_fixtures::{Peer, free_port};
 use dlocks::{Error, Lifetime, Locks, Wake};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -42,8 +44,12 @@ pub struct RunOptions {
 const TTL: Duration = Duration::from_secs(1);
 /// The extra time that a new client may need to acquire a lock after the last fault.
 const RECOVERY_TOLERANCE: Duration = Duration::from_millis(1_500);
-/// How long a worker may take to become idle, or to exit. Each step can take up to 4 s, which is twice the `op_timeout`.
+/// How long a worker may take to release its locks, or to exit. Each step can take up to 4 s, which is twice the `op_timeout`.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(10);
+/// How long the last waiters must compete with workers that keep taking locks. Stores with a short queue serve in any order.
+const COMPETITION: Duration = Duration::from_secs(10);
+/// How long the switch of a move may take. An attempt that a fault has interrupted can block the next one for 30 s.
+const SWITCH_LIMIT: Duration = Duration::from_secs(90);
 
 /// Runs a chaos test, and checks the recorded events. The histories are kept in the folder named in the report.
 ///
@@ -98,25 +104,41 @@ async fn record_history(options: &RunOptions, folder: &Path) -> Result<(), Strin
     let resource = ResourceProcess::start(options, folder).map_err(io_error)?;
     let mut workers = Vec::new();
     let mut proxies = Vec::new();
+    let may_leave_old_store = Arc::new(AtomicBool::new(false));
     for worker in 0..options.workers {
         let proxy = Proxy::start(&ports).await.map_err(io_error)?;
         let url = options.store.url(proxy.ports(), folder);
         proxies.push(proxy);
-        let command = worker_command(options, folder, worker, url, resource.port);
+        let command = worker_command(options, folder, worker, url, resource.port, may_leave_old_store.clone());
         workers.push(Mutex::new(WorkerProcess::start(command).map_err(io_error)?));
     }
     let recorder = Recorder::open(&folder.join("faults.jsonl")).map_err(io_error)?;
     let nemesis = Arc::new(Nemesis { members, workers, proxies, recorder });
     let interrupted = interrupted();
-    nemesis.clone().run(&schedule, options.length, interrupted.clone()).await;
-    if *interrupted.borrow() {
-        return Err("interrupted".to_owned());
-    }
+    let faults = async {
+        nemesis.clone().run(&schedule, options.length, interrupted.clone()).await;
+        if *interrupted.borrow() { Err("interrupted".to_owned()) } else { Ok(()) }
+    };
+    tokio::try_join!(faults, Box::pin(advance_move(&url, options.length, &nemesis.recorder, &may_leave_old_store)))?;
     check_recovery(options, &nemesis, &locks, folder).await
 }
 
-/// Kills half of the workers while they hold locks, and lets the others release their locks. A new client then acquires every
-/// key.
+/// If the run is a move, makes the switch after a third of the run, and then waits until the last step may begin.
+async fn advance_move(url: &str, length: Duration, recorder: &Recorder, may_leave: &AtomicBool) -> Result<(), String> {
+    if moving::new_half(url).is_none() {
+        return Ok(());
+    }
+    let end = tokio::time::Instant::now() + length;
+    tokio::time::sleep(length / 3).await;
+    let failed = |error: Error| format!("the move has failed: {}", error.chain());
+    let switched = tokio::time::timeout(SWITCH_LIMIT, moving::switch(url, recorder)).await;
+    let plan = switched.map_err(|_| format!("the switch was not made within {SWITCH_LIMIT:?}"))?.map_err(failed)?;
+    let allowed = tokio::time::timeout_at(end, moving::allow_last_step(&plan, recorder, may_leave)).await;
+    // The report shows if the run has ended first.
+    allowed.unwrap_or(Ok(())).map_err(failed)
+}
+
+/// Lets half of the workers finish their calls, and then kills the others while they hold locks. A new client then acquires every key.
 async fn check_recovery(
     options: &RunOptions,
     nemesis: &Arc<Nemesis>,
@@ -134,19 +156,12 @@ async fn check_recovery(
             (worker, line.is_some_and(|line| line.is_ok()))
         });
     }
+    let mut stuck = surviving.clone();
+    wait_until_idle(&mut becoming_idle, &mut stuck, COMPETITION).await;
     for worker in killed {
         nemesis.kill_worker(worker);
     }
-    let mut stuck = surviving.clone();
-    let all_idle = tokio::time::timeout(SHUTDOWN_LIMIT, async {
-        while let Some(result) = becoming_idle.join_next().await {
-            if let Ok((worker, true)) = result {
-                stuck.retain(|other| *other != worker);
-            }
-        }
-    });
-    // Workers that are not idle within the time limit are reported as stuck.
-    let _ = all_idle.await;
+    wait_until_idle(&mut becoming_idle, &mut stuck, SERVED_WITHIN - COMPETITION + SHUTDOWN_LIMIT).await;
     for worker in stuck {
         recorder.record(&Timed::now(ProbeEvent::WorkerStuck { worker, what: "become idle".to_owned() }));
         // Kill the worker, so that the thread that reads its output ends too.
@@ -168,6 +183,18 @@ async fn check_recovery(
     locks.close().await.map_err(|error| error.chain().to_string())
 }
 
+/// Removes each worker from `busy` that reports within `limit` that it is idle.
+async fn wait_until_idle(reports: &mut tokio::task::JoinSet<(u32, bool)>, busy: &mut Vec<u32>, limit: Duration) {
+    let all_idle = async {
+        while let Some(result) = reports.join_next().await {
+            if let Ok((worker, true)) = result {
+                busy.retain(|other| *other != worker);
+            }
+        }
+    };
+    let _ = tokio::time::timeout(limit, all_idle).await;
+}
+
 async fn acquire_every_key(locks: &Locks, recorder: &Arc<Recorder>) {
     let capabilities = locks.capabilities();
     let poll_interval = match capabilities.wake {
@@ -177,12 +204,12 @@ async fn acquire_every_key(locks: &Locks, recorder: &Arc<Recorder>) {
     let longest_ttl = LONGEST_TTL.max(capabilities.ttl.min);
     let limit = capabilities.expires_within(longest_ttl) + poll_interval + RECOVERY_TOLERANCE;
     let mut probes = tokio::task::JoinSet::new();
-    for (key, usage) in KEYS {
-        for _ in 0..if *usage == Usage::TwoPermits { 2 } else { 1 } {
-            let lock = locks.lock(*key).ttl(Duration::from_secs(60)).wait_at_most(limit * 2);
-            let lock = if *usage == Usage::TwoPermits { lock.permits(2) } else { lock };
+    for (key, usage) in keys() {
+        for _ in 0..if usage == Usage::TwoPermits { 2 } else { 1 } {
+            let lock = locks.lock(key).ttl(Duration::from_secs(60)).wait_at_most(limit * 2);
+            let lock = if usage == Usage::TwoPermits { lock.permits(2) } else { lock };
             let begun = Instant::now();
-            probes.spawn(async move { (*key, lock.acquire().await, begun.elapsed()) });
+            probes.spawn(async move { (key, lock.acquire().await, begun.elapsed()) });
         }
     }
     let mut guards = Vec::new();
@@ -223,12 +250,16 @@ fn worker_command(
     worker: u32,
     url: String,
     resource: u16,
+    may_leave_old_store: Arc<AtomicBool>,
 ) -> Box<dyn Fn(u32) -> Command + Send> {
     let options = options.clone();
     let folder = folder.to_owned();
     Box::new(move |restarts| {
         let mut command = Command::new(&options.program);
-        command.arg("worker").arg("--folder").arg(&folder).args(["--url", &url]);
+        // In the last step of a move, some workers keep the URL of both stores.
+        let leaves = restarts % 2 == 1 && may_leave_old_store.load(Ordering::Acquire);
+        let url = moving::new_half(&url).filter(|_| leaves).unwrap_or(&url);
+        command.arg("worker").arg("--folder").arg(&folder).args(["--url", url]);
         let numbers = [
             ("--worker", u64::from(worker)),
             ("--restarts", u64::from(restarts)),

@@ -1,6 +1,7 @@
 //! [`STORES`]: the stores that can be tested.
 
 use crate::history::LosesLeases;
+use crate::moving::{self, Move};
 use crate::redis_failover::{DEPLOYMENTS, Deployment};
 use dlock_fixtures::{Peer, Servers, TestServer, with_parameters};
 use rusqlite::{Connection, OpenFlags};
@@ -19,13 +20,13 @@ pub struct Store {
     pub members: u32,
     /// The number of ports that each server uses for intra-cluster traffic. This is 0 if faults can't interrupt that traffic.
     pub(crate) peer_ports: usize,
-    /// The store's row in the table of test servers. The local store has none.
+    /// The store's row in the table of test servers. The local store and the moves have none.
     row: Option<&'static dlock_fixtures::Store>,
     /// The servers of a Redis that fails over.
     redis: Option<Deployment>,
 }
 
-/// All stores: the local store, and each store that has a test server.
+/// All stores: the local store, each store that has a test server, and some moves.
 pub static STORES: LazyLock<Vec<Store>> = LazyLock::new(|| {
     let local =
         Store { name: "local", loses_leases: LosesLeases::Never, members: 0, peer_ports: 0, row: None, redis: None };
@@ -41,7 +42,8 @@ pub static STORES: LazyLock<Vec<Store>> = LazyLock::new(|| {
         row: Some(row),
         redis: None,
     });
-    std::iter::once(local).chain(with_servers).collect()
+    let moves = moving::NAMES.map(|name| Store { name, members: 2, ..local });
+    std::iter::once(local).chain(with_servers).chain(moves).collect()
 });
 
 /// The stores that run only if they are named, because each of their server faults is a slow failover.
@@ -71,6 +73,9 @@ impl Store {
 
     /// Starts the servers. `peers` lists each server's ports for intra-cluster traffic.
     pub(crate) fn start(&self, folder: &Path, peers: &[Vec<Peer>]) -> Servers {
+        if let Some(stores) = Move::named(self.name) {
+            return stores.start();
+        }
         if let Some(deployment) = self.redis {
             return vec![deployment.start()];
         }
@@ -86,7 +91,10 @@ impl Store {
         let url = match (self.redis, self.row) {
             (Some(deployment), _) => deployment.url(ports[0]),
             (None, Some(row)) => row.url_at(ports),
-            (None, None) => format!("local:{}", lock_file(folder)),
+            (None, None) => match Move::named(self.name) {
+                Some(stores) => stores.url(ports),
+                None => format!("local:{}", lock_file(folder)),
+            },
         };
         with_parameters(&url, "op_timeout=2s")
     }

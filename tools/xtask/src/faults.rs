@@ -7,7 +7,7 @@ use dlock_fixtures::STORES;
 
 #[derive(Debug, Args)]
 pub(crate) struct Faults {
-    /// The stores to test [default: all]
+    /// The stores to test, or moves such as redis-to-postgres [default: all]
     stores: Vec<String>,
     /// How long to inject faults into each store, in minutes
     #[arg(long, default_value_t = 2.0)]
@@ -34,7 +34,9 @@ const ETCD_CLUSTER: &str = "etcd-3";
 pub(crate) fn faults(options: &Faults) -> TaskResult {
     let stores = &options.stores;
     let is_selected = |store: &str| stores.is_empty() || stores.iter().any(|selected| selected == store);
-    let selected = STORES.iter().filter(|store| is_selected(store.name));
+    // A move needs the servers of both its stores.
+    let is_moved = |store: &str| stores.iter().any(|selected| selected.split("-to-").any(|half| half == store));
+    let selected = STORES.iter().filter(|store| is_selected(store.name) || is_moved(store.name));
     let mut programs: Vec<_> = selected.flat_map(|store| store.programs).copied().collect();
     programs.push("protoc");
     programs.extend(is_selected(ETCD_CLUSTER).then_some("go"));

@@ -12,6 +12,8 @@ pub(super) struct Acquisition {
     pub(super) mode: Mode,
     pub(super) started: Nanos,
     pub(super) limit_ms: Option<u64>,
+    /// The ticket, if the attempt is an adoption.
+    pub(super) adopts: Option<String>,
     /// What happened to the lock after the attempt succeeded.
     pub(super) hold: Option<Hold>,
     /// The reason for the failure. `None` if the attempt succeeded or the process was killed.
@@ -25,10 +27,21 @@ pub(super) struct Hold {
     pub(super) token: u64,
     /// The latest deadline that the worker recorded for the lease.
     pub(super) deadline: Nanos,
+    pub(super) at_least_ms: Option<u64>,
+    pub(super) ticket: Option<Ticket>,
     pub(super) checks: Vec<ValidityCheck>,
     pub(super) lost: Option<Loss>,
     pub(super) release_started: Option<Nanos>,
     pub(super) release: Option<Release>,
+}
+
+/// The ticket with which a hold has ended.
+#[derive(Clone, Debug)]
+pub(super) struct Ticket {
+    pub(super) text: String,
+    pub(super) token: u64,
+    pub(super) made: Nanos,
+    pub(super) ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +84,7 @@ pub(super) fn collect(history: &History) -> Vec<Acquisition> {
                 mode: *mode,
                 started: at,
                 limit_ms: *limit_ms,
+                adopts: None,
                 hold: None,
                 failure: None,
             };
@@ -95,8 +109,13 @@ pub(super) fn collect(history: &History) -> Vec<Acquisition> {
             (WorkerEvent::Lost { cause, until }, Some(hold)) => {
                 hold.deadline = hold.deadline.max(*until);
                 // If the worker was paused right after it got the lock, the lease may have ended before the worker read its deadline.
-                let deadline = if *until == 0 { hold.acquired } else { *until };
+                let deadline = hold.acquired.max(*until);
                 hold.lost = Some(Loss { at, cause: cause.clone(), deadline });
+            }
+            (WorkerEvent::Adopts { ticket }, _) => acquisition.adopts = Some(ticket.clone()),
+            (WorkerEvent::KeptAtLeast { ms }, Some(hold)) => hold.at_least_ms = Some(*ms),
+            (WorkerEvent::TicketMade { ticket, token, ms }, Some(hold)) => {
+                hold.ticket = Some(Ticket { text: ticket.clone(), token: *token, made: at, ms: *ms });
             }
             (WorkerEvent::ReleaseStarted, Some(hold)) => hold.release_started = Some(at),
             (WorkerEvent::ReleaseFinished { how, error }, Some(hold)) => {
@@ -106,6 +125,13 @@ pub(super) fn collect(history: &History) -> Vec<Acquisition> {
         }
     }
     acquisitions.into_values().collect()
+}
+
+/// Returns the holder of the same key that has the next larger token.
+pub(super) fn next_holder<'a>(all: &'a [Acquisition], earlier: &Acquisition) -> Option<(&'a Acquisition, &'a Hold)> {
+    let token = earlier.hold.as_ref()?.token;
+    let holders = all.iter().filter(|one| one.key == earlier.key).filter_map(|one| Some((one, one.hold.as_ref()?)));
+    holders.filter(|(_, hold)| hold.token > token).min_by_key(|(_, hold)| hold.token)
 }
 
 /// A worker's number and its restart count.

@@ -75,7 +75,8 @@ fn refused_requests(
 }
 
 fn valid_interval(acquisition: &Acquisition, killed: Option<Nanos>) -> Option<(Nanos, Nanos)> {
-    let hold = acquisition.hold.as_ref()?;
+    // A lease may end before its task records it.
+    let hold = acquisition.hold.as_ref().filter(|hold| hold.deadline > hold.acquired)?;
     let valid_checks = hold.checks.iter().filter(|check| check.valid);
     let last_valid_check = valid_checks.map(|check| check.at).max().unwrap_or(hold.acquired);
     let ended_by_store = hold.lost.as_ref().is_some_and(|lost| lost.cause != "expired");
@@ -88,7 +89,7 @@ fn valid_interval(acquisition: &Acquisition, killed: Option<Nanos>) -> Option<(N
 }
 
 /// The periods during which servers may have lost leases. During these periods, two clients can hold the same lock.
-struct LeaseLossWindows {
+pub(super) struct LeaseLossWindows {
     loses_leases: LosesLeases,
     windows: Vec<(Nanos, Nanos)>,
 }
@@ -99,7 +100,7 @@ const BEFORE_RESUME: Nanos = 100_000_000;
 const AFTER_RESUME: Nanos = 2_000_000_000;
 
 impl LeaseLossWindows {
-    fn new(history: &History) -> Self {
+    pub(super) fn new(history: &History) -> Self {
         let loses_leases = history.info.loses_leases;
         let mut windows: Vec<(Nanos, Nanos)> = Vec::new();
         for record in &history.faults {
@@ -128,6 +129,11 @@ impl LeaseLossWindows {
                 && *to >= earlier.acquisition.started
                 && (self.loses_leases == LosesLeases::WhenKilled || later.from <= *to)
         })
+    }
+
+    /// Whether the store may have lost a lease between these times.
+    pub(super) fn overlap(&self, start: Nanos, end: Nanos) -> bool {
+        self.windows.iter().any(|(from, to)| *from <= end && *to >= start)
     }
 
     /// Whether a lost lease could explain a refused request at time `at`.

@@ -4,23 +4,32 @@
 //! - `fencing`: the resource only accepts current tokens.
 //! - `tokens`: tokens are unique and increase.
 //! - `notifications`: holders learn of lost locks in time. Waits respect their time limits, and only expected errors occur.
-//! - `recovery`: after the last fault, a new client can acquire every key.
+//! - `bodies`: a body that has returned under valid locks runs once, and its caller gets the output.
+//! - `jobs`, `tickets`: a parked lock lasts for its time, and a ticket is adopted at most once.
+//! - `recovery`: after the last fault, every waiter is served, and a new client can acquire every key.
 
 mod acquisitions;
+mod bodies;
 mod exclusion;
 mod fencing;
+mod jobs;
 mod notifications;
 mod recovery;
 #[cfg(test)]
 mod tests;
+mod tickets;
 mod tokens;
 
-use crate::history::{Mode, Nanos, NemesisEvent, ProbeEvent, ResourceRecord, RunInfo, Timed, WorkerRecord, read};
+use crate::history::{
+    Mode, Nanos, NemesisEvent, ProbeEvent, ResourceRecord, RunInfo, Timed, WorkerEvent, WorkerRecord, read,
+};
 use acquisitions::Acquisition;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+const MILLISECOND: Nanos = 1_000_000;
 
 /// The events recorded during a run.
 #[derive(Clone, Debug)]
@@ -85,6 +94,10 @@ pub struct Report {
     pub attempts: usize,
     /// How many times tasks acquired a lock.
     pub acquisitions: usize,
+    /// How many times tasks have used each [`Piece`](crate::history::Piece).
+    pub pieces: BTreeMap<String, usize>,
+    /// The steps that a move has reached during the run.
+    pub move_steps: Vec<&'static str>,
     /// The number of lost locks by cause.
     pub lost: BTreeMap<String, usize>,
     /// The number of failed attempts by reason.
@@ -122,10 +135,22 @@ pub fn check_history(history: &History) -> Report {
     violations.extend(fencing::check(history));
     violations.extend(tokens::check(&attempts));
     violations.extend(notifications.violations);
+    violations.extend(bodies::check(history));
+    violations.extend(jobs::check(history, &attempts));
+    violations.extend(tickets::check(history, &attempts));
     violations.extend(recovery::check(history));
     let accepted = history.requests.iter().filter(|request| request.event.accepted);
     let faults = history.faults.iter().filter_map(|fault| match &fault.event {
         NemesisEvent::Started { fault, .. } => Some(fault.name()),
+        _ => None,
+    });
+    let pieces = history.workers.iter().flatten().filter_map(|record| match record.event.event {
+        WorkerEvent::PieceUsed { piece } => Some(format!("{piece:?}").to_lowercase()),
+        _ => None,
+    });
+    let move_steps = history.faults.iter().filter_map(|record| match record.event {
+        NemesisEvent::Switched => Some("the switch was made"),
+        NemesisEvent::OldStoreLeft => Some("workers could leave the old store"),
         _ => None,
     });
     Report {
@@ -136,6 +161,8 @@ pub fn check_history(history: &History) -> Report {
         faults: count(faults),
         attempts: attempts.len(),
         acquisitions: holds().count(),
+        pieces: count(pieces),
+        move_steps: move_steps.collect(),
         lost: count(holds().filter_map(|hold| Some(hold.lost.as_ref()?.cause.clone()))),
         not_acquired: count(attempts.iter().filter_map(|attempt| Some(attempt.failure.as_ref()?.why.clone()))),
         accepted_writes: accepted.filter(|request| request.event.base.is_some()).count(),
@@ -173,6 +200,10 @@ impl fmt::Display for Report {
         writeln!(f, "{store}{control}: {seconds} s, seed {seed}, {faults} faults")?;
         writeln!(f, "  faults: {}", Counts(&self.faults))?;
         writeln!(f, "  locks: {} acquired in {} attempts", self.acquisitions, self.attempts)?;
+        writeln!(f, "  pieces: {}", Counts(&self.pieces))?;
+        if !self.move_steps.is_empty() {
+            writeln!(f, "  move: {}", self.move_steps.join(", and "))?;
+        }
         writeln!(f, "  failed attempts: {}", Counts(&self.not_acquired))?;
         writeln!(f, "  lost locks: {}", Counts(&self.lost))?;
         writeln!(f, "  longest delay from a deadline to its notification: {:.1?}", self.longest_notification_delay)?;

@@ -4,7 +4,7 @@
 //! - A validity check never returns `true` after the deadline, or after the loss was reported.
 //! - A lease does not end before its deadline. This is not checked for stores that use sessions or can lose leases.
 //! - A client stops waiting for a lock when the time limit is reached.
-//! - The only errors are `TimedOut`, `Unavailable` and `LeaseLost`.
+//! - The only errors are `TimedOut`, `Unavailable`, `LeaseLost`, and `Deadlock` for a scope that holds a lock.
 
 use super::acquisitions::{Acquisition, Hold, ProcessId, Suspensions, kill_times, process_of};
 use super::{History, Violation, describe, duration_between};
@@ -61,8 +61,9 @@ pub(super) fn check(history: &History, acquisitions: &[Acquisition]) -> Notifica
             }
             None if hold.release_started.is_none() && history.info.checks => {
                 let last_event = last_events.get(&process_of(acquisition.id)).copied().unwrap_or_default();
-                let silence = last_event.saturating_sub(hold.deadline);
-                let suspended = suspensions.total_between(acquisition.id, hold.deadline, last_event);
+                let deadline = hold.deadline.max(hold.acquired);
+                let silence = last_event.saturating_sub(deadline);
+                let suspended = suspensions.total_between(acquisition.id, deadline, last_event);
                 let silence = silence.saturating_sub(suspended);
                 if silence > NOTIFICATION_TOLERANCE {
                     let silence = Duration::from_nanos(silence);
@@ -94,7 +95,7 @@ fn check_wait(acquisition: &Acquisition, suspensions: &Suspensions, violation: &
         }
     }
     if let Some(failure) = &acquisition.failure
-        && !["held", "cancelled"].contains(&failure.why.as_str())
+        && !["held", "cancelled", "deadlock"].contains(&failure.why.as_str())
         && !is_expected(&failure.why)
     {
         violation("unexpected error", format!("{:?}", failure.error));

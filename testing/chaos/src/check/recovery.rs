@@ -1,9 +1,9 @@
-//! Checks that a new client can acquire every key once all faults have ended. Some workers were killed while they held locks, so
-//! the client may have to wait until these leases expire.
+//! Checks that every waiter is served once all faults have ended, and that a new client can then acquire every key. Some workers were
+//! killed while they held locks, so the client may have to wait until these leases expire.
 
 use super::{History, Violation};
-use crate::history::{NemesisEvent, ProbeEvent};
-use crate::worker::KEYS;
+use crate::history::{NemesisEvent, ProbeEvent, WorkerEvent};
+use crate::worker::{SERVED_WITHIN, keys};
 use std::time::Duration;
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
@@ -11,6 +11,15 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     let mut violation = |kind, details| violations.push(Violation { kind, details });
     if !history.faults.iter().any(|record| matches!(record.event, NemesisEvent::AllEnded)) {
         violation("run did not finish", String::new());
+    }
+    for record in history.workers.iter().flatten() {
+        if let WorkerEvent::NotServed { what } = &record.event.event {
+            let worker = record.event.id.worker;
+            violation(
+                "waiter not served",
+                format!("{what} of worker {worker}, {SERVED_WITHIN:?} after the last fault"),
+            );
+        }
     }
     for record in &history.probes {
         match &record.event {
@@ -29,7 +38,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             ProbeEvent::Acquired { .. } => {}
         }
     }
-    for (expected, _) in KEYS {
+    for (expected, _) in keys() {
         let was_probed = history.probes.iter().any(|record| match &record.event {
             ProbeEvent::Acquired { key, .. } | ProbeEvent::NotAcquired { key, .. } => key == expected,
             ProbeEvent::WorkerStuck { .. } => false,

@@ -1,13 +1,15 @@
 //! Tests the checker with hand-written histories.
 #![allow(clippy::unwrap_used)]
 
+mod pieces;
+
 use super::{History, check_history};
 use crate::history::{
     AcquisitionId, LosesLeases, Mode, Nanos, NemesisEvent, ProbeEvent, ResourceRecord, RunInfo, Timed, WorkerEvent,
     WorkerRecord,
 };
 use crate::schedule::Fault;
-use crate::worker::KEYS;
+use crate::worker::keys;
 use Mode::{Exclusive, Permit, Shared};
 
 const MS: Nanos = 1_000_000;
@@ -32,9 +34,9 @@ impl Script {
             loses_leases: LosesLeases::Never,
             own_ttl: true,
         };
-        let probes = KEYS.iter().map(|(key, _)| Timed {
+        let probes = keys().into_iter().map(|(key, _)| Timed {
             at: 90_000 * MS,
-            event: ProbeEvent::Acquired { key: (*key).into(), took_ms: 10, limit_ms: 5_000 },
+            event: ProbeEvent::Acquired { key: key.into(), took_ms: 10, limit_ms: 5_000 },
         });
         let probes = probes.collect();
         let mut script = Self(History { info, faults: vec![], workers: vec![vec![]; 4], requests: vec![], probes });

@@ -1,0 +1,46 @@
+//! The keys for which all workers compete.
+
+/// The keys of plain locks.
+pub(super) const PLAIN: [(&str, Usage); 5] = [
+    ("a", Usage::Exclusive),
+    ("b/c", Usage::Exclusive),
+    ("d", Usage::Exclusive),
+    ("e", Usage::ReadersAndWriters),
+    ("f", Usage::TwoPermits),
+];
+
+/// Hundreds of tasks of one worker request shared or exclusive locks at once. The key is unused between these bursts.
+pub(super) const BURST: &str = "g";
+
+/// The keys of finished jobs.
+pub(super) const JOBS: [&str; 3] = ["job/1", "job/2", "job/3"];
+
+/// The keys of tickets. One is also used for jobs.
+pub(super) const TICKETS: [&str; 3] = ["ticket/1", "ticket/2", JOBS[0]];
+
+/// The keys of `all`. With more than nine, SQL databases write them in bulk.
+pub(super) const SEVERAL: [&str; 12] =
+    ["all/a", "all/b", "all/c", "all/d", "all/e", "all/f", "all/g", "all/h", "all/i", "all/j", "all/k", "all/l"];
+
+pub(super) const SCOPES: [&str; 3] = ["scope/1", "scope/2", "scope/3"];
+
+pub(super) const ELECTION: &str = "leader";
+
+/// The modes in which workers request the lock of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Usage {
+    /// Workers request only exclusive locks.
+    Exclusive,
+    /// Workers request shared and exclusive locks.
+    ReadersAndWriters,
+    /// Workers request one of two permits.
+    TwoPermits,
+}
+
+/// Returns each key once.
+pub fn keys() -> Vec<(&'static str, Usage)> {
+    let exclusive = [&JOBS[..], &TICKETS, &SEVERAL, &SCOPES, &[ELECTION]].concat();
+    let exclusive: std::collections::BTreeSet<_> = exclusive.into_iter().collect();
+    let exclusive = exclusive.into_iter().map(|key| (key, Usage::Exclusive));
+    PLAIN.into_iter().chain([(BURST, Usage::ReadersAndWriters)]).chain(exclusive).collect()
+}
