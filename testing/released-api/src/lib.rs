@@ -1,10 +1,12 @@
 //! Uses every public item of each release, by its path and with its signature. If this crate does not compile, a change has broken the
 //! programs of users: see docs/COMPATIBILITY.md. `cargo xtask released-api` writes the modules from `7c605ca7` on.
-#![allow(warnings, clippy::all)]
+#![allow(warnings, let_underscore_lock, clippy::all)]
 
 #[rustfmt::skip]
 mod commit_7c605ca7;
 mod commit_953303f;
+#[rustfmt::skip]
+mod commit_b98f3f50;
 
 /// A type from outside dlock, which implements dlock's traits.
 struct Outside<T>(std::marker::PhantomData<fn() -> T>);

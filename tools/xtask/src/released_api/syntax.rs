@@ -4,10 +4,12 @@ use serde_json::Value;
 use std::collections::HashMap;
 
 /// The crates that define a type in a private module, and export it from the crate's root.
-const EXPORTED_AT_ROOT: [(&str, &str); 7] = [
+const EXPORTED_AT_ROOT: [(&str, &str); 9] = [
+    ("aws_credential_types", "aws_credential_types"),
     ("bytes", "bytes"),
     ("http", "http"),
     ("object_store", "object_store"),
+    ("redis", "redis"),
     ("serde_core", "serde"),
     ("sqlx_core", "sqlx"),
     ("sqlx_mysql", "sqlx"),
@@ -63,6 +65,9 @@ impl Syntax<'_> {
             [first, ..] if first.starts_with("dlock") => self.public.get(&defined)?.clone(),
             ["core" | "alloc" | "std", "os", module, ..] => format!("std::os::{module}::{name}"),
             ["core" | "alloc" | "std", module, ..] => format!("std::{module}::{name}"),
+            ["aws_credential_types", "provider", "credentials", _] => format!("aws_credential_types::provider::{name}"),
+            ["aws_credential_types", "provider", ..] => defined.clone(),
+            ["object_store", cloud @ ("aws" | "azure" | "gcp"), ..] => format!("object_store::{cloud}::{name}"),
             [first, ..] => match EXPORTED_AT_ROOT.iter().find(|(defining, _)| *defining == first) {
                 Some((_, exporting)) => format!("{exporting}::{name}"),
                 None => defined.clone(),
@@ -81,7 +86,11 @@ impl Syntax<'_> {
                     _ => None,
                 });
                 let named = list(&all["constraints"]).iter().map(|one| {
-                    Some(format!("{} = {}", text(&one["name"]), self.kind(&one["binding"]["equality"]["type"])?))
+                    let name = text(&one["name"]);
+                    Some(match variant(&one["binding"]) {
+                        ("constraint", bounds) => format!("{name}: {}", self.bounds(bounds)?),
+                        (_, equal) => format!("{name} = {}", self.kind(&equal["type"])?),
+                    })
                 });
                 Some(around("<", &joined(plain.chain(named), ", ")?, ">"))
             }
