@@ -211,6 +211,6 @@ fn lease_that_ended_before_its_task_saw_it_is_no_second_holder() {
     let late = script.acquire(2_000, 0, Exclusive, 5, 1_000);
     script.lose(2_001, late, "expired", 1_000);
     script.hold_briefly(1_995, 1, 6);
-    script.0.workers[0][0].at = 0;
+    script.0.workers[0][0].at = 1_900 * MS;
     script.expect_violations(&[]);
 }
