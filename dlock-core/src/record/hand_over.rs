@@ -21,7 +21,8 @@ impl HandOver {
     }
 
     /// Returns `None` if the change from `record` to `next` is anything else, because it could then depend on the later waiters.
-    pub(super) fn between(record: &Record, next: &Record, view: &ExpiryView) -> Option<Self> {
+    #[doc(hidden)]
+    pub fn between(record: &Record, next: &Record, view: &ExpiryView) -> Option<Self> {
         let ([holder], [successor], [first, rest @ ..]) = (&*record.holders, &*next.holders, &*record.queue) else {
             return None;
         };

@@ -36,4 +36,6 @@ pub enum Fault {
     LateRenewalRevives,
     /// Breaks E5: a waiter never refreshes its queue entry.
     NeverRefreshes,
+    /// Breaks E9: a hand-over compares the tokens and the holder, but not the first waiter.
+    HandOverIgnoresFirstWaiter,
 }

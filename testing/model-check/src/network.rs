@@ -1,5 +1,6 @@
 //! [`Message`]: a request or a reply in flight.
 
+use crate::Front;
 use dlock_core::record::{AcquireKind, AcquireOutcome, Holder, Record, StoreTime};
 use dlock_core::{HolderId, Moment};
 
@@ -44,6 +45,8 @@ pub enum Message {
         is_awaited: bool,
         /// The version that the record must have when the request arrives.
         expected: Version,
+        /// For a hand-over, what the store compares and replaces. The store then ignores `expected` (rule E9).
+        front: Option<Box<Front>>,
         /// The record to write.
         next: Record,
         /// The waiters to which this write grants the lock.

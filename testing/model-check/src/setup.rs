@@ -48,6 +48,10 @@ pub struct Setup {
     pub waiters_read: bool,
     /// If `true`, holders never release the lock and waiters never give up. This reduces the number of states.
     pub keeps_lock: bool,
+    /// Whether the store has hand-overs that ignore the version (rule E9). They need a holder and two waiters.
+    pub hands_over: bool,
+    /// How many clients hold the lock or wait for it at the start. This reduces the number of states.
+    pub queued: usize,
     /// The rule violation to inject, if any.
     pub fault: Option<Fault>,
     /// Run the slow liveness check on one in this many states, or never if 0. The check verifies that every waiter gets the lock.
@@ -78,6 +82,8 @@ impl Setup {
             machine_clock: false,
             waiters_read: false,
             keeps_lock: false,
+            hands_over: false,
+            queued: 0,
             fault: None,
             liveness_one_in: 1,
         }

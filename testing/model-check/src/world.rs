@@ -80,6 +80,13 @@ impl World {
             // A client can only notice a clock jump if it has read the clock before.
             (0..world.clients.len()).for_each(|index| world.read_clock(setup, index));
         }
+        for index in 0..setup.queued {
+            world.start(setup, index, Operation::Acquire(AcquireKind::Enqueue));
+            while !world.network.is_empty() {
+                world.deliver(setup, 0);
+            }
+        }
+        world.normalize(setup);
         world
     }
 
@@ -226,13 +233,18 @@ impl World {
 
     fn deliver(&mut self, setup: &Setup, position: usize) {
         let message = self.network.remove(position);
-        let Message::Swap { client, is_awaited, expected, next, granted, operation, answer, sent } = message else {
+        let Message::Swap { client, is_awaited, expected, front, next, granted, operation, answer, sent } = message
+        else {
             return self.receive(setup, message);
         };
         // After deleting an unused record, the store refuses to recreate it with an old token.
         let token = if setup.has(Fault::ComparesEndOfRange) { next.last_token } else { next.first_token() };
         let is_outdated = setup.removes_idle && self.version.is_none() && token <= self.last_removed && !next.is_idle();
-        let reply = if expected == self.version && !is_outdated {
+        let written = match front {
+            Some(front) => front.apply(setup, &self.record, &next),
+            None => (expected == self.version && !is_outdated).then_some(next),
+        };
+        let reply = if let Some(next) = written {
             self.write(setup, &next, &granted);
             let store_time = setup.replies_have_time.then(|| self.store_time());
             Message::Written { client, version: self.version, record: next, operation, answer, sent, store_time }
@@ -286,19 +298,23 @@ impl World {
         self.last_version = 1;
         let renumber = |version: &mut Version| *version = version.map(|number| u8::from(Some(number) == present));
         for client in &mut self.clients {
-            // Remove outdated records from the cache, because a write based on them always fails with a conflict.
-            client.cached.take_if(|(version, _)| Some(*version) != present);
+            // Remove outdated records from the cache, because a write based on them always fails with a conflict. Only a hand-over
+            // can succeed (rule E9).
+            let may_hand_over = setup.hands_over && matches!(client.stage, Stage::Holding { .. });
+            client
+                .cached
+                .take_if(|(version, record)| Some(*version) != present && !(may_hand_over && record.queue.len() > 1));
             if let Some((version, record)) = &mut client.cached {
-                *version = 1;
+                *version = u8::from(Some(*version) == present);
                 clear_since(record);
             }
         }
         self.network.retain_mut(|message| match message {
-            Message::Swap { is_awaited, expected, next, .. } => {
+            Message::Swap { is_awaited, expected, front, next, .. } => {
                 renumber(expected);
                 clear_since(next);
-                // A late request has no effect if it expects an old version.
-                *is_awaited || *expected != Some(0)
+                // A late request has no effect if it expects an old version, unless it is a hand-over.
+                *is_awaited || *expected != Some(0) || front.is_some()
             }
             Message::Written { version, record, .. } | Message::Conflict { version, record, .. } => {
                 renumber(version);

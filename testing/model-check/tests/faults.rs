@@ -154,3 +154,10 @@ fn late_renewal_that_revives_a_lease() {
 fn waiter_that_never_refreshes() {
     expect_found(Fault::NeverRefreshes, Setup { liveness_one_in: 1, ..two_clients() }, &["every waiter gets the lock"]);
 }
+
+/// The first waiter gives up while the hand-over is in flight, and then holds a lock that it never releases.
+#[test]
+fn hand_over_that_ignores_the_first_waiter() {
+    let setup = Setup { modes: vec![Mode::Exclusive; 3], queued: 3, hands_over: true, ticks: 0, ..two_clients() };
+    expect_found(Fault::HandOverIgnoresFirstWaiter, setup, &["no orphans"]);
+}

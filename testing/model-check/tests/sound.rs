@@ -136,3 +136,22 @@ fn three_clients_in_every_mode() {
         check_sound(name, setup, &["crashed in the queue"]);
     }
 }
+
+const CHANGED: &str = "hands over a changed record";
+
+/// A holder and two waiters, on a store with hand-overs (rule E9).
+fn queue_of_three() -> Setup {
+    let modes = vec![Mode::Exclusive; 3];
+    Setup { modes, queued: 3, hands_over: true, ticks: 1, pending: 1, liveness_one_in: 32, ..two_clients() }
+}
+
+#[test]
+fn hand_over_while_waiters_refresh_and_leave() {
+    check_sound("hand-over while waiters refresh and leave", queue_of_three(), &[CHANGED]);
+}
+
+#[test]
+#[ignore = "full: takes more than ten seconds"]
+fn hand_over_that_arrives_late() {
+    check_sound("hand-over that arrives late", Setup { lost: 1, ..queue_of_three() }, &[CHANGED]);
+}
