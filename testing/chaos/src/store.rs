@@ -91,11 +91,9 @@ impl Store {
         let url = match (self.redis, self.row) {
             (Some(deployment), _) => deployment.url(ports[0]),
             (None, Some(row)) => row.url_at(ports),
-            (None, None) => match Move::named(self.name) {
-                Some(stores) => stores.url(ports),
-                None => format!("local:{}", lock_file(folder)),
-            },
+            (None, None) => format!("local:{}", lock_file(folder)),
         };
+        let url = Move::named(self.name).map_or(url, |stores| stores.url(ports));
         with_parameters(&url, "op_timeout=2s")
     }
 }
