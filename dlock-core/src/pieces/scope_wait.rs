@@ -77,6 +77,8 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
             if let Some(acquired) = acquired {
                 return acquired.inspect(|guard| guard.start_at_least(at_least));
             }
+            // The older scope needs time to take the lock, and the read that has shown its wait must not be used again.
+            clock.sleep(FIRST_PAUSE).await;
             plain.0.wait_at_most = time_up.map(|time_up| time_up.since(clock.now()));
         }
     }
@@ -186,7 +188,7 @@ async fn is_wanted_by_an_older_scope(locks: &Locks, key: &str, scope: ScopeId) -
     if locked(&locks.0.waits.announced).range((key.to_owned(), 0)..(key.to_owned(), scope.0)).next().is_some() {
         return Ok(true);
     }
-    let mut search = Search::new(locks, locks.clock().now() - FIRST_PAUSE);
+    let mut search = Search::new(locks, locks.clock().now() - FIRST_PAUSE * 9 / 10);
     let seen = search.inspect(key).await?;
     let waiters = seen.info.waiters.iter().flatten().filter_map(|waiter| ScopeId::in_label(waiter.label.as_ref()?));
     // In a queue of scopes that hold nothing, the older ones are in front, so this usually reads nothing.
