@@ -107,10 +107,11 @@ impl Ending {
         // If an earlier attempt has parked the lock, it may have ended at its time.
         let loss = if matches!(parked, Ok(None)) && !request.is_in_doubt() { self.loss(store) } else { None };
         store.release_in_background(self.granted.clone());
-        let message = "the store has not kept the lock for at_least, so the job may run again";
+        let message = "the job may run again, because the store has not kept its lock";
+        let has_lasted = left().is_zero() && self.deadline.max(self.granted.lease.deadline().at()) >= *until;
         match (loss, parked) {
             (Some(loss), _) => Err(loss),
-            _ if left().is_zero() => Ok(()),
+            _ if has_lasted => Ok(()),
             (None, Err(error)) => Err(Error::new(error.kind(), message).with_effect(error.effect()).with_source(error)),
             (None, Ok(_)) => Err(Error::new(ErrorKind::Unavailable, message)),
         }
