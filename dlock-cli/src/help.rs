@@ -77,7 +77,7 @@ Examples:
 Steps:
   First, all clients get a URL with which they hold each lock in both stores.
   Then --switch changes their fencing tokens to larger ones of the new store.
-  Last, all clients get the new URL. Both rollouts can be rolled back.
+  Last, all clients get the new URL. The switch can't be undone.
 
 Exit status:
   0   done

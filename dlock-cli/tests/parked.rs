@@ -143,8 +143,11 @@ async fn deadlocks_prints_a_cycle_whose_scopes_are_not_polled() {
 fn job_is_kept_although_the_store_is_away_when_it_ends() {
     let store = TestStore::redis();
     let server = store.server.as_ref().unwrap();
-    let url = format!("{}?op_timeout=500ms", store.url);
-    for (key, ttl, is_kept) in [("kept", "60s", true), ("late", "3s", false)] {
+    // In the last case, the attempt to keep the lock outlasts both the lease and `--at-least`.
+    for (key, ttl, least, timeout, is_kept) in
+        [("kept", "60s", "5m", "500ms", true), ("late", "3s", "5m", "500ms", false), ("over", "3s", "5s", "10s", false)]
+    {
+        let url = format!("{}?op_timeout={timeout}", store.url);
         let line = format!("echo {key} >> $J; read line; true");
         let mut job = store.dlock(&[
             "--url",
@@ -154,7 +157,7 @@ fn job_is_kept_although_the_store_is_away_when_it_ends() {
             ttl,
             "--try",
             "--at-least",
-            "5m",
+            least,
             "--exit-early",
             key,
             "-c",

@@ -260,6 +260,18 @@ fn at_least_does_not_apply_to_commands_that_did_not_start_or_were_signalled() {
 }
 
 #[test]
+fn successful_job_says_that_a_signal_has_ended_at_least() {
+    let store = TestStore::local();
+    let script = "trap 'exit 0' TERM; echo first >> $J; while :; do sleep 0.05; done";
+    let mut job = store.dlock(&["run", "--try", "--at-least", "1m", "--exit-early", "k", "-c", script]);
+    let job = job.stderr(Stdio::piped()).spawn().unwrap();
+    store.wait_for("first", SOON);
+    kill_process(Pid::from_child(&job), Signal::TERM).unwrap();
+    let (code, message) = wait_for_exit(job, SOON);
+    assert!(code == Some(0) && message.contains("a signal has ended --at-least"), "{code:?}: {message}");
+}
+
+#[test]
 fn background_processes_end_before_the_lock_is_free() {
     let store = TestStore::local();
     let leaves =

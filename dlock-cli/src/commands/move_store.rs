@@ -5,6 +5,7 @@ use crate::exit::{CONFIG, Failure, HELD_BY_OTHERS, LOST, USAGE, print_message};
 use crate::text::quoted;
 use crate::{store, switches, text};
 use dlocks::{HolderInfo, LockGuard, LockInfo, Severity, StoreMove, StoreUrl, Switch};
+use futures_util::TryStreamExt;
 use std::process::ExitCode;
 
 /// How many locks a message names.
@@ -141,7 +142,7 @@ async fn check(plan: &StoreMove, args: &MoveArgs, [old, new]: [&Named; 2]) -> Re
     let steps = format!(
         "Locks work in both stores: {stores}. {state}
 
-1. Upgrade all clients, and roll out this URL. To roll back, use the old URL.
+1. Upgrade all clients, and roll out this URL. Until step 2, the old URL rolls it back.
 
      DLOCK_URL={both}
 
@@ -185,6 +186,7 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
             );
             return Err(Failure::new(HELD_BY_OTHERS, message));
         }
+        warn_about_waiters(plan, &prefix).await?;
     }
     let switch = plan.switch().await.map_err(about_the_stores)?;
     let locks = plan.only_in_old_store(&prefix).await?;
@@ -197,6 +199,9 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
         (true, _) if args.json => print_json(plan, stores, true)?,
         (true, _) => {
             let url = text::printable(&quoted(&stores[1].shown));
+            if !prefix.is_empty() {
+                print_message(&format!("only the locks under {prefix:?} were checked"));
+            }
             text::print(&format!(
                 "The switch is made for all clients that have this token_offset. Check that yours do, and then roll out this URL:\n\n     \
                  DLOCK_URL={url}\n"
@@ -206,6 +211,19 @@ async fn switch(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, stores: [&
         (false, _) => return Err(Failure::new(HELD_BY_OTHERS, wait)),
     }
     if let Switch::Held(guard) = switch { hold(guard).await } else { Ok(()) }
+}
+
+/// A store does not show which URL a waiter has, and a standby may wait for months.
+async fn warn_about_waiters(plan: &StoreMove, prefix: &str) -> Result<(), Failure> {
+    let mut locks: Vec<LockInfo> = plan.backend().list(prefix).try_collect().await?;
+    locks.retain(|lock| lock.waiters.as_ref().is_some_and(|waiters| !waiters.is_empty()));
+    if let Some(first) = locks.first() {
+        print_message(&format!(
+            "warning: clients wait for locks such as {:?}, and this command can't see their URL; before step 3, check that none has the old one",
+            first.key.as_str()
+        ));
+    }
+    Ok(())
 }
 
 async fn hold(guard: LockGuard) -> Result<(), Failure> {

@@ -59,6 +59,23 @@ fn switch_waits_for_clients_and_tickets_of_the_old_store() {
 }
 
 #[test]
+fn switch_warns_about_a_waiter_whose_url_it_cannot_see() {
+    let (old, new) = (TestStore::local(), TestStore::local());
+    let steps = Steps::of(&old.url, &new.url);
+    let holder = hold(&steps.both, "service");
+    let mut standby = dlock(&["--url", &steps.old, "run", "service", "--", "true"]).spawn().unwrap();
+    let locks = dlocks::blocking::connect(&steps.old).unwrap();
+    wait_until("the standby waits", SOON, || {
+        locks.inspect("service").unwrap().waiters.is_some_and(|all| !all.is_empty())
+    });
+    let switched = dlock(&steps.switch()).output().unwrap();
+    let message = String::from_utf8_lossy(&switched.stderr);
+    assert!(switched.status.success() && message.contains(r#"clients wait for locks such as "service""#), "{message}");
+    holder.wait_with_output().unwrap();
+    assert!(standby.wait().unwrap().success());
+}
+
+#[test]
 fn wrong_moves_are_refused_and_no_password_is_printed() {
     let redis = RedisServer::start_with(&RedisOptions { password: Some("hunter2".into()), ..RedisOptions::default() });
     let url = format!("redis://:hunter2@127.0.0.1:{}", redis.port());

@@ -97,7 +97,14 @@ async fn run_under_lock(store: &StoreArgs, args: &RunArgs, signals: &mut Signals
     if !keeps {
         guard.cancel_at_least();
     }
-    let least = args.at_least.filter(|least| keeps && clock.now() < started + *least);
+    let least = args.at_least.filter(|least| clock.now() < started + *least);
+    if least.is_some() && was_told_to_end && status == 0 {
+        messages::queue(&format!(
+            "a signal has ended --at-least for the lock {:?}, so the job may run again",
+            args.key
+        ));
+    }
+    let least = least.filter(|_| keeps);
     let kept_until = least.filter(|_| parked_for.is_some()).map(|least| started + least);
     if let Some(least) = least.filter(|_| parked_for.is_none()) {
         if args.verbose {
