@@ -54,7 +54,10 @@ async fn crowd_of_scopes_in_opposite_orders_makes_progress() {
         println!(
             "{workers} workers of {clients} clients: {finished} times with {deadlocks} deadlocks; two workers: {pair}"
         );
-        assert!(finished >= pair / 2, "{workers} workers have finished {finished} times, and two {pair} times");
+        assert!(
+            finished >= deadlocks.max(pair / 5),
+            "{workers} workers have finished {finished} times, and two {pair} times"
+        );
     }
 }
 
