@@ -212,10 +212,11 @@ async fn renewals_do_not_grow_the_table_in_mariadb() {
 #[ignore = "full: takes ten seconds, and its counts grow on a busy machine"]
 async fn crowd_of_scopes_costs_at_most_twice_the_statements_of_plain_locks() {
     let log = Log::postgres();
-    let locks = connect(&format!("{}?create=true", log.server.url())).await.unwrap();
-    let hot = locks.lock("hot").wait_at_most(Duration::from_secs(30));
     let mut counts = Vec::new();
     for has_scope in [false, true] {
+        // What a client has learned about the store decides how many requests it combines.
+        let locks = connect(&format!("{}?create=true", log.server.url())).await.unwrap();
+        let hot = locks.lock("hot").wait_at_most(Duration::from_secs(30));
         let before = log.mark();
         // The crowd waits long enough for its searches to begin.
         let first = locks.scope().acquire("hot").await.unwrap();

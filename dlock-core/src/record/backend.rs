@@ -138,7 +138,7 @@ impl<S: RecordStore> RecordBackend<S> {
                 () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => {}
                 _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => {}
             }
-            if let Some(holder) = own_grant.take() {
+            if let Some(holder) = own_grant.take(&updater.clock).await {
                 return Ok(lease_of(&holder));
             }
             snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;

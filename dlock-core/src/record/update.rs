@@ -143,15 +143,14 @@ impl<S: RecordStore> Update<'_, S> {
             FencingToken(change.next.last_token).check_range()?;
         }
         let granted = change.granted.clone();
+        let granting = updater.grants.begin(&granted);
         let is_release = matches!(self.retries.purpose, Purpose::Release { .. });
         let may_hand_over = is_release && self.retries.is_first_write() && updater.store.can_hand_over();
         let swapped = match may_hand_over.then(|| HandOver::between(&before.record, &change.next, view)).flatten() {
             Some(front) => Box::pin(self.hand_over(&change, &front)).await,
             None => self.swap(change, before, view, sent).await,
         };
-        if let Ok(Swapped::Done(after, _)) = &swapped {
-            updater.grants.confirm(&granted, &after.record);
-        }
+        granting.end(if let Ok(Swapped::Done(after, _)) = &swapped { Some(&after.record) } else { None });
         // Notify the waiters even after an error, because the record may have been written.
         if matches!(swapped, Ok(Swapped::Done(..)) | Err(_)) {
             granted.iter().for_each(|waiter| updater.notifier.notify(waiter));
