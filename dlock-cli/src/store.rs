@@ -54,12 +54,13 @@ pub(crate) async fn connect_existing(store: &StoreArgs, note: fn(&str)) -> Resul
     connect_to(url, store, None).await
 }
 
-async fn connect_to(url: StoreUrl, store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
+pub(crate) async fn connect_to(url: StoreUrl, store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
     let mut config = Config::new(url);
     config.prefix = store.prefix.clone();
     config.label = label;
     // A URL that is shared with a service may have `lazy=true`, but every command needs the store at once.
     config.lazy = Some(false);
+    config.wait_through_outages = Some(true);
     Ok(dlocks::registry().connect_with(&config).await?)
 }
 

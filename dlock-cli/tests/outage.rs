@@ -103,3 +103,20 @@ fn outage_during_the_wait_is_not_contention() {
         holder.wait().unwrap();
     }
 }
+
+#[test]
+fn wait_outlasts_a_failure_that_begins_before_the_first_grant() {
+    let server = RedisServer::start();
+    let store = TestStore { url: server.url() + "?op_timeout=500ms", ..TestStore::local() };
+    // The server accepts connections, but grants no lock.
+    server.expect_ok(&["CONFIG", "SET", "maxmemory", "1"]);
+    let waiter =
+        store.dlock(&["run", "--wait", "60s", "nightly", "--", "true"]).stderr(Stdio::piped()).spawn().unwrap();
+    let unlimited = store.output(&["run", "nightly", "--", "true"]);
+    assert_eq!(unlimited.status.code(), Some(69), "{unlimited:?}");
+    let limited = store.output(&["run", "--wait", "2s", "nightly", "--", "true"]);
+    assert_eq!(limited.status.code(), Some(69), "{limited:?}");
+    server.expect_ok(&["CONFIG", "SET", "maxmemory", "0"]);
+    let (code, text) = wait_for_exit(waiter, SOON);
+    assert_eq!(code, Some(0), "{text}");
+}

@@ -74,6 +74,7 @@ impl Locks {
             label: default_label().into(),
             prefix: String::new(),
             outage: None,
+            wait_through_outages: false,
             local_window: LocksBuilder::LOCAL_WINDOW,
         };
         LocksBuilder { backend, settings, has_own_thread: false }
@@ -299,6 +300,13 @@ impl LocksBuilder {
     /// [`wait_at_most`](Lock::wait_at_most) waits until its own time limit instead.
     pub fn outage(mut self, outage: Duration) -> Self {
         self.settings.outage = Some(outage);
+        self
+    }
+
+    /// Lets a call with [`wait_at_most`](Lock::wait_at_most) retry until its time limit, even if the store fails before the call is
+    /// queued, as during a failover. By default, such a call returns [`Unavailable`](crate::ErrorKind::Unavailable) after `op_timeout`.
+    pub fn wait_through_outages(mut self, is_on: bool) -> Self {
+        self.settings.wait_through_outages = is_on;
         self
     }
 

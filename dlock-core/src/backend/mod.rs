@@ -19,6 +19,7 @@ pub(crate) mod release_state;
 pub(crate) mod request;
 pub(crate) mod standing;
 
+pub use crate::connect::hosts::{first_success, healthier_host};
 pub use crate::connect::registry::Driver;
 pub use crate::connect::retry::retry_connect;
 pub use crate::connect::url::Host;

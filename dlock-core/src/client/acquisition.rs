@@ -88,7 +88,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             (self.report)(match (error.is_retryable(), next_try >= limit) {
                 (true, false) => Progress::Failing(error),
                 (true, true) if was_waiting => Progress::Outage(error),
-                _ => Progress::Failed(error),
+                _ => self.not_queued_in_time(error),
             });
             tokio::select! {
                 biased;
@@ -108,10 +108,15 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
         if let Some(error) = last_error {
             self.store.clock.sleep_until(limit).await;
             if !self.request.was_queued() {
-                (self.report)(Progress::Failed(error));
+                (self.report)(self.not_queued_in_time(error));
             }
         }
         std::future::pending().await
+    }
+
+    fn not_queued_in_time(&self, error: Error) -> Progress {
+        let may_wait = self.store.settings.wait_through_outages && error.is_retryable();
+        if may_wait { Progress::Outage(error) } else { Progress::Failed(error) }
     }
 
     /// Calls the backend's `acquire` once. Also returns whether the store confirmed the queue entry during the call.

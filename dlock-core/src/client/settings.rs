@@ -11,5 +11,6 @@ pub(crate) struct Settings {
     pub(crate) label: Arc<str>,
     pub(crate) prefix: String,
     pub(crate) outage: Option<Duration>,
+    pub(crate) wait_through_outages: bool,
     pub(crate) local_window: Duration,
 }

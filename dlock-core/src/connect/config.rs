@@ -34,6 +34,9 @@ pub struct Config {
     /// See [`LocksBuilder::outage`].
     #[serde(default, deserialize_with = "duration")]
     pub outage: Option<Duration>,
+    /// See [`LocksBuilder::wait_through_outages`].
+    #[serde(default)]
+    pub wait_through_outages: Option<bool>,
     /// See [`LocksBuilder::local_window`].
     #[serde(default, deserialize_with = "duration")]
     pub local_window: Option<Duration>,
@@ -55,8 +58,18 @@ pub struct Config {
 
 impl Config {
     /// The parameters that are allowed in every URL.
-    pub const PARAMETERS: &[&str] =
-        &["label", "lazy", "local_queue", "local_window", "op_timeout", "outage", "own_thread", "prefix", "ttl"];
+    pub const PARAMETERS: &[&str] = &[
+        "label",
+        "lazy",
+        "local_queue",
+        "local_window",
+        "op_timeout",
+        "outage",
+        "own_thread",
+        "prefix",
+        "ttl",
+        "wait_through_outages",
+    ];
 
     /// A configuration with only a URL.
     pub fn new(url: StoreUrl) -> Self {
@@ -66,6 +79,7 @@ impl Config {
             ttl: None,
             op_timeout: None,
             outage: None,
+            wait_through_outages: None,
             local_window: None,
             label: None,
             own_thread: None,
@@ -79,6 +93,7 @@ impl Config {
         self.ttl = self.ttl.or(url.duration("ttl")?);
         self.op_timeout = self.op_timeout.or(url.duration("op_timeout")?);
         self.outage = self.outage.or(url.duration("outage")?);
+        self.wait_through_outages = self.wait_through_outages.or(Some(url.flag("wait_through_outages")?));
         self.local_window = self.local_window.or(url.duration("local_window")?);
         self.prefix = self.prefix.take().or_else(|| url.param("prefix").map(str::to_owned));
         self.own_thread = self.own_thread.or(Some(url.flag("own_thread")?));
@@ -106,6 +121,7 @@ impl Config {
         settings.op_timeout = self.op_timeout.unwrap_or(settings.op_timeout);
         settings.local_window = self.local_window.unwrap_or(settings.local_window);
         settings.outage = self.outage;
+        settings.wait_through_outages = self.wait_through_outages == Some(true);
         settings.prefix = self.prefix.unwrap_or_default();
         builder
     }

@@ -10,7 +10,7 @@ const HIDDEN: &str = "***";
 /// Parameters whose values are settings, and not secrets.
 const SETTINGS: &str = "account clockmargin consullock context create database db dbname dc deletionprotection domain endpoint host \
     inbox label localwindow optimeout outage poll pool pooler port prefix purgeafter region replicas schema sessionttlmin slowwrites \
-    socket ssl sslmode sync table tls tokenoffset ttl";
+    socket ssl sslmode sync table tls tokenoffset ttl waitthroughoutages";
 /// Parameters that name a file. Users sometimes give the file's content instead.
 const FILES: &str = "ca cert credentials creds key nkey passwordfile sslca sslcert sslkey sslrootcert tlsca tokenfile";
 /// Parameters whose values may contain any character.

@@ -8,6 +8,7 @@ mod display;
 mod driver;
 mod duration;
 mod files;
+pub(crate) mod hosts;
 pub mod input;
 mod parse;
 pub(crate) mod registry;

@@ -107,6 +107,11 @@ impl StoreUrl {
         &self.hosts
     }
 
+    /// Returns one URL for each of the hosts, which names only that host.
+    pub fn split_hosts(&self) -> Vec<Self> {
+        self.hosts.iter().map(|host| Self { hosts: vec![host.clone()], ..self.clone() }).collect()
+    }
+
     /// The path, including the leading slash if there is one.
     pub fn path(&self) -> &str {
         &self.path
