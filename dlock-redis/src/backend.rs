@@ -4,6 +4,7 @@ use crate::RedisBuilder;
 use crate::call::{Call, IfHeld, Operation};
 use crate::connection::Connection;
 use crate::lease::RedisLease;
+use crate::releases::Released;
 use crate::reply::Answer;
 use async_trait::async_trait;
 use dlock_core::backend::{Lease, Parked};
@@ -30,6 +31,8 @@ impl std::panic::RefUnwindSafe for RedisBackend {}
 const ASK_AGAIN: Duration = Duration::from_secs(5);
 /// How often a waiter retries while a non-dlock client holds the lock. Non-dlock clients do not notify waiters.
 const ASK_AGAIN_FOREIGN: Duration = Duration::from_secs(1);
+/// Stands for the unknown age of a queue entry that the client removes.
+const USUAL_WAIT: Duration = Duration::from_millis(100);
 
 impl RedisBackend {
     /// What this backend supports.
@@ -82,10 +85,12 @@ impl RedisBackend {
         Answer::read(request.key(), &self.connection.call(call, answer_by).await?)
     }
 
-    /// Removes a holder or a waiter, and returns whether it existed.
-    async fn remove(&self, key: &LockKey, id: HolderId, ignore_for: Duration, answer_by: Moment) -> Result<bool> {
-        let call = Call { key: key.clone(), id, operation: Operation::Remove { ignore_for } };
-        Ok(self.connection.call(call, answer_by).await? != Value::Nil)
+    /// Removes the queue entry or the lease of a request.
+    async fn remove(&self, request: &Request, ignore_for: Duration) -> Result<()> {
+        let now = self.clock().now();
+        let until = now + request.ttl().get();
+        let released = Released { key: request.key().clone(), id: request.holder(), age: USUAL_WAIT, until };
+        self.connection.release(released, ignore_for, now + request.op_timeout()).await.map(drop)
     }
 }
 
@@ -174,14 +179,12 @@ impl LockBackend for RedisBackend {
                 () = clock.sleep(pause) => {}
             }
         }
-        let answer_by = clock.now() + request.op_timeout();
-        self.remove(request.key(), request.holder(), Duration::ZERO, answer_by).await?;
+        self.remove(request, Duration::ZERO).await?;
         Ok(Attempt::Held(last_seen.unwrap_or_else(|| LockInfo::free(request.key().clone()))))
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
-        let answer_by = self.clock().now() + request.op_timeout();
-        self.remove(request.key(), request.holder(), request.ttl().get(), answer_by).await.map(drop)
+        self.remove(request, request.ttl().get()).await
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
@@ -199,7 +202,10 @@ impl LockBackend for RedisBackend {
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         let answer_by = self.clock().now() + LocksBuilder::OP_TIMEOUT;
         // The holder's TTL is unknown here, so use the default TTL. The server rejects late `acquire` requests for that long.
-        self.remove(key, holder.clone(), Ttl::DEFAULT.get(), answer_by).await
+        let operation = Operation::Remove { ignore_for: Ttl::DEFAULT.get() };
+        // A failover does not repeat this call, because another program may use its id again.
+        Ok(self.connection.call(Call { key: key.clone(), id: holder.clone(), operation }, answer_by).await?
+            != Value::Nil)
     }
 
     fn can_park(&self) -> bool {
@@ -218,6 +224,7 @@ impl LockBackend for RedisBackend {
     }
 
     async fn close(&self) -> Result<()> {
+        self.connection.finish_releases().await;
         self.connection.close();
         Ok(())
     }

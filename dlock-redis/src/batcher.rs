@@ -4,6 +4,7 @@ use crate::call::{Call, Form, command};
 use crate::error::{is_about_a_key, is_unknown_script, no_answer, runtime_ended, unreplicated};
 use crate::keys;
 use crate::link::Link;
+use crate::unsent::publish_unsent;
 use dlock_core::{Moment, locked};
 use redis::{ErrorKind, RedisError, RedisResult, Value};
 use std::future::poll_fn;
@@ -71,7 +72,8 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
 
 async fn send_alone(link: &Link, call: &Call, form: Form) -> RedisResult<Value> {
     let command = command(link, form, std::iter::once(call));
-    link.connection().send_packed_command(&command).await?.extract_error()
+    let reply = link.connection().send_packed_command(&command).await?;
+    publish_unsent(link, reply).await.extract_error()
 }
 
 /// Sends all waiting calls. If `gathers` is `true`, ready tasks first get a chance to add theirs.
@@ -126,7 +128,7 @@ async fn send_batches(link: &Link, batches: &mut Vec<Batch>) -> RedisResult<()> 
         let (replies, replication) = exchange(link, batches).await?;
         let mut must_load = false;
         for (batch, reply) in std::mem::take(batches).into_iter().zip(replies) {
-            match reply {
+            match publish_unsent(link, reply).await {
                 Value::ServerError(error) => {
                     let error = RedisError::from(error);
                     if is_unknown_script(&error) && !has_loaded {

@@ -6,12 +6,12 @@
 use crate::address::Address;
 use crate::call::{Call, Form, Operation};
 use crate::context::Context;
-use crate::error::{Failure, from_redis, most_telling, needs_reconnect, runtime_ended};
+use crate::error::{Failure, from_redis, most_telling, needs_reconnect, runtime_ended, unreachable_node};
 use crate::keys;
 use crate::link::Link;
 use crate::node::{Node, Target};
 use crate::slot_map::SlotMap;
-use crate::task::first_success;
+use dlock_core::backend::first_success;
 use dlock_core::{Error, ErrorKind, LockKey, Moment, Result, locked};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
@@ -91,7 +91,7 @@ impl Cluster {
                 Err(error) => {
                     let successor = self.primary_after_refresh(&call.key, answer_by).await;
                     if Arc::ptr_eq(&successor, &node) || !error.is_retryable() || clock.now() >= give_up_at {
-                        return Err(Failure::NotSent(error));
+                        return Err(Failure::NotSent(self.naming_the_node(&node, error)));
                     }
                     node = successor;
                     form = self.usual_form();
@@ -141,6 +141,14 @@ impl Cluster {
                     redirects = 0;
                 }
             }
+        }
+    }
+
+    /// The URL is not to blame if a node that it does not name is out of reach.
+    fn naming_the_node(&self, node: &Node, error: Error) -> Error {
+        match node.address().filter(|address| error.is_retryable() && !self.seeds.contains(address)) {
+            Some(address) => unreachable_node(address, &error),
+            None => error,
         }
     }
 
@@ -212,6 +220,9 @@ impl Cluster {
         let mut state = locked(&self.state);
         // Only primaries keep their connections.
         state.nodes.retain(|address, _| map.primaries.contains(address));
+        if !state.map.primaries.is_subset(&map.primaries) {
+            self.context.releases.report_failover();
+        }
         if !map.has_same_primaries(&state.map) {
             // A waiter may have to move to a new primary, and subscribe there (rule E5).
             self.context.waiters.notify_all();

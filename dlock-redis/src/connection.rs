@@ -7,14 +7,17 @@ use crate::context::Context;
 use crate::error::{Failure, from_redis, is_unreplicated, lacks_command, most_telling, runtime_ended};
 use crate::link::Link;
 use crate::node::{Node, Target};
-use crate::sentinel::Sentinels;
+use crate::releases::Released;
+use crate::sentinel::{Sentinels, Watch};
 use crate::slot_map::SlotMap;
-use crate::task::first_success;
-use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result};
-use futures_util::future::try_join_all;
+use crate::task::Task;
+use dlock_core::backend::first_success;
+use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result, backoff};
+use futures_util::future::{join_all, try_join_all};
 use redis::{Script, Value};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// What a client does if its user may not read a cluster's slot map.
 pub(crate) const NO_SLOT_MAP: &str =
@@ -30,11 +33,50 @@ pub(crate) enum Entry {
 pub(crate) struct Connection {
     pub(crate) context: Arc<Context>,
     servers: Servers,
+    /// Repeats the recent releases after each failover.
+    _repeater: Task,
 }
 
+#[derive(Clone)]
 enum Servers {
     One(Arc<Node>),
     Cluster(Arc<Cluster>),
+}
+
+impl Servers {
+    async fn route(&self, call: &Arc<Call>, answer_by: Moment) -> Result<Value, Failure> {
+        match self {
+            Self::One(node) => node.call(call, answer_by).await,
+            Self::Cluster(cluster) => Box::pin(cluster.call(call, answer_by)).await,
+        }
+    }
+
+    async fn keep_repeating_releases(self, context: Arc<Context>) {
+        while !context.is_closed.load(Ordering::Relaxed) {
+            context.releases.due().await;
+            self.repeat_releases(&context).await;
+        }
+    }
+
+    /// Returns when the primaries have confirmed all recent releases, or when these leases have expired (rule D8).
+    async fn repeat_releases(&self, context: &Context) {
+        let failovers = context.releases.failovers();
+        let mut left = context.releases.recent(context.clock.now());
+        let mut pauses = backoff();
+        while !left.is_empty() && !context.is_closed.load(Ordering::Relaxed) {
+            let repeat = async |one: Released| {
+                let operation = Operation::Remove { ignore_for: Duration::ZERO };
+                let call = Arc::new(Call { key: one.key.clone(), id: one.id.clone(), operation });
+                let has_failed = self.route(&call, context.answer_by()).await.is_err();
+                (has_failed && one.until > context.clock.now()).then_some(one)
+            };
+            left = join_all(left.into_iter().map(repeat)).await.into_iter().flatten().collect();
+            if !left.is_empty() {
+                context.clock.sleep(pauses.next().unwrap_or_default()).await;
+            }
+        }
+        context.releases.mark_repeated(failovers);
+    }
 }
 
 impl Connection {
@@ -43,7 +85,8 @@ impl Connection {
         let context = Arc::new(context);
         let servers = context.within(context.answer_by(), Box::pin(find_servers(&context, entry))).await?;
         context.has_connected.store(true, Ordering::Relaxed);
-        Ok(Self { context, servers })
+        let _repeater = Task::spawn(servers.clone().keep_repeating_releases(context.clone()));
+        Ok(Self { context, servers, _repeater })
     }
 
     pub(crate) fn clock(&self) -> &Clock {
@@ -53,13 +96,13 @@ impl Connection {
     /// Returns the reply to a call, or a timeout error if there is no reply by `answer_by`.
     pub(crate) async fn call(&self, call: Call, answer_by: Moment) -> Result<Value> {
         let call = Arc::new(call);
-        match (self.route(&call, answer_by).await, &call.operation) {
+        match (self.servers.route(&call, answer_by).await, &call.operation) {
             (Ok(reply), _) => Ok(reply),
             // A failover could lose this grant, so nobody may use it. Undo it, or it would block other clients (rule D5).
             (Err(Failure::Sent(error)), Operation::Acquire { request, .. }) if is_unreplicated(&error) => {
                 let operation = Operation::Remove { ignore_for: request.ttl().get() };
                 let undo = Arc::new(Call { key: call.key.clone(), id: call.id.clone(), operation });
-                let is_undone = Box::pin(self.route(&undo, answer_by)).await.is_ok();
+                let is_undone = Box::pin(self.servers.route(&undo, answer_by)).await.is_ok();
                 Err(from_redis(error).with_effect(if is_undone { Effect::NotApplied } else { Effect::Unknown }))
             }
             (Err(Failure::Sent(error)), _) => Err(from_redis(error)),
@@ -67,10 +110,42 @@ impl Connection {
         }
     }
 
-    async fn route(&self, call: &Arc<Call>, answer_by: Moment) -> Result<Value, Failure> {
+    /// Removes a holder or a waiter of this client, and returns whether it existed. The client repeats this after a failover.
+    pub(crate) async fn release(&self, released: Released, ignore_for: Duration, answer_by: Moment) -> Result<bool> {
+        let failovers = self.context.releases.failovers();
+        let call =
+            Call { key: released.key.clone(), id: released.id.clone(), operation: Operation::Remove { ignore_for } };
+        let existed = self.call(call, answer_by).await? != Value::Nil;
+        self.context.releases.add(released, failovers, self.clock().now());
+        Ok(existed)
+    }
+
+    /// Makes sure that a failover which is running now does not lose the last releases. Takes at most `op_timeout`.
+    pub(crate) async fn finish_releases(&self) {
+        let context = &self.context;
+        if context.is_closed.load(Ordering::Relaxed) || context.releases.recent(context.clock.now()).is_empty() {
+            return;
+        }
+        let answer_by = context.answer_by();
+        if let Some(sentinels) = self.sentinels() {
+            sentinels.settle(answer_by - context.op_timeout / 4).await;
+        }
+        if context.releases.is_due() {
+            context.clock.timeout_at(answer_by, Box::pin(self.servers.repeat_releases(context))).await;
+        }
+    }
+
+    pub(crate) fn sentinels(&self) -> Option<&Watch> {
         match &self.servers {
-            Servers::One(node) => node.call(call, answer_by).await,
-            Servers::Cluster(cluster) => Box::pin(cluster.call(call, answer_by)).await,
+            Servers::One(node) => node.sentinels(),
+            Servers::Cluster(_) => None,
+        }
+    }
+
+    pub(crate) fn cluster(&self) -> Option<&Arc<Cluster>> {
+        match &self.servers {
+            Servers::One(_) => None,
+            Servers::Cluster(cluster) => Some(cluster),
         }
     }
 
@@ -131,7 +206,7 @@ async fn find_servers(context: &Arc<Context>, entry: Entry) -> Result<Servers> {
     let addresses = match entry {
         Entry::Seeds(addresses) => addresses,
         Entry::Sentinels(sentinels) => {
-            let node = Node::new(context, Target::Primary(Arc::new(sentinels)));
+            let node = Node::new(context, Target::Primary(sentinels.watch(context)));
             check_commands(&*node.link(Moment::MAX).await?).await?;
             return Ok(Servers::One(node));
         }

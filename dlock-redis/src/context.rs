@@ -2,6 +2,7 @@
 
 use crate::dialer::Dialer;
 use crate::error::{from_redis, no_answer};
+use crate::releases::Releases;
 use dlock_core::backend::random_id;
 use dlock_core::{Clock, Effect, Moment, Result, WaiterNotifier};
 use redis::Script;
@@ -21,6 +22,7 @@ pub(crate) struct Context {
     /// The channel on which the servers notify this client's waiters.
     pub(crate) channel: String,
     pub(crate) waiters: WaiterNotifier,
+    pub(crate) releases: Releases,
     /// Whether `connect` has succeeded. From then on, a server that is not fit for locks counts as an outage.
     pub(crate) has_connected: AtomicBool,
     pub(crate) has_warned_of_eviction: AtomicBool,
@@ -38,6 +40,7 @@ impl Context {
             script: Script::new(include_str!("scripts/lock.lua")),
             channel: format!("dlock:{:016x}", random_id()),
             waiters: WaiterNotifier::default(),
+            releases: Releases::default(),
             has_connected: AtomicBool::new(false),
             has_warned_of_eviction: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),

@@ -1,31 +1,56 @@
 //! The findings of `dlock doctor`.
 
+use crate::address::Address;
+use crate::cluster::Cluster;
 use crate::connection::{Connection, NO_SLOT_MAP};
+use crate::error::unreachable_node;
 use crate::server_info::Info;
-use dlock_core::{Diagnosis, Result};
+use dlock_core::{Diagnosis, Error, Moment, Result};
 use futures_util::future::join_all;
 use redis::aio::ConnectionLike;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, SystemTime};
 
 /// Reads the settings of every primary, and reports the worst of each.
 pub(crate) async fn diagnose(connection: &Connection) -> Result<Diagnosis> {
+    let context = &connection.context;
+    let answer_by = context.clock.now() + context.op_timeout / 2;
+    let mut silent_replicas = Vec::new();
+    if let Some(cluster) = connection.cluster() {
+        let map = cluster.map();
+        let silent_primaries;
+        (silent_primaries, silent_replicas) =
+            tokio::join!(silent(cluster, &map.primaries, answer_by), silent(cluster, &map.replicas, answer_by));
+        if let Some(first) = silent_primaries.first() {
+            let mut diagnosis = Diagnosis::default();
+            let share = format!("{} of {}", silent_primaries.len(), map.primaries.len());
+            diagnosis.fail("cluster", format!("the locks of {share} shards don't work: {}", first.chain()));
+            return Ok(diagnosis);
+        }
+    }
     let (primaries, map) = connection.primaries().await?;
     let Some(first) = primaries.first() else { return Ok(Diagnosis::default()) };
     let mut diagnosis = Diagnosis::new(first.server.product.clone());
     if let Ok((seconds, micros)) = redis::cmd("TIME").query_async(&mut first.connection()).await {
         diagnosis.compare_clock(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds) + Duration::from_micros(micros));
     }
-    match map {
-        Some(_) => diagnosis.ok("cluster", format!("all primaries answer ({})", primaries.len())),
-        None if first.is_cluster() => diagnosis.warn("cluster", NO_SLOT_MAP),
-        None => {}
+    match (map, silent_replicas.first()) {
+        (Some(_), Some(error)) => diagnosis.warn("cluster", format!("a replica is missing: {}", error.chain())),
+        (Some(_), None) => diagnosis.ok("cluster", format!("all primaries answer ({})", primaries.len())),
+        (None, _) if first.is_cluster() => diagnosis.warn("cluster", NO_SLOT_MAP),
+        (None, _) => {}
+    }
+    if let Some(sentinels) = connection.sentinels() {
+        sentinels.reports(answer_by).await.judge(&mut diagnosis);
+        if context.wait_replicas == 0 {
+            check_partition(&mut diagnosis, setting(first.connection(), "min-replicas-to-write").await);
+        }
     }
     let infos = join_all(primaries.iter().map(|link| Info::ask(link.connection(), None))).await;
     match infos.into_iter().collect::<Option<Vec<_>>>() {
         Some(infos) => {
             check_eviction(&mut diagnosis, &infos);
-            let policies = join_all(primaries.iter().map(|link| fsync_policy(link.connection()))).await;
+            let policies = join_all(primaries.iter().map(|link| setting(link.connection(), "appendfsync"))).await;
             check_persistence(&mut diagnosis, &infos, policies.into_iter().collect());
             check_replicas(&mut diagnosis, &infos, connection.context.wait_replicas);
         }
@@ -35,6 +60,26 @@ pub(crate) async fn diagnose(connection: &Connection) -> Result<Diagnosis> {
         ),
     }
     Ok(diagnosis)
+}
+
+/// Returns an error for each of these nodes that does not answer.
+async fn silent(cluster: &Cluster, addresses: &BTreeSet<Address>, answer_by: Moment) -> Vec<Error> {
+    let ask = async |address| {
+        cluster.node(address).link(answer_by).await.err().map(|error| unreachable_node(address, &error))
+    };
+    join_all(addresses.iter().map(ask)).await.into_iter().flatten().collect()
+}
+
+fn check_partition(diagnosis: &mut Diagnosis, min_replicas: Option<String>) {
+    match min_replicas.as_deref() {
+        Some("0") => diagnosis.warn(
+            "partition",
+            "a primary that is cut off keeps granting locks to clients that reach only its Sentinel; set min-replicas-to-write 1 on all \
+             servers, or wait_replicas in the URL",
+        ),
+        Some(_) => diagnosis.ok("partition", "a primary that is cut off from its replicas stops after min-replicas-max-lag"),
+        None => diagnosis.unknown("partition", "the user may not run CONFIG; check that min-replicas-to-write is at least 1"),
+    }
 }
 
 fn check_eviction(diagnosis: &mut Diagnosis, infos: &[Info]) {
@@ -50,9 +95,9 @@ fn check_eviction(diagnosis: &mut Diagnosis, infos: &[Info]) {
 }
 
 /// `None` if the user may not run `CONFIG`, as in most managed services.
-async fn fsync_policy(mut connection: impl ConnectionLike) -> Option<String> {
-    let settings = redis::cmd("CONFIG").arg("GET").arg("appendfsync").query_async(&mut connection).await;
-    settings.ok().and_then(|mut settings: HashMap<String, String>| settings.remove("appendfsync"))
+async fn setting(mut connection: impl ConnectionLike, name: &str) -> Option<String> {
+    let settings = redis::cmd("CONFIG").arg("GET").arg(name).query_async(&mut connection).await;
+    settings.ok().and_then(|mut settings: HashMap<String, String>| settings.remove(name))
 }
 
 fn check_persistence(diagnosis: &mut Diagnosis, infos: &[Info], fsync_policies: Option<Vec<String>>) {

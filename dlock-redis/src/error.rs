@@ -1,5 +1,6 @@
 //! Converts the Redis client's errors to [`Error`]s.
 
+use crate::address::Address;
 use dlock_core::{Effect, Error, ErrorKind};
 use redis::{ErrorKind as Kind, RedisError, ServerErrorKind};
 use std::error::Error as StdError;
@@ -84,6 +85,11 @@ fn unknown_command(error: &RedisError) -> Option<String> {
     Some(name.unwrap_or_default().to_ascii_uppercase())
 }
 
+/// The command inside the script that has failed. `lock.lua` appends its name to the server's error.
+fn failed_command(error: &RedisError) -> Option<&str> {
+    Some(error.detail()?.strip_suffix(')')?.rsplit_once(" (in the script's ")?.1)
+}
+
 fn is_about_the_database(error: &RedisError) -> bool {
     error.detail().is_some_and(|text| text.starts_with("SELECT is not allowed") || text.starts_with("DB index is out"))
 }
@@ -98,6 +104,14 @@ const NO_RESP3: &str =
 
 pub(crate) fn from_redis(error: RedisError) -> Error {
     let (kind, effect) = classify(&error);
+    if let (Some(name), ErrorKind::Unauthorized | ErrorKind::Unsupported | ErrorKind::Unexpected) =
+        (failed_command(&error), kind)
+    {
+        let advice =
+            if kind == ErrorKind::Unauthorized { "grant the user this permission" } else { "allow it in scripts" };
+        let message = format!("the server refused the command {name}, which the lock's script needs; {advice}");
+        return Error::new(kind, message).with_effect(effect).with_source(error);
+    }
     // The server repeats the arguments of an unknown command, and those of `HELLO` include the password. So leave out the source.
     match unknown_command(&error).as_deref() {
         None => {}
@@ -152,6 +166,16 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
 /// Picks one of the errors of several servers. A server that is down says less than one that refuses the client.
 pub(crate) fn most_telling(errors: Vec<Error>) -> Error {
     errors.into_iter().min_by_key(Error::is_retryable).unwrap_or_else(|| from_redis(no_answer()))
+}
+
+/// The error for a node whose address comes from the cluster, and not from the URL.
+pub(crate) fn unreachable_node(address: &Address, cause: &Error) -> Error {
+    let message = format!(
+        "the cluster's node {address} can't be reached; if it is running, make it announce an address that clients can reach \
+         (cluster-announce-ip and cluster-announce-port)"
+    );
+    let cause = cause.source().map_or_else(|| cause.to_string(), ToString::to_string);
+    Error::new(ErrorKind::Unavailable, message).with_effect(Effect::NotApplied).with_source(cause)
 }
 
 pub(crate) fn unreplicated(detail: String) -> RedisError {

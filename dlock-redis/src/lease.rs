@@ -3,6 +3,7 @@
 use crate::call::{Call, Operation};
 use crate::connection::Connection;
 use crate::error::{from_redis, no_answer};
+use crate::releases::Released;
 use crate::reply::Answer;
 use async_trait::async_trait;
 use dlock_core::backend::Parked;
@@ -21,6 +22,7 @@ pub(crate) struct RedisLease {
     id: HolderId,
     mode: Mode,
     ttl: Duration,
+    granted: Moment,
     token: FencingToken,
     last_token: FencingToken,
     deadline: Deadline,
@@ -43,6 +45,7 @@ impl RedisLease {
             id: request.holder(),
             mode: request.mode(),
             ttl,
+            granted: sent,
             token,
             last_token,
             deadline: Deadline::new(valid_until(sent, ttl)),
@@ -126,8 +129,14 @@ impl Lease for RedisLease {
     }
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
-        let call = self.call(Operation::Remove { ignore_for: Duration::ZERO });
-        let remove = pin!(async { Ok(self.connection.call(call, answer_by).await? != Value::Nil) });
+        let now = self.connection.clock().now();
+        let released = Released {
+            key: self.key.clone(),
+            id: self.id.clone(),
+            age: now.since(self.granted),
+            until: now + self.ttl,
+        };
+        let remove = pin!(self.connection.release(released, Duration::ZERO, answer_by));
         self.release.release(&self.deadline, self.connection.clock(), remove).await
     }
 

@@ -19,12 +19,14 @@ mod lease;
 mod link;
 mod list;
 mod node;
+mod releases;
 mod reply;
 mod sentinel;
 mod server_info;
 mod slot_map;
 mod task;
 mod tls;
+mod unsent;
 
 pub use backend::RedisBackend;
 pub use builder::RedisBuilder;

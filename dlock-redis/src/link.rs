@@ -6,7 +6,6 @@ use crate::context::Context;
 use crate::dialer::Socket;
 use crate::error::{from_redis, needs_reconnect};
 use crate::server_info::{Hello, Info, ServerMode};
-use crate::task::Task;
 use dlock_core::{Error, HolderId, Moment, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{PushInfo, PushKind, Value};
@@ -28,8 +27,6 @@ pub(crate) struct Link {
     pub(crate) opened_at: Moment,
     /// How long it took to open this connection.
     pub(crate) setup: Duration,
-    /// Asks a Sentinel whether this server is still the primary.
-    pub(crate) watcher: Option<Task>,
     socket: Socket,
     /// When the server last replied or sent a message, in nanoseconds.
     heard_at: Arc<AtomicU64>,
@@ -82,7 +79,6 @@ impl Link {
             batcher: Batcher::default(),
             opened_at,
             setup: opened_at.since(begun),
-            watcher: None,
             socket,
             heard_at,
         })

@@ -6,7 +6,7 @@ use crate::call::{Call, Form, Operation};
 use crate::context::Context;
 use crate::error::{Failure, from_redis, needs_reconnect, no_answer, runtime_ended};
 use crate::link::Link;
-use crate::sentinel::Sentinels;
+use crate::sentinel::Watch;
 use dlock_core::{Error, ErrorKind, Moment, Result, locked};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
@@ -31,7 +31,7 @@ const LAST_CHANCE: Duration = Duration::from_millis(250);
 pub(crate) enum Target {
     Server(Address),
     /// The primary that the Sentinels name.
-    Primary(Arc<Sentinels>),
+    Primary(Watch),
 }
 
 /// A node replaces its connection if it breaks, or if the server stops replying or refuses writes. After a failover, a new connection
@@ -58,12 +58,34 @@ impl Node {
         Arc::new(Self { context: context.clone(), target, state: Mutex::default() })
     }
 
+    pub(crate) fn address(&self) -> Option<&Address> {
+        match &self.target {
+            Target::Server(address) => Some(address),
+            Target::Primary(_) => None,
+        }
+    }
+
+    pub(crate) fn sentinels(&self) -> Option<&Watch> {
+        match &self.target {
+            Target::Server(_) => None,
+            Target::Primary(sentinels) => Some(sentinels),
+        }
+    }
+
+    fn is_former_primary(&self, link: &Link) -> bool {
+        self.sentinels().is_some_and(|sentinels| !sentinels.is_primary(&link.address))
+    }
+
     /// Returns the reply to a call. If the server refuses the call because it is no longer the primary, the node repeats the call on a
     /// new connection.
     pub(crate) async fn call(self: &Arc<Self>, call: &Arc<Call>, answer_by: Moment) -> Result<Value, Failure> {
         loop {
             match self.send(call, Form::Usual, answer_by).await {
-                Ok((link, Err(error))) if needs_reconnect(&error) && self.replace_refused(&link) => {}
+                Ok((link, Err(error))) if needs_reconnect(&error) && self.replace_refused(&link) => {
+                    if error.code() == Some("READONLY") {
+                        self.context.releases.report_failover();
+                    }
+                }
                 Ok((_, reply)) => return reply.map_err(Failure::Sent),
                 Err(error) => return Err(Failure::NotSent(error)),
             }
@@ -100,6 +122,16 @@ impl Node {
     }
 
     async fn link_unless_idle(self: &Arc<Self>, idle: Duration, answer_by: Moment) -> Result<Arc<Link>> {
+        loop {
+            let link = self.working_link(idle, answer_by).await?;
+            if !self.is_former_primary(&link) {
+                return Ok(link);
+            }
+            self.drop_link(link.number);
+        }
+    }
+
+    async fn working_link(self: &Arc<Self>, idle: Duration, answer_by: Moment) -> Result<Arc<Link>> {
         let attempt = {
             let mut state = locked(&self.state);
             if self.context.is_closed.load(Ordering::Relaxed) {
@@ -148,7 +180,7 @@ impl Node {
         };
         let opening = match &self.target {
             Target::Server(address) => Link::open(context, address, number, drop_link).boxed(),
-            Target::Primary(sentinels) => sentinels.open_primary(context, number, drop_link).boxed(),
+            Target::Primary(sentinels) => sentinels.open_primary(number, drop_link).boxed(),
         };
         let link = context.within(context.answer_by(), opening).await.map_err(|error| self.as_outage(error))?;
         // Make all waiters repeat their requests, because they may have missed notifications (rule E5).

@@ -1,114 +1,215 @@
 //! [`Sentinels`]: finds the primary of a service, and notices when another server takes over.
+//!
+//! A Sentinel that is cut off from the others keeps naming the former primary, which keeps accepting writes. So the client asks all
+//! Sentinels, also those that the URL leaves out, and follows the newest epoch (rule D7).
+
+mod reports;
 
 use crate::address::Address;
 use crate::context::Context;
 use crate::dialer::{Dialer, Socket};
-use crate::error::{from_redis, most_telling};
+use crate::error::from_redis;
 use crate::link::{IS_A_REPLICA, Link};
 use crate::server_info::{Hello, ServerMode};
-use crate::task::{Task, first_success};
-use dlock_core::{Error, ErrorKind, Result};
-use redis::{PushInfo, PushKind};
+use crate::task::Task;
+use dlock_core::{Error, ErrorKind, Moment, Result};
+use futures_util::future::join_all;
+use redis::{FromRedisValue, PushInfo, PushKind, RedisResult};
+use reports::{Report, Reports};
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// How often the client asks for the primary. A Sentinel also announces a failover, but its user may lack the right to subscribe.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// How often the client asks during a failover, or while it has no primary.
+const ASK_SOON: Duration = Duration::from_millis(100);
+/// After the first answer, the other Sentinels get this share of `op_timeout`.
+const PATIENCE_SHARE: u32 = 5;
 
+/// The Sentinels that a URL or a program names.
 pub(crate) struct Sentinels {
     service: String,
     servers: Vec<(Dialer, Address)>,
-    /// Each search begins with the next Sentinel, so that one with outdated knowledge can't mislead the client for long.
-    searches: AtomicUsize,
+}
+
+/// Keeps asking the Sentinels for the primary, until it is dropped.
+pub(crate) struct Watch {
+    shared: Arc<Shared>,
+    _task: Task,
+}
+
+struct Shared {
+    service: String,
+    context: Arc<Context>,
+    reports: watch::Sender<Reports>,
+    /// Each change makes the client ask all Sentinels at once.
+    polls: watch::Sender<()>,
 }
 
 impl Sentinels {
     pub(crate) fn new(service: String, servers: Vec<(Dialer, Address)>) -> Self {
-        Self { service, servers, searches: AtomicUsize::new(0) }
+        Self { service, servers }
     }
 
-    /// Connects to the primary. `on_close` runs when the connection breaks, or when another server has become the primary. The former
-    /// primary accepts writes until a Sentinel reaches it, so the client can't wait for a refusal.
-    pub(crate) async fn open_primary(
-        self: &Arc<Self>,
-        context: &Arc<Context>,
-        number: u64,
-        on_close: impl Fn() + Clone + Send + Sync + 'static,
-    ) -> Result<Link> {
-        let mut watch = Watch { sentinels: self.clone(), context: context.clone(), socket: None, news: Arc::default() };
-        let mut primary = watch.primary().await?;
-        let link = loop {
-            // A dead primary may never answer, so keep listening to the Sentinel.
-            let other = tokio::select! {
-                link = Link::open(context, &primary, number, on_close.clone()) => break link,
-                other = watch.other_primary(&primary) => other,
-            };
-            primary = other;
-        };
-        let mut link = link.map_err(|error| {
-            // During a failover, the Sentinel may still name a server that has become a replica.
-            let is_passing = error.to_string().contains(IS_A_REPLICA);
-            let kind = if is_passing { ErrorKind::Unavailable } else { error.kind() };
-            Error::new(kind, format!("the primary that the Sentinels name, {primary}, can't be used"))
-                .with_source(error)
-        })?;
-        link.watcher = Some(Task::spawn(async move {
-            loop {
-                watch.other_primary(&primary).await;
-                on_close();
-            }
-        }));
-        Ok(link)
+    pub(crate) fn watch(self, context: &Arc<Context>) -> Watch {
+        let reports = watch::Sender::new(Reports::new(self.servers.iter().map(|(_, address)| address.clone())));
+        let polls = watch::Sender::new(());
+        let shared = Arc::new(Shared { service: self.service, context: context.clone(), reports, polls });
+        Watch { _task: Task::spawn(shared.clone().follow_all(self.servers)), shared }
     }
-}
-
-/// A connection to one of the Sentinels.
-struct Watch {
-    sentinels: Arc<Sentinels>,
-    context: Arc<Context>,
-    socket: Option<Socket>,
-    /// Fires when the Sentinel announces a failover.
-    news: Arc<Notify>,
 }
 
 impl Watch {
-    /// Resolves when a Sentinel names another primary than `known`. While no Sentinel answers, the client keeps its primary.
-    async fn other_primary(&mut self, known: &Address) -> Address {
+    /// The former primary accepts writes until a Sentinel reaches it, so the client can't wait for a refusal.
+    pub(crate) fn is_primary(&self, address: &Address) -> bool {
+        self.shared.reports.borrow().primary() == Some(address)
+    }
+
+    /// Gives each Sentinel until `answer_by` for its first answer.
+    pub(crate) async fn reports(&self, answer_by: Moment) -> Reports {
+        self.until(answer_by, |reports| !reports.is_any_pending()).await;
+        self.shared.reports.borrow().clone()
+    }
+
+    /// Connects to the primary. `on_close` runs when the connection breaks.
+    pub(crate) async fn open_primary(
+        &self,
+        number: u64,
+        on_close: impl Fn() + Clone + Send + Sync + 'static,
+    ) -> Result<Link> {
+        let context = &self.shared.context;
         loop {
-            let clock = &self.context.clock;
-            clock.timeout_at(clock.now() + ASK_AGAIN, self.news.notified()).await;
-            match self.primary().await {
-                Ok(primary) if primary != *known => return primary,
-                Ok(_) => {}
-                Err(error) => tracing::debug!(error = %error.chain(), "no Sentinel names the primary"),
+            let primary = self.primary().await?;
+            let opening = Link::open(context, &primary, number, on_close.clone());
+            // A dead primary may never answer, so keep listening to the Sentinels.
+            let link = tokio::select! {
+                biased;
+                () = self.until(Moment::MAX, |reports| reports.primary() != Some(&primary)) => continue,
+                link = opening => link,
+                never = self.doubt_after(context.op_timeout / 2) => match never {},
+            };
+            return link.map_err(|error| {
+                self.shared.change(Reports::forget_silent);
+                self.shared.polls.send_replace(());
+                // During a failover, the Sentinels may still name a server that has become a replica.
+                let is_passing = error.to_string().contains(IS_A_REPLICA);
+                let kind = if is_passing { ErrorKind::Unavailable } else { error.kind() };
+                Error::new(kind, format!("the primary that the Sentinels name, {primary}, can't be used"))
+                    .with_source(error)
+            });
+        }
+    }
+
+    async fn doubt_after(&self, silence: Duration) -> std::convert::Infallible {
+        self.shared.context.clock.sleep(silence).await;
+        self.shared.change(Reports::forget_silent);
+        std::future::pending().await
+    }
+
+    /// Waits for the answers of most Sentinels. If they stay silent, the client has to believe the others.
+    async fn primary(&self) -> Result<Address> {
+        let context = &self.shared.context;
+        self.until(Moment::MAX, |reports| reports.primary().is_some() || !reports.is_any_pending()).await;
+        let answer_by = context.clock.now() + context.op_timeout / PATIENCE_SHARE;
+        self.until(answer_by, |reports| reports.has_majority() || !reports.is_any_pending()).await;
+        let reports = self.shared.reports.borrow();
+        reports.primary().cloned().ok_or_else(|| reports.failure())
+    }
+
+    /// Asks the Sentinels now, and waits until a running failover has its new primary. A client that is about to close would otherwise
+    /// leave its last releases on the former primary.
+    pub(crate) async fn settle(&self, answer_by: Moment) {
+        let context = &self.shared.context;
+        let asked = context.clock.now();
+        self.shared.polls.send_replace(());
+        self.until(asked + context.op_timeout / PATIENCE_SHARE, |reports| reports.is_newer_than(asked)).await;
+        self.until(answer_by, |reports| !reports.is_failing_over()).await;
+    }
+
+    async fn until(&self, limit: Moment, condition: impl FnMut(&Reports) -> bool) {
+        let mut reports = self.shared.reports.subscribe();
+        self.shared.context.clock.timeout_at(limit, async { drop(reports.wait_for(condition).await) }).await;
+    }
+}
+
+impl Shared {
+    async fn follow_all(self: Arc<Self>, named: Vec<(Dialer, Address)>) {
+        let of_url = named.iter().enumerate().map(|(at, (dialer, address))| self.follow(at, dialer, address));
+        let discovered = async {
+            let mut reports = self.reports.subscribe();
+            let found = reports.wait_for(|reports| reports.informant().is_some()).await.map(|reports| reports.clone());
+            let Ok(found) = found else { return };
+            let (dialer, _) = &named[found.informant().unwrap_or_default()];
+            let others: Vec<_> = found.addresses().enumerate().skip(named.len()).collect();
+            join_all(others.into_iter().map(|(at, address)| self.follow(at, dialer, address))).await;
+        };
+        tokio::join!(join_all(of_url), discovered);
+    }
+
+    /// Keeps the report of one Sentinel up to date.
+    async fn follow(&self, at: usize, dialer: &Dialer, address: &Address) {
+        let context = &self.context;
+        let news = Arc::new(Notify::new());
+        let mut polls = self.polls.subscribe();
+        let mut socket = None;
+        while !context.is_closed.load(Ordering::Relaxed) {
+            let asked = context.clock.now();
+            polls.mark_unchanged();
+            let answer = match socket.take() {
+                Some(open) => {
+                    let report = context.within(asked + ASK_AGAIN, self.ask(&open)).await;
+                    // A gateway may have dropped the connection, so only a new one shows that the Sentinel is silent.
+                    let Ok(report) = report else { continue };
+                    Ok((open, report, None))
+                }
+                None => context.within(context.answer_by(), self.open(dialer, address, news.clone())).await,
+            };
+            match answer {
+                Ok((open, report, peers)) => {
+                    socket = Some(open);
+                    self.change(|reports| reports.answered(at, asked, report, peers));
+                }
+                Err(error) => {
+                    tracing::debug!(error = %error.chain(), %address, "a Sentinel does not name the primary");
+                    self.change(|reports| reports.failed(at, error));
+                }
+            }
+            let is_urgent = {
+                let reports = self.reports.borrow();
+                reports.primary().is_none() || socket.is_some() && reports.is_failing_over()
+            };
+            tokio::select! {
+                () = context.clock.sleep(if is_urgent { ASK_SOON } else { ASK_AGAIN }) => {}
+                () = news.notified() => {}
+                _ = polls.changed() => {}
             }
         }
     }
 
-    /// Asks the current Sentinel for the primary. If it does not answer, asks the others.
-    async fn primary(&mut self) -> Result<Address> {
-        let context = &self.context;
-        if let Some(socket) = &self.socket
-            && let Ok(primary) = context.within(context.clock.now() + ASK_AGAIN, self.ask(socket)).await
-        {
-            return Ok(primary);
-        }
-        self.socket = None;
-        let servers = &self.sentinels.servers;
-        let first = self.sentinels.searches.fetch_add(1, Ordering::Relaxed);
-        let answer_by = context.answer_by();
-        let attempts = (0..servers.len()).map(|at| &servers[first.wrapping_add(at) % servers.len()]);
-        let attempts: Vec<_> =
-            attempts.map(|(dialer, address)| context.within(answer_by, self.open(dialer, address))).collect();
-        let (socket, primary) = first_success(&context.clock, attempts).await.map_err(most_telling)?;
-        self.socket = Some(socket);
-        Ok(primary)
+    fn change(&self, change: impl FnOnce(&mut Reports)) {
+        self.reports.send_modify(|reports| {
+            let before = reports.primary().cloned();
+            change(reports);
+            // Do this before anybody sees the new primary, so that `settle` returns only afterwards.
+            if before.is_some() && before.as_ref() != reports.primary() {
+                self.context.releases.report_failover();
+            }
+            if before.as_ref() != reports.primary() {
+                self.context.waiters.notify_all();
+            }
+        });
     }
 
-    async fn open(&self, dialer: &Dialer, address: &Address) -> Result<(Socket, Address)> {
-        let news = self.news.clone();
+    /// Also returns the other Sentinels, if the user may list them.
+    async fn open(
+        &self,
+        dialer: &Dialer,
+        address: &Address,
+        news: Arc<Notify>,
+    ) -> Result<(Socket, Report, Option<Vec<Address>>)> {
         let on_push = move |push: PushInfo| {
             if push.kind == PushKind::Message {
                 news.notify_one();
@@ -121,28 +222,48 @@ impl Watch {
             }
             _ => error,
         })?;
-        let mut connection = socket.connection.clone();
-        let (server, _, primary) = tokio::join!(
+        let mut first = socket.connection.clone();
+        let mut second = socket.connection.clone();
+        let (server, _, _, report, peers) = tokio::join!(
             Hello::ask(socket.connection.clone()),
-            connection.subscribe("+switch-master"),
-            self.ask(&socket)
+            first.subscribe("+switch-master"),
+            // The Sentinel that runs a failover announces the switch only after it has turned all replicas around.
+            second.subscribe("+promoted-slave"),
+            self.ask(&socket),
+            self.query::<Vec<HashMap<String, String>>>(&socket, "SENTINELS"),
         );
         if server.map_err(from_redis)?.mode != ServerMode::Sentinel {
             let message =
                 "the server is not a Sentinel; use the Sentinels' addresses (usually port 26379), or write redis://";
             return Err(Error::invalid_config(message));
         }
-        Ok((socket, primary?))
+        let peer = |fields: &HashMap<String, String>| {
+            Some(address.neighbour(fields.get("ip")?, fields.get("port")?.parse().ok()?))
+        };
+        Ok((socket, report?, peers.ok().map(|peers| peers.iter().filter_map(peer).collect())))
     }
 
-    async fn ask(&self, socket: &Socket) -> Result<Address> {
-        let mut command = redis::cmd("SENTINEL");
-        command.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.sentinels.service);
-        match command.query_async(&mut socket.connection.clone()).await.map_err(from_redis)? {
-            Some((host, port)) => Ok(Address::Tcp { host, port }),
-            None => Err(Error::invalid_config(
+    async fn ask(&self, socket: &Socket) -> Result<Report> {
+        // The epoch comes first, so that a new epoch never gets an old address. During a failover, the address in the reply to `MASTER`
+        // is still the old one.
+        let (state, primary) = tokio::join!(
+            biased;
+            self.query::<HashMap<String, String>>(socket, "MASTER"),
+            self.query::<Option<(String, u16)>>(socket, "GET-MASTER-ADDR-BY-NAME"),
+        );
+        let (host, port) = primary.map_err(from_redis)?.ok_or_else(|| {
+            Error::invalid_config(
                 "the Sentinel does not know this service; use the name from the line `sentinel monitor` of its configuration",
-            )),
-        }
+            )
+        })?;
+        let state = state.unwrap_or_default();
+        let field = |name| state.get(name).map_or("", String::as_str);
+        let is_promoted = matches!(field("failover-state"), "reconf_slaves" | "update_config");
+        let is_failing_over = field("flags").contains("failover_in_progress") && !is_promoted;
+        Ok(Report { primary: Address::Tcp { host, port }, epoch: field("config-epoch").parse().ok(), is_failing_over })
+    }
+
+    async fn query<T: FromRedisValue>(&self, socket: &Socket, what: &str) -> RedisResult<T> {
+        redis::cmd("SENTINEL").arg(what).arg(&self.service).query_async(&mut socket.connection.clone()).await
     }
 }

@@ -8,7 +8,8 @@ pub(crate) use present::{Tls, choose_provider};
 #[cfg(feature = "tls")]
 mod present {
     use crate::dialer::Socket;
-    use crate::task::{Task, first_success};
+    use crate::task::Task;
+    use dlock_core::backend::first_success;
     use dlock_core::input::TlsOptions;
     use dlock_core::{Clock, Result, StoreUrl};
     use redis::aio::MultiplexedConnection;

@@ -8,7 +8,7 @@ use dlock_core::memory::Memory;
 use dlock_core::{
     Attempt, Clock, ErrorKind, HolderId, Lease, LockBackend, LockKey, Mode, Release, Request, Result, Ttl,
 };
-use dlock_fixtures::RedisServer;
+use dlock_fixtures::{RedisServer, RedisService};
 use dlock_redis::RedisBackend;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
@@ -234,11 +234,21 @@ fn key() -> LockKey {
 
 #[test]
 fn the_same_operations_get_the_same_answers() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
     let server = RedisServer::start();
-    let redis = runtime.block_on(async { RedisBackend::connect(&server.url().parse().unwrap()).await.unwrap() });
+    compare_answers(&server.url(), 100);
+}
+
+#[test]
+fn the_answers_are_the_same_under_lua_5_4() {
+    let service = RedisService::start(&[]);
+    compare_answers(&service.url(), if dlock_fixtures::is_full() { 100 } else { 5 });
+}
+
+fn compare_answers(url: &str, cases: u32) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let redis = runtime.block_on(async { RedisBackend::connect(&url.parse().unwrap()).await.unwrap() });
     let case = (prop::collection::vec(0..4_usize, SLOTS), any::<bool>(), prop::collection::vec(op(), 1..40));
-    let mut runner = TestRunner::new(Config { cases: 100, failure_persistence: None, ..Config::default() });
+    let mut runner = TestRunner::new(Config { cases, failure_persistence: None, ..Config::default() });
     let ran = runner.run(&case, |(modes, alike, ops)| {
         // With a random mode for each request, most requests would be refused. So in about half of the test cases, all requests have the
         // same mode.

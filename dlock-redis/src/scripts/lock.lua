@@ -27,6 +27,11 @@
 --   {a}<tab>waiters     A hash that maps each waiter's id to its data as JSON.
 --   {a}<tab>withdrawn   A sorted set of the ids whose late `acquire` must be ignored.
 --
+-- The script runs under Lua 5.1 (Redis, Valkey) and 5.4 (Dragonfly). In 5.4, `math.max` and `math.min` don't take text, and the numbers in
+-- JSON are floats, which `math.floor` turns into integers.
+--
+-- If the server refuses a notification, the reply is {'unsent', {channel, waiter, ...}, the usual reply}, and the client publishes it.
+--
 -- A later format must begin the value of the lock's key or of its fence key with "~v", its number and "|". This script then refuses the
 -- lock. The script of format 2 without this check takes such a value for a non-dlock holder or a corrupt fence, and changes neither.
 
@@ -47,16 +52,38 @@ local LONGEST_QUEUE = 512
 -- Lua finds local variables faster than global ones.
 local try, find, match, type = redis.pcall, string.find, string.match, type
 
+-- The channels and waiters whose notifications the server has refused. Nil if there are none.
+local unsent
+
+local function notify(channel, waiter)
+  if type(try('PUBLISH', channel, waiter)) ~= 'table' then return end
+  unsent = unsent or {}
+  unsent[#unsent + 1] = channel
+  unsent[#unsent + 1] = waiter
+end
+
+-- Adds the command's name to its error, because the server's text may not have it.
+local function naming(command, refusal)
+  return {err = refusal.err .. " (in the script's " .. command .. ')'}
+end
+
+local function call(command, ...)
+  local reply = try(command, ...)
+  if type(reply) == 'table' and reply.err then error(naming(command, reply)) end
+  return reply
+end
+
 -- Returns the value of a key. If the key can't be read, returns the error as a table.
 local function read(key)
   local value = try('GET', key)
+  if type(value) == 'table' then return naming('GET', value) end
   local format = type(value) == 'string' and match(value, '^~v(%d+)|')
   return format and {err = 'DLOCKNEWER the lock has format ' .. format} or value
 end
 
 -- Runs one call.
 local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, options)
-  local call, max = redis.call, math.max
+  local max = math.max
   local time = call('TIME')
   local micros = time[1] * 1000000 + time[2]
   local now = math.floor(micros / 1000)
@@ -85,7 +112,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     end
   end
   for holder, lease in pairs(leases) do
-    last = last and max(last, lease.last or 0)
+    last = last and max(last, tonumber(lease.last) or 0)
     if lease.expiry > now then
       count = count + 1
     else
@@ -111,9 +138,9 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
   end
 
   local function grant(holder, ttl, mode, tokens, label)
-    local token = max(micros, last + 1)
+    local token = max(micros, math.min(last, TOO_LARGE) + 1)
     -- While the last token is ahead of the clock, a lease gets only one token, so that the clock catches up.
-    local last_token = last > micros and token or token + math.min(tokens, MOST_TOKENS) - 1
+    local last_token = last > micros and token or token + math.min(tonumber(tokens), MOST_TOKENS) - 1
     leases[holder] = {token = to_text(token), last = to_text(last_token), label = label}
     last = last_token
     count = count + 1
@@ -147,7 +174,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
       if is_waiting then
         -- The waiter may have crashed, so its first lease is short. The waiter's next request extends the lease to the full TTL.
         grant(first, math.min(waiter.expiry - now, waiter.ttl), waiter.mode, waiter.tokens, waiter.label)
-        try('PUBLISH', waiter.channel, first)
+        notify(waiter.channel, first)
       end
     end
   end
@@ -164,7 +191,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
   local function describe()
     local list = {}
     for holder, lease in pairs(leases) do
-      local left = lease.expiry < math.huge and lease.expiry - now
+      local left = lease.expiry < math.huge and math.floor(lease.expiry - now)
       local at = #list
       list[at + 1], list[at + 2], list[at + 3], list[at + 4] = holder, left, lease.token or false, lease.label or false
     end
@@ -195,7 +222,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
         call('LREM', queue, 1, id)
         is_removed = call('HDEL', waiters, id) == 1
       end
-      if is_removed then fence_duration = max(fence_duration, KEEP_TOKEN) end
+      if is_removed then fence_duration = max(fence_duration, tonumber(KEEP_TOKEN)) end
       -- The removal must succeed even if the queue is corrupt. The next request for the lock gets the error.
       if last then pcall(hand_over) end
       return is_removed
@@ -212,7 +239,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
         local entry = read_waiter(waiter)
         if entry and entry.expiry > now then
           local at = #list
-          list[at + 1], list[at + 2], list[at + 3], list[at + 4] = waiter, entry.mode, entry.since, entry.label
+          list[at + 1], list[at + 2], list[at + 3], list[at + 4] = waiter, entry.mode, math.floor(entry.since), entry.label
         end
       end
       return {list, describe()}
@@ -252,10 +279,10 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     end
     call('PEXPIRE', queue, QUEUE_DURATION)
     call('PEXPIRE', waiters, QUEUE_DURATION)
-    fence_duration = max(fence_duration, QUEUE_DURATION)
+    fence_duration = max(fence_duration, tonumber(QUEUE_DURATION))
     -- If the first waiter or the waiter in front has crashed, this waiter may get the lock once that entry expires.
     local in_front = waiter_in_front()
-    return {'waiting', first and in_front and math.min(first.expiry, in_front.expiry) - now or false, describe()}
+    return {'waiting', first and in_front and math.floor(math.min(first.expiry, in_front.expiry) - now) or false, describe()}
   end
   local is_done, reply = pcall(change)
 
@@ -297,13 +324,15 @@ end
 -- The server's time in microseconds, as text. Nil until a call needs it.
 local now
 
+-- Returns nil if the server refuses the command. `run` then reports that.
 local function read_clock()
   local time = try('TIME')
-  now = time[1] .. string.sub('00000' .. time[2], -6)
+  now = time[1] and time[1] .. string.sub('00000' .. time[2], -6)
+  return now
 end
 
 local function acquire_usual(key, fence_key, id, ttl, label)
-  if not now then read_clock() end
+  if not (now or read_clock()) then return nil end
   local fence = try('GET', fence_key)
   if fence and (#fence ~= #now or fence >= now) then return nil end
   if try('SET', key, id .. '|' .. now .. '|' .. now .. '|' .. label, 'NX', 'GET', 'PX', ttl) then return nil end
@@ -329,7 +358,7 @@ local function hand_over_usual(key, fence_key, queue, waiters, withdrawn)
   try('SET', key, first .. '|' .. now .. '|' .. last .. '|' .. waiter.label, 'PX', string.format('%d', left))
   local duration = math.max(try('PTTL', fence_key), KEEP_TOKEN + USUAL_LEAD + (left < KEEP_TOKEN + USUAL_LEAD and left or 0))
   try('SET', fence_key, try('EXISTS', queue, withdrawn) > 0 and last .. '|' or last, 'PX', string.format('%d', duration))
-  try('PUBLISH', waiter.channel, first)
+  notify(waiter.channel, first)
   return true
 end
 
@@ -337,7 +366,7 @@ local function release_usual(key, fence_key, queue, waiters, withdrawn, id)
   local value = try('GET', key)
   local last = type(value) == 'string' and find(value, id, 1, true) == 1 and match(value, '^|%d+|(%d+)|', #id + 1)
   if not last then return nil end
-  if not now then read_clock() end
+  if not (now or read_clock()) then return nil end
   if #last ~= #now then return nil end
   local fence = try('GET', fence_key)
   local marked = type(fence) == 'string' and #fence == #last + 1 and match(fence, '^(%d+)|$')
@@ -352,7 +381,7 @@ local function renew_usual(key, fence_key, id, ttl)
   if type(value) ~= 'string' or find(value, id, 1, true) ~= 1 then return nil end
   local tokens, last = match(value, '^|(%d+|(%d+))|', #id + 1)
   if not tokens then return nil end
-  if not now then read_clock() end
+  if not (now or read_clock()) then return nil end
   if last - now > USUAL_LEAD * 1000 or try('PEXPIRE', key, ttl) ~= 1 then return nil end
   try('PEXPIRE', fence_key, ttl + KEEP_TOKEN, 'GT')
   return tokens
@@ -389,5 +418,6 @@ for i = 1, #args / 2 do
   replies[i] = reply
 end
 -- For a single call, return the reply itself, because this is faster than returning a table.
-if #replies == 1 then return replies[1] end
+if #replies == 1 then replies = replies[1] end
+if unsent then return {'unsent', unsent, replies} end
 return replies

@@ -96,3 +96,19 @@ async fn a_program_can_use_its_own_client() {
     assert!(!format!("{backend:?} {:?}", RedisBuilder::from_client(&client)).contains(PASSWORD));
     check_same_locks(&Locks::new(backend).unwrap(), &url).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_client_with_wait_through_outages_waits_longer_than_op_timeout() {
+    let server = start(&[]);
+    let url = format!("{}?op_timeout=1s", server.url());
+    let patient = connect(&format!("{url}&wait_through_outages=true")).await;
+    let usual = connect(&url).await;
+    server.expect_ok(&["CONFIG", "SET", "maxmemory", "1"]);
+    let waiter = tokio::spawn(patient.lock("k").wait_at_most(PATIENCE).acquire());
+    for lock in [usual.lock("k").wait_at_most(10 * PATIENCE), patient.lock("other"), patient.lock("k")] {
+        let refusal = tokio::time::timeout(PATIENCE / 4, lock.acquire()).await.unwrap();
+        assert_eq!(refusal.unwrap_err().kind(), ErrorKind::Unavailable);
+    }
+    server.expect_ok(&["CONFIG", "SET", "maxmemory", "0"]);
+    waiter.await.unwrap().unwrap().release().await.unwrap();
+}

@@ -7,6 +7,7 @@ mod format;
 mod replicas;
 mod sentinel;
 mod servers;
+mod services;
 mod urls;
 
 use dlock_core::{Error, ErrorKind, LockGuard, Locks, Registry, Result};

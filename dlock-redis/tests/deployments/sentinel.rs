@@ -109,3 +109,57 @@ async fn holders_and_waiters_follow_the_failover_of_a_dead_primary() {
         blocking(|| deployment.wait_until_healthy());
     }
 }
+
+/// Returns a deployment whose replica has the lock `k`, but receives nothing more.
+async fn replica_that_misses_the_release() -> (RedisSentinels, Locks) {
+    let deployment = RedisSentinels::start(1, NEVER, &RedisOptions::default(), &RedisOptions::default());
+    let locks = connect(&format!("{}?op_timeout=60s", deployment.url())).await;
+    let guard = locks.lock("k").ttl(10 * PATIENCE).acquire().await.unwrap();
+    let replica = &deployment.servers[1];
+    eventually("the replica has the lock", async || replica.command(&["EXISTS", "k"]) == "1").await;
+    // With a password that the primary does not have, the replica can't connect again.
+    replica.expect_ok(&["CONFIG", "SET", "masterauth", "held back"]);
+    replica.command(&["CLIENT", "KILL", "TYPE", "master"]);
+    guard.release().await.unwrap();
+    assert_eq!(replica.command(&["EXISTS", "k"]), "1");
+    (deployment, locks)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_client_repeats_its_release_on_the_new_primary() {
+    let (deployment, _locks) = replica_that_misses_the_release().await;
+    blocking(|| deployment.fail_over());
+    eventually("the lock is free", async || deployment.servers[1].command(&["EXISTS", "k"]) == "0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closing_client_waits_for_a_running_failover_and_repeats_its_release() {
+    let (deployment, locks) = replica_that_misses_the_release().await;
+    let begin = async || deployment.sentinels[2].command(&["SENTINEL", "FAILOVER", RedisSentinels::SERVICE]) == "OK";
+    eventually("the failover has begun", begin).await;
+    locks.close().await.unwrap();
+    assert_eq!(deployment.servers[1].command(&["EXISTS", "k"]), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_does_not_believe_a_sentinel_that_has_missed_a_failover() {
+    let options = RedisOptions::default();
+    let deployment = RedisSentinels::start(1, NEVER, &options, &options);
+    let outdated = RedisSentinels::start(0, NEVER, &options, &options);
+    blocking(|| deployment.fail_over());
+    let ports = [&outdated.sentinels[0], &deployment.sentinels[2], &outdated.sentinels[1]].map(RedisServer::port);
+    // Even a majority is wrong if its epoch is older.
+    let locks = connect(&dlock_fixtures::ClusterKind::Sentinel.url_at(&ports)).await;
+    eventually("the client uses the new primary", async || {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        let is_there = deployment.servers[1].command(&["EXISTS", "k"]) == "1";
+        let _ = guard.release().await;
+        is_there
+    })
+    .await;
+    let findings = locks.backend().diagnose().await.unwrap().findings;
+    for (topic, words) in [("sentinels", ports[0].to_string()), ("partition", "min-replicas-to-write".to_owned())] {
+        let finding = findings.iter().find(|finding| finding.topic == topic).unwrap();
+        assert!(finding.severity == dlock_core::Severity::Warning && finding.message.contains(&words), "{finding:?}");
+    }
+}
