@@ -1,12 +1,12 @@
 //! [`Connections`]: runs statements on the connections of a pool.
 
 use crate::database::{Arg, Query, Reply, SqlDatabase};
-use crate::error::{Problem, classify, pool_exhausted};
+use crate::error::{Problem, classify, is_cut_off, pool_exhausted};
 use crate::login::Login;
 use crate::target::Target;
 use dlock_core::{Clock, Moment, locked};
 use sqlx::pool::{PoolConnection, PoolOptions};
-use sqlx::{AssertSqlSafe, Connection, Pool};
+use sqlx::{Connection, Pool};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
@@ -88,14 +88,7 @@ pub(crate) fn pool<DB: SqlDatabase>(target: &Target, op_timeout: Duration) -> Po
         .max_connections(target.pool)
         .acquire_timeout(op_timeout)
         .test_before_acquire(false)
-        .after_connect(|connection, _| {
-            Box::pin(async move {
-                if !DB::ON_CONNECT.is_empty() {
-                    DB::send(connection, (AssertSqlSafe(DB::ON_CONNECT.to_owned()), None)).await?;
-                }
-                Ok(())
-            })
-        })
+        .after_connect(|connection, _| DB::on_connect(connection))
         .before_acquire(move |connection, meta| {
             Box::pin(async move {
                 if meta.idle_for > PING_AFTER {
@@ -174,7 +167,7 @@ impl<DB: SqlDatabase> Connections<DB> {
                 self.answers.fetch_add(1, Ordering::Relaxed);
                 self.keep(borrowed);
             }
-            Err(error) if classify(error).0 == Problem::ReadOnly => {
+            Err(error) if classify(error).0 == Problem::ReadOnly || is_cut_off(error) => {
                 drop(borrowed.connection.detach());
                 self.leave_server();
             }
@@ -252,7 +245,7 @@ impl<DB: SqlDatabase> Connections<DB> {
         self.runtime.spawn(async move { tokio::time::timeout(PING, returned).await });
     }
 
-    /// Closes all idle connections after the client finds that the server is read-only. The next statement then resolves the host
+    /// Closes all idle connections after the client finds that the server is read-only or cut off. The next statement then resolves the host
     /// name again.
     fn leave_server(&self) {
         let kept = std::mem::take(&mut *locked(&self.kept)).into_iter().map(|borrowed| borrowed.connection);

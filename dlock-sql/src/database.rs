@@ -1,6 +1,7 @@
 //! [`SqlDatabase`]: a trait for the functions that differ between PostgreSQL and MySQL.
 
 use crate::SqlStore;
+use crate::diagnosis::Replication;
 use crate::error::read_only;
 use crate::target::Target;
 use async_trait::async_trait;
@@ -14,6 +15,21 @@ pub trait SqlDatabase: Database {
     /// The SQL that each new connection runs first.
     #[doc(hidden)]
     const ON_CONNECT: &'static str;
+
+    /// Prepares a new connection.
+    #[doc(hidden)]
+    async fn on_connect(connection: &mut Self::Connection) -> sqlx::Result<()> {
+        if !Self::ON_CONNECT.is_empty() {
+            Self::send(connection, (AssertSqlSafe(Self::ON_CONNECT.to_owned()), None)).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds out for `dlock doctor` what the statement `settings` can't.
+    #[doc(hidden)]
+    async fn replication(_store: &SqlStore<Self>) -> Result<Replication> {
+        Ok(Replication::default())
+    }
 
     #[doc(hidden)]
     fn connect_options(target: &Target) -> <Self::Connection as Connection>::Options;

@@ -1,11 +1,20 @@
 //! Judges the server's settings for `dlock doctor`.
 
+use crate::clustered::Cluster;
 use crate::database::Reply;
 use crate::schema::Found;
 use dlock_core::Diagnosis;
 
+/// What the client can see of the server's replication.
+#[derive(Debug, Default)]
+pub struct Replication {
+    /// Whether the user lacks the right to see the server's replication threads.
+    pub(crate) is_hidden: bool,
+    pub(crate) cluster: Option<Cluster>,
+}
+
 /// `reply` has one row per setting, with the name as its key and the value as its record.
-pub(crate) fn judge(reply: &Reply, table: &str, found: &Found) -> Diagnosis {
+pub(crate) fn judge(reply: &Reply, table: &str, found: &Found, replication: &Replication) -> Diagnosis {
     let setting = |name: &str| {
         let row = reply.rows.iter().find(|row| row.key.as_deref() == Some(name.as_bytes()));
         row.and_then(|row| row.record.as_deref()).unwrap_or_default()
@@ -35,7 +44,20 @@ pub(crate) fn judge(reply: &Reply, table: &str, found: &Found) -> Diagnosis {
     }
 
     let is_synchronous = !setting("synchronous_standby_names").is_empty() && setting("synchronous_commit") != "local";
-    if is_not("sources", &["0"]) {
+    if let Some(cluster) = replication.cluster {
+        match cluster.problem() {
+            Some(problem) => diagnosis.warn("cluster", problem),
+            None => diagnosis.ok(
+                "cluster",
+                format!("this is a {} node, and each statement waits for the other nodes' writes", cluster.name),
+            ),
+        }
+    }
+    if replication.is_hidden {
+        let advice = "without the right PROCESS, this user can't see whether the server is a replica that allows writes; check that the \
+                      URL names the primary";
+        diagnosis.unknown("replica", advice);
+    } else if is_not("sources", &["0"]) {
         diagnosis.warn("replica", "this server is a replica that allows writes; name the primary in the URL");
     } else if !is_not("replicas", &["0"]) {
         diagnosis.ok("replica", "this is a primary, and this user sees no replica");

@@ -68,6 +68,12 @@ pub(crate) fn classify(error: &sqlx::Error) -> (Problem, Effect) {
     }
 }
 
+/// Whether the server is a Galera node that does not reach most of the others. A new connection may lead to another node.
+pub(crate) fn is_cut_off(error: &sqlx::Error) -> bool {
+    let error = error.as_database_error().and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
+    error.is_some_and(|error| error.number() == 1047)
+}
+
 pub(crate) fn read_only() -> sqlx::Error {
     sqlx::Error::Io(std::io::Error::new(std::io::ErrorKind::ReadOnlyFilesystem, "the server says that it is read-only"))
 }
@@ -113,8 +119,8 @@ fn classify_mysql(number: u16) -> (Problem, Effect) {
         // The server does not support the statement or part of it.
         1064 | 1093 | 1235 | 1305 | 3569 => (Problem::Unsupported, NotApplied),
         // The row has changed or already exists, or there was a deadlock. A Galera cluster reports conflicts between its nodes as
-        // deadlocks.
-        1020 | 1062 | 1213 => (Problem::Conflict, NotApplied),
+        // deadlocks, and Group Replication as a rollback during the commit.
+        1020 | 1062 | 1213 | 3101 => (Problem::Conflict, NotApplied),
         // The server is read-only. Privileged users can write even to a read-only server. To prevent this, dlock's insert
         // statement tries to store NULL on such a server, which causes error 1048.
         1290 | 1792 | 1836 | 1048 => (Problem::ReadOnly, NotApplied),
@@ -122,6 +128,8 @@ fn classify_mysql(number: u16) -> (Problem, Effect) {
         1205 | 1040 | 1203 | 1226 | 1047 | 1021 | 1037 | 1038 | 1041 | 1114 | 1135 => (Problem::Busy, NotApplied),
         // The server is in offline mode.
         3032 => (Problem::Busy, NotApplied),
+        // The node has lost its cluster during the commit, or while it waited for the other nodes' writes.
+        1180 | 3100 | 3796..=3798 => (Problem::Busy, Unknown),
         // The server is shutting down, the statement was interrupted, or the connection is lost.
         1053 | 1317 | 1927 | 2006 | 2013 | 3024 | 1152..=1161 => (Problem::Busy, Unknown),
         _ => (Problem::Other, Unknown),
@@ -176,6 +184,10 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
         }
         Problem::Busy if io == Some(std::io::ErrorKind::NotFound) => {
             "the database's socket does not exist; check its path and the port, and that the server runs".into()
+        }
+        Problem::Busy if is_cut_off(&error) => {
+            "this Galera node is starting, or is cut off from most of the others; if it stays so, use another node"
+                .into()
         }
         Problem::Busy => "the database did not answer in time, or can't serve requests now".into(),
         Problem::Tls => "the TLS connection failed; check the server's certificate, and tls and ca in the URL".into(),
@@ -242,6 +254,8 @@ mod tests {
             (3032, Problem::Busy, NotApplied),
             (1142, Problem::Right, NotApplied),
             (1213, Problem::Conflict, NotApplied),
+            (3101, Problem::Conflict, NotApplied),
+            (1180, Problem::Busy, Unknown),
             (1290, Problem::ReadOnly, NotApplied),
             (1836, Problem::ReadOnly, NotApplied),
             (1047, Problem::Busy, NotApplied),

@@ -1,6 +1,7 @@
 #![doc = include_str!("../README.md")]
 
 mod bells;
+mod clustered;
 mod columns;
 mod config;
 mod connect;

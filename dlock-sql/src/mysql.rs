@@ -2,14 +2,17 @@
 
 use crate::MySqlStore;
 use crate::bells::Bells;
+use crate::clustered::Cluster;
 use crate::database::{Arg, Query, Reply, SqlDatabase, Statements, fetch};
+use crate::diagnosis::Replication;
+use crate::error::Caller;
 use crate::options::{LEAST_IDLE, invalid};
 use crate::purge::BATCH;
 use crate::schema::{VERSION, fences_beside};
 use crate::target::Target;
 use crate::tls::Mode;
 use async_trait::async_trait;
-use dlock_core::{Moment, Result};
+use dlock_core::{Clock, Moment, Result};
 use sqlx::mysql::{MySqlArguments, MySqlConnectOptions, MySqlSslMode};
 use sqlx::{Arguments, AssertSqlSafe, MySql, MySqlConnection};
 
@@ -48,12 +51,35 @@ const CHANGES: &str = "JSON_TABLE(?, '$[*]' COLUMNS (name varchar(255) CHARACTER
                        holders text CHARACTER SET utf8mb4 PATH '$.holders', expires bigint PATH '$.expires', \
                        last_token bigint PATH '$.last_token')) c";
 
+async fn cluster_of(store: &MySqlStore) -> Result<Option<Cluster>> {
+    let connections = &store.0.connections;
+    let clock = Clock::system();
+    let ask = async { Cluster::of(&mut *connections.pool.acquire().await?, "").await };
+    let cluster = clock.timeout_at(clock.now() + connections.op_timeout, Box::pin(ask)).await;
+    cluster.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| store.explain(error, Caller::Store))
+}
+
 #[async_trait]
 impl SqlDatabase for MySql {
     /// Some server defaults would break locks. Without `autocommit`, no write would be committed. Some SQL modes turn an empty
     /// string into NULL. With READ UNCOMMITTED, a waiter could see a grant that is then rolled back.
     const ON_CONNECT: &'static str = "SET autocommit = 1, sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION'; \
                                       SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ";
+
+    async fn on_connect(connection: &mut MySqlConnection) -> sqlx::Result<()> {
+        let cluster = Cluster::of(connection, &format!("{}; ", Self::ON_CONNECT)).await?;
+        if let Some(statement) = cluster.and_then(|cluster| cluster.lacks) {
+            Self::send(connection, (AssertSqlSafe(statement.to_owned()), None)).await?;
+        }
+        Ok(())
+    }
+
+    async fn replication(store: &MySqlStore) -> Result<Replication> {
+        // Without the right PROCESS, the list of processes silently leaves out those of other users, but this table is refused.
+        let is_hidden =
+            store.run("SELECT COUNT(*) FROM information_schema.innodb_trx", &[], Moment::MAX).await.is_err();
+        Ok(Replication { is_hidden, cluster: cluster_of(store).await? })
+    }
 
     fn connect_options(target: &Target) -> MySqlConnectOptions {
         let mut options = MySqlConnectOptions::new()
@@ -215,6 +241,12 @@ impl SqlDatabase for MySql {
         let uncommitted = store.run("SELECT 1 FROM DUAL WHERE NOT @@autocommit", &[], Moment::MAX).await?;
         if uncommitted.rows.is_empty() {
             let shared = &store.0;
+            // The sessions of an application's pool are not dlock's to change.
+            if shared.connections.login.is_none()
+                && let Some(error) = cluster_of(store).await?.and_then(Cluster::problem)
+            {
+                tracing::warn!(error, "the pool's reads may be outdated");
+            }
             // A pool of the application has no connections to spare, and a pooler would have to reserve its own.
             if shared.connections.login.is_some() && !shared.options.pooler {
                 let bells = Bells::new(shared.connections.clone(), shared.notifier.clone(), shared.origin.clone());

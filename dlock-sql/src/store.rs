@@ -248,7 +248,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         self.0.tasks.lock().expect("nothing panics while it is locked").spawn(task);
     }
 
-    fn explain(&self, error: sqlx::Error, caller: Caller) -> Error {
+    pub(crate) fn explain(&self, error: sqlx::Error, caller: Caller) -> Error {
         explain(error, caller, &self.0.options.table, &self.0.sql.create)
     }
 
@@ -440,7 +440,12 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
         let settings = self.run(&self.0.sql.settings, &[], Moment::MAX).await?;
-        Ok(crate::diagnosis::judge(&settings, &self.0.options.table, &self.find_table().await?))
+        Ok(crate::diagnosis::judge(
+            &settings,
+            &self.0.options.table,
+            &self.find_table().await?,
+            &DB::replication(self).await?,
+        ))
     }
 
     async fn close(&self) -> Result<()> {
