@@ -3,6 +3,7 @@
 use crate::config::Settings;
 use crate::error::{Scope, from_reply, not_from_consul};
 use crate::txn::{KeyValue, Operation, Refusal, TxnReply};
+use dlock_core::backend::{first_success, healthier_host};
 use dlock_core::{Clock, Diagnosis, Effect, Error, ErrorKind, Moment, Result, locked};
 use dlock_http::http::header::AUTHORIZATION;
 use dlock_http::http::{HeaderValue, Method, Request, StatusCode, Uri};
@@ -22,6 +23,14 @@ pub(crate) struct ConsulClient {
     servers: Vec<String>,
     /// The next request goes to `servers[current % servers.len()]`.
     current: watch::Sender<usize>,
+    /// The server that the client has last left for a healthier one. The requests that wait for it then fail.
+    left: watch::Sender<Option<usize>>,
+    /// Locked while a request compares the servers.
+    comparison: tokio::sync::Mutex<()>,
+    /// How long a request waits before the client tries the other servers.
+    patience: Duration,
+    /// The path of a key that the token may read.
+    probe_path: String,
     /// Limits the number of requests in flight to [`MOST_REQUESTS`]. Does not apply to blocking queries and session renewals.
     requests: Semaphore,
     /// The latest ACL token. It applies while `token_file` can't be read.
@@ -59,6 +68,10 @@ impl ConsulClient {
             clock: Clock::system(),
             servers: settings.servers.clone(),
             current: watch::Sender::new(0),
+            left: watch::Sender::new(None),
+            comparison: tokio::sync::Mutex::default(),
+            patience: settings.op_timeout / PATIENCE_SHARE,
+            probe_path: key_path(&settings.names.mark("connect")),
             requests: Semaphore::new(MOST_REQUESTS),
             token: Mutex::new(settings.token.clone()),
             basic_auth: settings.basic_auth.clone(),
@@ -86,11 +99,74 @@ impl ConsulClient {
     async fn send_now(&self, method: Method, path: &str, query: &str, body: Vec<u8>) -> Result<Reply> {
         let server = *self.current.borrow();
         let mut pending = PendingRequest { client: self, server, is_answered: false };
-        let reply = self.send_to(server, method, path, query, body, Moment::MAX).await?;
+        let reply = tokio::select! {
+            biased;
+            reply = self.send_to(server, method, path, query, body, Moment::MAX) => reply?,
+            () = self.leave_if_sick(server % self.servers.len()), if self.servers.len() > 1 => {
+                let message = "the client has left a server that did not answer";
+                return Err(Error::new(ErrorKind::Unavailable, message).with_effect(Effect::Unknown));
+            }
+        };
         // A server replies with a 5xx status if the cluster has no leader, or if the server is shutting down. It replies with 429 if
         // it gets too many requests.
         pending.is_answered = !reply.status.is_server_error() && reply.status != StatusCode::TOO_MANY_REQUESTS;
         Ok(reply)
+    }
+
+    /// Resolves when the client has left this server, because it hangs or is cut off from the leader while another one answers.
+    async fn leave_if_sick(&self, server: usize) {
+        let mut left = self.left.subscribe();
+        let is_left = async { while left.changed().await.is_ok() && *left.borrow() != Some(server) {} };
+        let compare = async {
+            loop {
+                self.clock.sleep(self.patience).await;
+                let Ok(_turn) = self.comparison.try_lock() else { continue };
+                if let Some(better) = Box::pin(self.healthier_than(server)).await {
+                    let count = self.servers.len();
+                    self.current.send_modify(|current| *current = (*current / count + 1) * count + better);
+                    self.left.send_replace(Some(server));
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = is_left => {}
+            () = compare => {}
+        }
+    }
+
+    async fn healthier_than(&self, server: usize) -> Option<usize> {
+        let answer_by = self.clock.now() + 2 * self.patience;
+        let count = self.servers.len();
+        let others: Vec<_> = (1..count).map(|step| self.probe((server + step) % count, answer_by)).collect();
+        healthier_host(&self.clock, async { self.probe(server, answer_by).await.is_ok() }, others).await
+    }
+
+    /// Returns `server` if it reaches the leader.
+    async fn probe(&self, server: usize, answer_by: Moment) -> Result<usize> {
+        let reply = self.send_to(server, Method::GET, &self.probe_path, "consistent", Vec::new(), answer_by).await?;
+        self.read_keys::<Vec<KeyValue>>(&reply).map(|_| server)
+    }
+
+    /// Makes the first server that reaches the leader the current one. Returns `false` if there is no choice, or if none answers soon.
+    pub(crate) async fn choose_server(&self) -> bool {
+        let answer_by = self.clock.now() + self.patience;
+        let servers = 0..self.servers.len();
+        let probes: Vec<_> =
+            servers.filter(|_| self.servers.len() > 1).map(|server| self.probe(server, answer_by)).collect();
+        first_success(&self.clock, probes).await.map(|server| self.current.send_replace(server)).is_ok()
+    }
+
+    /// Sends a request that changes nothing. `dlock-core` does not repeat all of these, so the next server gets it after a failure.
+    async fn get(&self, path: &str, query: &str) -> Result<Reply> {
+        for _ in 1..self.servers.len() {
+            match self.send(Method::GET, path, query, Vec::new()).await {
+                Err(error) if error.is_retryable() => {}
+                Ok(reply) if reply.status.is_server_error() => {}
+                reply => return reply,
+            }
+        }
+        self.send(Method::GET, path, query, Vec::new()).await
     }
 
     /// `query` contains all query parameters except those in `place`.
@@ -239,7 +315,7 @@ impl ConsulClient {
     /// Reads the keys that begin with `prefix`. Also returns the index from Consul's reply. `what` is a query parameter: `recurse`
     /// returns keys and values, and `keys` returns only key names.
     async fn list<T: DeserializeOwned + Default>(&self, prefix: &str, what: &str) -> Result<(u64, T)> {
-        let reply = self.send(Method::GET, &key_path(prefix), &format!("{what}&consistent"), Vec::new()).await?;
+        let reply = self.get(&key_path(prefix), &format!("{what}&consistent")).await?;
         Ok((index(&reply), self.read_keys(&reply)?))
     }
 
@@ -298,6 +374,8 @@ impl ConsulClient {
 /// The maximum number of requests in flight, not counting blocking queries and session renewals. By default, a server accepts 200
 /// connections from one address.
 const MOST_REQUESTS: usize = 32;
+/// A request waits for this share of `op_timeout` before the client tries the other servers.
+const PATIENCE_SHARE: u32 = 5;
 /// How long the client waits for an overdue reply to a blocking query before giving up.
 const LATE: Duration = Duration::from_secs(5);
 

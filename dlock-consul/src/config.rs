@@ -4,7 +4,7 @@ use crate::ConsulBackend;
 use crate::variables::Variables;
 use dlock_core::input::{Secret, TlsOptions};
 use dlock_core::session::EntryNames;
-use dlock_core::{Driver, Error, LockBackend, Result, StoreUrl, Ttl};
+use dlock_core::{Config, Driver, Error, LockBackend, Result, StoreUrl, Ttl};
 use dlock_http::http::HeaderValue;
 use futures_util::FutureExt;
 use std::fmt;
@@ -26,6 +26,7 @@ pub fn driver() -> Driver {
 pub(crate) struct Settings {
     /// The addresses of the hosts, such as `http://10.0.0.1:8500`.
     pub(crate) servers: Vec<String>,
+    pub(crate) op_timeout: Duration,
     pub(crate) tls: Option<TlsOptions>,
     pub(crate) token: Option<HeaderValue>,
     /// Where a token that can change comes from.
@@ -88,6 +89,7 @@ impl Settings {
         };
         Ok(Self {
             servers,
+            op_timeout: Config::op_timeout_of(url)?,
             tls: uses_tls.then(|| variables.tls(url)).transpose()?,
             token: token.map(read_token).transpose()?,
             token_file: secret.filter(Secret::can_change),

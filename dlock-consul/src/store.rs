@@ -165,7 +165,10 @@ impl SessionStore for ConsulStore {
         }
         // A token that may only read, or that is limited to some of the locks, may read this key too.
         let mark = queues.names.mark("connect");
-        let checked = retry_connect(&clock, answer_by, is_from_server, || queues.client.check(&mark, answer_by)).await;
+        let checked = match queues.client.choose_server().await {
+            true => Ok(()),
+            false => retry_connect(&clock, answer_by, is_from_server, || queues.client.check(&mark, answer_by)).await,
+        };
         checked.map_err(|error| match settings.servers.first().filter(|_| url.hosts().is_empty()) {
             Some(address) => with_address(error, address),
             None => error,

@@ -1,6 +1,7 @@
 //! [`Settings`]: the settings that a URL contains.
 
 use crate::EtcdBackend;
+use crate::connection::Members;
 use crate::login::Login;
 use dlock_core::session::EntryNames;
 use dlock_core::{Config, Driver, Error, LockBackend, Result, StoreUrl};
@@ -19,10 +20,7 @@ pub fn driver() -> Driver {
 }
 
 pub(crate) struct Settings {
-    pub(crate) endpoints: Vec<String>,
-    /// The driver's options, without the credentials.
-    pub(crate) options: ConnectOptions,
-    pub(crate) login: Arc<Login>,
+    pub(crate) members: Arc<Members>,
     pub(crate) names: EntryNames,
     pub(crate) op_timeout: Duration,
 }
@@ -63,13 +61,15 @@ impl Settings {
             .with_keep_alive(PING, PONG)
             // With this option, a server that is cut off from its cluster replies with an error.
             .with_require_leader(true);
-        Ok(Self {
+        let names = EntryNames::new(if prefix.is_empty() { PREFIX.to_owned() } else { format!("{prefix}/") });
+        let members = Members {
             endpoints: url.hosts().iter().map(endpoint).collect(),
             options,
             login: Arc::new(Login::of(url)?),
-            names: EntryNames::new(if prefix.is_empty() { PREFIX.to_owned() } else { format!("{prefix}/") }),
-            op_timeout,
-        })
+            // A user who is limited to some of the locks may read this key too.
+            probe_key: names.mark("connect"),
+        };
+        Ok(Self { members: Arc::new(members), names, op_timeout })
     }
 }
 
@@ -86,7 +86,7 @@ mod tests {
     #[test]
     fn hosts_and_prefix_are_read() {
         let settings = read("etcd://h1,h2:2380,[::1]/a/b/?op_timeout=2s").unwrap();
-        assert_eq!(settings.endpoints, ["http://h1:2379", "http://h2:2380", "http://[::1]:2379"]);
+        assert_eq!(settings.members.endpoints, ["http://h1:2379", "http://h2:2380", "http://[::1]:2379"]);
         assert_eq!(settings.op_timeout, Duration::from_secs(2));
         let key = LockKey::new("c/d").unwrap();
         for (url, folder) in [

@@ -1,21 +1,33 @@
-//! [`Connection`]: the etcd client, which is replaced when the server stops replying or the credentials change.
+//! [`Connection`]: the etcd client, which is replaced when its member stops replying or the credentials change.
 
-use crate::error::from_etcd;
+use crate::error::{from_etcd, is_from_server};
 use crate::login::{Credentials, Login};
+use dlock_core::backend::{first_success, healthier_host, random_id};
 use dlock_core::{Clock, Moment, Result, locked};
-use etcd_client::{Client, ConnectOptions};
+use etcd_client::{Client, ConnectOptions, GetOptions};
+use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+/// How to reach the members of a cluster.
+pub(crate) struct Members {
+    pub(crate) endpoints: Vec<String>,
+    /// The driver's options, without the credentials.
+    pub(crate) options: ConnectOptions,
+    pub(crate) login: Arc<Login>,
+    /// A key that the user may read. Only a member that reaches the leader can answer that read.
+    pub(crate) probe_key: String,
+}
+
+/// The client talks to one member at a time. The driver would spread the requests over all, also over one that hangs.
+///
 /// A firewall may drop a connection without notifying either end. The etcd client would not notice until a ping times out, so dlock
 /// replaces the client before then.
 pub(crate) struct Connection {
-    endpoints: Vec<String>,
-    options: ConnectOptions,
-    login: Arc<Login>,
+    members: Arc<Members>,
     credentials: Mutex<Tried>,
     /// Whether the host is an `etcd grpc-proxy`. The first watch shows this.
     pub(crate) is_proxied: AtomicBool,
@@ -25,11 +37,14 @@ pub(crate) struct Connection {
     op_timeout: Duration,
     current: watch::Sender<ClientHandle>,
     silence: Mutex<Silence>,
+    is_being_replaced: watch::Sender<bool>,
 }
 
 #[derive(Clone)]
 pub(crate) struct ClientHandle {
     pub(crate) client: Client,
+    /// The index of the client's endpoint.
+    pub(crate) member: usize,
     created: Moment,
 }
 
@@ -45,37 +60,81 @@ struct Silence {
     last_answer: Moment,
     /// When the oldest unanswered request was sent, or [`Moment::MAX`] if there is no such request.
     first_given_up: Moment,
-    is_being_replaced: bool,
+}
+
+/// Why the client looks for another connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    /// The present connection is of no more use.
+    Unusable,
+    /// The member is slow or has failed. The client leaves it only for a healthier one.
+    Doubt,
 }
 
 /// The client is replaced only after the server has been silent for at least this long.
 const SHORTEST: Duration = Duration::from_millis(50);
+/// A request waits for this share of its `max_silence` before the client tries the other members.
+const DOUBT_SHARE: u32 = 4;
+
+impl Members {
+    /// If the client must log in, it connects immediately. Otherwise, it connects on its first request.
+    async fn client(&self, member: usize, credentials: &Credentials) -> Result<ClientHandle> {
+        let options = self.login.add(credentials, self.options.clone())?;
+        let client = Client::connect([&self.endpoints[member]], Some(options)).await.map_err(from_etcd)?;
+        Ok(ClientHandle { client, member, created: Clock::system().now() })
+    }
+
+    async fn probe(&self, handle: ClientHandle) -> Result<ClientHandle> {
+        let options = GetOptions::new().with_count_only();
+        handle.client.kv_client().get(self.probe_key.as_str(), Some(options)).await.map_err(from_etcd)?;
+        Ok(handle)
+    }
+
+    async fn healthy_client(&self, member: usize, credentials: &Credentials) -> Result<ClientHandle> {
+        Box::pin(async { self.probe(self.client(member, credentials).await?).await }).await
+    }
+
+    /// The indices of all members, beginning with `first`.
+    fn from(&self, first: usize) -> impl Iterator<Item = usize> + use<> {
+        let count = self.endpoints.len();
+        (0..count).map(move |at| (first % count + at) % count)
+    }
+
+    /// Returns a client for the first member that answers. A single member needs no test.
+    async fn any_client(&self, first: usize, credentials: &Credentials) -> Result<ClientHandle> {
+        if self.endpoints.len() == 1 {
+            return self.client(0, credentials).await;
+        }
+        // A refusal is an answer too, so it does not wait for a member that hangs.
+        let attempt = async |member| match self.healthy_client(member, credentials).await {
+            Err(error) if error.is_retryable() => Err(error),
+            answer => Ok(answer),
+        };
+        let attempts: Vec<_> = self.from(first).map(attempt).collect();
+        first_success(&Clock::system(), attempts)
+            .await
+            .unwrap_or_else(|errors| Err(errors.into_iter().max_by_key(is_from_server).expect("a URL has a host")))
+    }
+}
 
 impl Connection {
-    /// If the client must log in, it connects immediately. Otherwise, it connects on its first request.
-    pub(crate) async fn open(
-        endpoints: Vec<String>,
-        options: ConnectOptions,
-        login: Arc<Login>,
-        op_timeout: Duration,
-    ) -> Result<Arc<Self>> {
+    pub(crate) async fn open(members: Arc<Members>, op_timeout: Duration) -> Result<Arc<Self>> {
         let clock = Clock::system();
-        let created = clock.now();
-        let credentials = login.read()?;
-        let client =
-            Client::connect(&endpoints, Some(login.add(&credentials, options.clone())?)).await.map_err(from_etcd)?;
-        let silence = Silence { last_answer: created, first_given_up: Moment::MAX, is_being_replaced: false };
+        let credentials = members.login.read()?;
+        // Clients begin with different members, which spreads their load.
+        let first = usize::try_from(random_id() % 1_024).unwrap_or_default();
+        let handle = members.any_client(first, &credentials).await?;
+        let silence = Silence { last_answer: handle.created, first_given_up: Moment::MAX };
         Ok(Arc::new(Self {
-            endpoints,
-            options,
-            login,
+            members,
             credentials: Mutex::new(Tried { in_use: credentials, refused: None }),
             is_proxied: AtomicBool::new(false),
             clock,
             runtime: Handle::current(),
             op_timeout,
-            current: watch::Sender::new(ClientHandle { client, created }),
+            current: watch::Sender::new(handle),
             silence: Mutex::new(silence),
+            is_being_replaced: watch::Sender::new(false),
         }))
     }
 
@@ -87,6 +146,14 @@ impl Connection {
         self.current.borrow().clone()
     }
 
+    pub(crate) fn member(&self) -> usize {
+        self.current.borrow().member
+    }
+
+    pub(crate) fn hosts(&self) -> usize {
+        self.members.endpoints.len()
+    }
+
     /// Resolves when this client has been replaced.
     ///
     /// # Cancel safety
@@ -96,57 +163,105 @@ impl Connection {
         let _ = self.current.subscribe().wait_for(|current| current.created != client.created).await;
     }
 
-    /// Waits for the reply to a request.
+    /// Waits for the reply to a request. Returns `None` if the client leaves the member first, which may still carry out the request.
     ///
     /// A caller gives up by dropping this future. If the server has been silent for at least `max_silence` by then, the etcd client is
     /// replaced.
-    pub(crate) async fn answer<T>(self: &Arc<Self>, max_silence: Duration, request: impl Future<Output = T>) -> T {
+    pub(crate) async fn answer<T>(
+        self: &Arc<Self>,
+        max_silence: Duration,
+        request: impl Future<Output = T>,
+    ) -> Option<T> {
         let sent = self.clock.now();
         let mut pending =
             PendingRequest { connection: self, sent, max_silence: max_silence.max(SHORTEST), has_answer: false };
-        let answer = request.await;
+        let member = self.member();
+        let answer = tokio::select! {
+            biased;
+            answer = request => answer,
+            () = self.left(member, (max_silence / DOUBT_SHARE).max(SHORTEST)), if self.hosts() > 1 => return None,
+        };
         pending.has_answer = true;
-        answer
+        Some(answer)
+    }
+
+    /// Resolves when the client has left this member. Until then, doubts the member at each `interval`.
+    async fn left(self: &Arc<Self>, member: usize, interval: Duration) {
+        let mut current = self.current.subscribe();
+        let mut left = pin!(async { drop(current.wait_for(|current| current.member != member).await) });
+        while self.clock.timeout_at(self.clock.now() + interval, &mut left).await.is_none() {
+            self.doubt();
+        }
+    }
+
+    /// Looks for a healthier member in the background.
+    pub(crate) fn doubt(self: &Arc<Self>) {
+        if self.hosts() > 1 {
+            self.replace(Reason::Doubt);
+        }
+    }
+
+    /// Waits for the end of the search for another member. Returns whether the client has left this one.
+    pub(crate) async fn has_left(&self, member: usize) -> bool {
+        if self.hosts() > 1 {
+            let _ = self.is_being_replaced.subscribe().wait_for(|is_being_replaced| !is_being_replaced).await;
+        }
+        self.member() != member
     }
 
     /// Call this when a request has failed. If the files of the password or the certificates have changed, replaces the client. Returns
     /// whether a retry may use other credentials than a request that was sent at `sent`.
     pub(crate) fn reload(self: &Arc<Self>, sent: Moment) -> bool {
-        let Ok(latest) = self.login.read() else { return false };
+        let Ok(latest) = self.members.login.read() else { return false };
         let (has_changed, was_refused) = {
             let tried = locked(&self.credentials);
             (tried.in_use != latest, tried.refused.as_ref() == Some(&latest))
         };
         // Try refused credentials again, because the server may get the new password later than the file.
-        if has_changed && !std::mem::replace(&mut locked(&self.silence).is_being_replaced, true) {
-            self.replace();
+        if has_changed {
+            self.replace(Reason::Unusable);
         }
         (has_changed && !was_refused) || self.current.borrow().created > sent
     }
 
-    fn replace(self: &Arc<Self>) {
+    fn replace(self: &Arc<Self>, reason: Reason) {
+        if self.is_being_replaced.send_replace(true) {
+            return;
+        }
         tracing::debug!("connecting again");
         let this = self.clone();
+        // If no member has a leader now, the next search should begin soon.
+        let limit = if reason == Reason::Doubt { self.op_timeout / 2 } else { self.op_timeout };
         self.runtime.spawn(async move {
-            match this.clock.timeout_at(this.clock.now() + this.op_timeout, this.connect_again()).await {
+            match this.clock.timeout_at(this.clock.now() + limit, this.connect_again(reason)).await {
                 Some(Ok(())) => {}
                 Some(Err(error)) => tracing::debug!(error = %error.chain(), "could not connect again"),
                 None => tracing::debug!("could not connect again in time"),
             }
-            locked(&this.silence).is_being_replaced = false;
+            this.is_being_replaced.send_replace(false);
         });
     }
 
-    async fn connect_again(&self) -> Result<()> {
-        let credentials = self.login.read().unwrap_or_else(|_| locked(&self.credentials).in_use.clone());
-        let options = self.login.add(&credentials, self.options.clone())?;
-        let connected = Client::connect(&self.endpoints, Some(options)).await.map_err(from_etcd);
+    async fn connect_again(&self, reason: Reason) -> Result<()> {
+        let members = &self.members;
+        let credentials = members.login.read().unwrap_or_else(|_| locked(&self.credentials).in_use.clone());
+        let present = self.current();
+        let connected = if reason == Reason::Doubt {
+            let others =
+                members.from(present.member).skip(1).map(|member| members.healthy_client(member, &credentials));
+            let others: Vec<_> = others.collect();
+            let is_healthy = async { !members.probe(present).await.is_err_and(|error| error.is_retryable()) };
+            let Some(other) = healthier_host(&self.clock, is_healthy, others).await else { return Ok(()) };
+            Ok(other)
+        } else {
+            members.any_client(present.member, &credentials).await
+        };
         if connected.as_ref().is_err_and(|error| !error.is_retryable()) {
             locked(&self.credentials).refused = Some(credentials.clone());
         }
-        let client = connected?;
+        let handle = connected?;
         locked(&self.silence).first_given_up = Moment::MAX;
-        self.current.send_replace(ClientHandle { client, created: self.clock.now() });
+        self.current.send_replace(ClientHandle { created: self.clock.now(), ..handle });
         *locked(&self.credentials) = Tried { in_use: credentials, refused: None };
         Ok(())
     }
@@ -169,9 +284,8 @@ impl Drop for PendingRequest<'_> {
             silence.first_given_up = Moment::MAX;
         } else if silence.last_answer < *sent && connection.current.borrow().created < *sent {
             silence.first_given_up = silence.first_given_up.min(*sent);
-            let is_silent = now.since(silence.first_given_up) >= *max_silence;
-            if is_silent && !std::mem::replace(&mut silence.is_being_replaced, true) {
-                connection.replace();
+            if now.since(silence.first_given_up) >= *max_silence {
+                connection.replace(Reason::Unusable);
             }
         }
     }

@@ -9,8 +9,8 @@ const QUOTA: i64 = 2 << 30;
 /// With a history of more revisions than this, the server evidently does not compact it.
 const LONG_HISTORY: i64 = 100_000;
 
-/// `key` is any key that the user may read.
-pub(crate) async fn diagnose(mut client: Client, key: String) -> Result<Diagnosis> {
+/// `key` is any key that the user may read. `hosts` is the number of hosts in the URL.
+pub(crate) async fn diagnose(mut client: Client, key: String, hosts: usize) -> Result<Diagnosis> {
     let status = match client.status().await.map_err(from_etcd) {
         Ok(status) => status,
         Err(error) if error.is_retryable() => return Err(error),
@@ -64,6 +64,10 @@ pub(crate) async fn diagnose(mut client: Client, key: String) -> Result<Diagnosi
         match list.members().iter().filter(|member| !member.is_learner()).count() {
             1 => diagnosis.ok("cluster", "1 member, so locks wait while it is down"),
             2 => diagnosis.warn("cluster", "2 members, so locks stop if either is down; add a third"),
+            members if members > hosts => diagnosis.unknown(
+                "cluster",
+                format!("{members} members, but the URL names {hosts}, and the others were not tried; list all, unless a proxy chooses"),
+            ),
             members => diagnosis.ok("cluster", format!("{members} members")),
         }
     }

@@ -41,6 +41,11 @@ pub(crate) fn is_full(error: &EtcdError) -> bool {
     matches!(error, EtcdError::GRpcStatus(status) if status.message().contains("database space exceeded"))
 }
 
+/// Whether another member might have answered the request.
+pub(crate) fn may_be_of_one_member(error: &EtcdError) -> bool {
+    classify(error).0 == ErrorKind::Unavailable && !is_lease_gone(error) && !is_token_old(error) && !is_full(error)
+}
+
 /// Whether a server has sent the error, for example because it has no leader.
 pub(crate) fn is_from_server(error: &Error) -> bool {
     error.chain().contains("etcdserver: ")

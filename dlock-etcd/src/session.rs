@@ -7,14 +7,16 @@ use std::fmt;
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
 
+type KeepAlives = (LeaseKeeper, LeaseKeepAliveStream);
+
 /// An etcd lease.
 pub struct EtcdSession {
     pub(crate) lease: i64,
     pub(crate) ttl: Duration,
     /// Fires when the lease has expired or been revoked.
     pub(crate) gone: Cancel,
-    /// The stream of keep-alives. `None` while a keep-alive is in flight.
-    pub(crate) stream: tokio::sync::Mutex<Option<(LeaseKeeper, LeaseKeepAliveStream)>>,
+    /// The stream of keep-alives, and the member to which it leads. `None` while a keep-alive is in flight.
+    pub(crate) stream: tokio::sync::Mutex<Option<(usize, KeepAlives)>>,
     /// The latest revision of the session's marker key, or zero if the key does not exist. Each cancelled acquisition rewrites this
     /// key. The server refuses late requests that contain an older revision (rule R3).
     pub(crate) mark: AtomicI64,

@@ -4,6 +4,7 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::{
     LEASE_GONE, classify, from_etcd, is_from_server, is_full, is_lease_gone, is_token_old, is_too_long,
+    may_be_of_one_member,
 };
 use crate::names::not_shared;
 use crate::session::EtcdSession;
@@ -58,26 +59,15 @@ pub(crate) const LONGEST: usize = 256 * 1024 * 1024;
 const MOST_SESSIONS: usize = 32;
 
 impl EtcdStore {
-    /// Each attempt reaches only one of the hosts, which may be down.
-    async fn connect_to_any(settings: &Settings) -> Result<Self> {
-        let hosts = settings.endpoints.len();
-        let mut tries = if hosts == 1 { 1 } else { 4 * hosts };
-        loop {
-            tries -= 1;
-            match Self::connect_once(settings).await {
-                Err(error) if error.is_retryable() && tries > 0 => {}
-                connected => return connected,
-            }
-        }
-    }
-
     async fn connect_once(settings: &Settings) -> Result<Self> {
-        let Settings { endpoints, options, login, names, op_timeout } = settings;
-        let connection = Connection::open(endpoints.clone(), options.clone(), login.clone(), *op_timeout).await?;
+        let Settings { members, names, op_timeout } = settings;
+        let connection = Connection::open(members.clone(), *op_timeout).await?;
         let watches = Watches::new(connection.clone(), *op_timeout);
         let store = Self { connection, watches, names: names.clone(), op_timeout: *op_timeout };
-        // A user who is limited to some of the locks may read this key too.
-        store.get(names.mark("connect"), GetOptions::new()).await?;
+        // With several hosts, the connection has already sent this read.
+        if store.connection.hosts() == 1 {
+            store.get(members.probe_key.clone(), GetOptions::new()).await?;
+        }
         Ok(store)
     }
 
@@ -93,7 +83,9 @@ impl EtcdStore {
         request: impl Future<Output = Result<T, EtcdError>>,
     ) -> Result<T, EtcdError> {
         let sent = Clock::system().now();
-        let answer = self.connection.answer(max_silence, request).await;
+        let Some(answer) = self.connection.answer(max_silence, request).await else {
+            return Err(EtcdError::EndpointError("the client has left a member that did not answer".into()));
+        };
         if answer.as_ref().is_err_and(is_token_old) {
             // Get a new auth token for the next attempt.
             let _ = Box::pin(self.connection.client().refresh_token()).await;
@@ -103,6 +95,9 @@ impl EtcdStore {
             && classify(error).0 == ErrorKind::Unauthorized
         {
             return Err(EtcdError::EndpointError("the client is logging in with its new credentials".into()));
+        }
+        if answer.as_ref().is_err_and(may_be_of_one_member) {
+            self.connection.doubt();
         }
         answer
     }
@@ -114,9 +109,16 @@ impl EtcdStore {
 
     /// Returns keys together with the revision at which they were read.
     async fn get(&self, key: String, options: GetOptions) -> Result<(i64, Vec<KeyValue>)> {
-        let mut client = self.connection.client().kv_client().max_decoding_message_size(LONGEST);
-        let mut response = self.answer(client.get(key, Some(options))).await.map_err(from_etcd)?;
-        Ok((revision(response.header()), response.take_kvs()))
+        loop {
+            let handle = self.connection.current();
+            let mut client = handle.client.kv_client().max_decoding_message_size(LONGEST);
+            match self.answer(client.get(key.as_str(), Some(options.clone()))).await {
+                Ok(mut response) => return Ok((revision(response.header()), response.take_kvs())),
+                // A read may be repeated, and `dlock-core` does not repeat all of them.
+                Err(error) if may_be_of_one_member(&error) && self.connection.has_left(handle.member).await => {}
+                Err(error) => return Err(from_etcd(error)),
+            }
+        }
     }
 
     async fn read(&self, key: &LockKey) -> Result<QueueWithLeases> {
@@ -286,12 +288,12 @@ impl SessionStore for EtcdStore {
         let settings = Settings::read(url)?;
         let clock = Clock::system();
         let answer_by = clock.now() + settings.op_timeout;
-        retry_connect(&clock, answer_by, is_from_server, || Self::connect_to_any(&settings)).await
+        retry_connect(&clock, answer_by, is_from_server, || Self::connect_once(&settings)).await
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
         let key = self.names.mark("connect");
-        Box::pin(crate::diagnosis::diagnose(self.connection.client(), key)).await
+        Box::pin(crate::diagnosis::diagnose(self.connection.client(), key, self.connection.hosts())).await
     }
 
     async fn open(&self, ttl: Duration) -> Result<(EtcdSession, Duration)> {
@@ -310,11 +312,13 @@ impl SessionStore for EtcdStore {
         // If this future is dropped, the stream must be dropped as well. Otherwise, a late reply would be mistaken for the reply
         // to the next keep-alive (rule V5).
         // A proxy answers on an old stream only after its own next keep-alive, which is up to a third of the TTL later.
-        let stream = slot.take().filter(|_| !self.connection.is_proxied.load(Ordering::Relaxed));
-        let mut client = self.connection.client().lease_client();
+        let handle = self.connection.current();
+        let is_proxied = self.connection.is_proxied.load(Ordering::Relaxed);
+        let stream = slot.take().filter(|(member, _)| *member == handle.member && !is_proxied);
+        let mut client = handle.client.lease_client();
         let kept = async {
             // Open a new stream if the old one has broken since the last keep-alive.
-            if let Some((mut keeper, mut replies)) = stream
+            if let Some((_, (mut keeper, mut replies))) = stream
                 && keeper.keep_alive().await.is_ok()
                 && let Ok(Some(reply)) = replies.message().await
             {
@@ -326,7 +330,7 @@ impl SessionStore for EtcdStore {
         };
         // All of the session's locks depend on the keep-alives, so replace the connection early if the server stops replying.
         let max_silence = (session.ttl / 6).min(self.op_timeout * 3 / 4);
-        *slot = Some(session.check(self.answer_within(max_silence, kept).await)?);
+        *slot = Some((handle.member, session.check(self.answer_within(max_silence, kept).await)?));
         Ok(())
     }
 

@@ -64,7 +64,9 @@ impl Watches {
         // `send` can't fail, because the receiving task lives as long as `self`.
         let _ = self.commands.send(Command::Start(Watch { id, keys, began: Some(began), _changed: changed }));
         let revision = self.connection.answer(self.op_timeout * 3 / 4, revision).await;
-        let revision = revision.map_err(|_| Error::new(ErrorKind::Unavailable, "the stream of watches broke"))?;
+        let revision = revision
+            .and_then(Result::ok)
+            .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the stream of watches broke"))?;
         let changed = async move {
             let _stop = stop;
             let _ = has_changed.await;
@@ -224,7 +226,18 @@ fn on_response(watched: &mut HashMap<i64, Watch>, response: &WatchResponse) -> R
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connection::Members;
     use etcd_client::ConnectOptions;
+
+    async fn connection(endpoint: String, op_timeout: Duration) -> Arc<Connection> {
+        let members = Members {
+            endpoints: vec![endpoint],
+            options: ConnectOptions::new(),
+            login: Arc::default(),
+            probe_key: "k".to_owned(),
+        };
+        Connection::open(Arc::new(members), op_timeout).await.unwrap()
+    }
 
     #[tokio::test]
     async fn no_stream_is_opened_for_watches_whose_callers_have_given_up() {
@@ -232,8 +245,7 @@ mod tests {
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", server.local_addr().unwrap());
         let op_timeout = Duration::from_millis(300);
-        let connection =
-            Connection::open(vec![endpoint], ConnectOptions::new(), Arc::default(), op_timeout).await.unwrap();
+        let connection = connection(endpoint, op_timeout).await;
         let watches = Watches::new(connection, op_timeout);
         for _ in 0..100 {
             assert!(watches.watch(vec!["k".to_owned()]).now_or_never().is_none());
@@ -247,10 +259,7 @@ mod tests {
         let server = dlock_fixtures::EtcdServer::start();
         let endpoint = format!("http://127.0.0.1:{}", server.port());
         let limit = Duration::from_secs(10);
-        let watches = Watches::new(
-            Connection::open(vec![endpoint], ConnectOptions::new(), Arc::default(), limit).await.unwrap(),
-            limit,
-        );
+        let watches = Watches::new(connection(endpoint, limit).await, limit);
         server.ctl(&["put", "k", "v"]);
         let clock = Clock::manual();
         let mut gone = watches.poll_early(&["k".to_owned()], clock.clone()).boxed();

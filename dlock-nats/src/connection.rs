@@ -4,15 +4,18 @@ use crate::config::Settings;
 use crate::error::{closed, denied, no_answer, no_greeting, not_connected, not_sent};
 use async_nats::connection::State;
 use async_nats::{
-    Client, ConnectOptions, Event, HeaderMap, Message, Request, RequestErrorKind, ServerError, Subscriber,
+    Client, ConnectOptions, Event, HeaderMap, Message, ReconnectToServer, Request, RequestErrorKind, Server,
+    ServerAddr, ServerError, Subscriber,
 };
+use dlock_core::backend::random_id;
 use dlock_core::record::WaiterNotifier;
-use dlock_core::{Clock, Effect, Moment, Result};
+use dlock_core::{Clock, Effect, Moment, Result, locked};
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// A client's connection. If the connection breaks, the driver opens a new one to any server of the cluster.
 #[derive(Debug)]
@@ -25,6 +28,28 @@ pub(crate) struct Connection {
     problems: watch::Receiver<Problems>,
     /// Whether the client is no longer needed. The driver then stops trying to reconnect.
     is_closed: Arc<AtomicBool>,
+    choice: Arc<Mutex<Choice>>,
+    /// Fires when a request is slow or has failed, so that the server may be sick.
+    pub(crate) doubts: Arc<Notify>,
+}
+
+/// Tells the driver which server to connect to. On its own, it may go back to the server that has just fallen silent.
+#[derive(Debug)]
+struct Choice {
+    next: Option<ServerAddr>,
+    /// `None` if the driver has chosen the present server.
+    present: Option<ServerAddr>,
+}
+
+impl Choice {
+    fn choose(&mut self, pool: Vec<Server>) -> Option<ServerAddr> {
+        self.present = self.next.take().or_else(|| {
+            let present = self.present.as_ref()?;
+            let best = pool.into_iter().min_by_key(|one| (one.addr == *present, one.failed_attempts, random_id()));
+            best.map(|server| server.addr)
+        });
+        self.present.clone()
+    }
 }
 
 /// The connection problems that the driver has reported.
@@ -59,12 +84,16 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// The interval at which the client checks whether it is connected again.
 const CONNECTED_CHECK: Duration = Duration::from_millis(10);
 
+/// A request waits for this share of `op_timeout` before the client tries the other servers.
+const PATIENCE_SHARE: u32 = 5;
+
 impl Connection {
-    /// Connects to one of the servers. After each reconnection, all waiters are woken, because notifications may have been lost.
+    /// Connects to the server `first`, or else to any of the URL. After each reconnection, all waiters are woken, because notifications may have been lost.
     pub(crate) async fn open(
         settings: &Settings,
         options: ConnectOptions,
         notifier: WaiterNotifier,
+        first: Option<ServerAddr>,
         answer_by: Moment,
     ) -> Result<Self> {
         let reported = watch::Sender::new(Problems::default());
@@ -97,12 +126,50 @@ impl Connection {
             0 | 1 => Duration::ZERO,
             _ => Duration::from_millis(1 << attempts.min(8)).min(MAX_RECONNECT_DELAY),
         });
+        let mut servers = settings.servers.clone();
+        servers.extend(first.clone().filter(|first| !settings.servers.contains(first)));
+        let next = first.or_else(|| servers.first().filter(|_| servers.len() == 1).cloned());
+        let choice = Arc::new(Mutex::new(Choice { next, present: None }));
+        let chooser = choice.clone();
+        let options = options.reconnect_to_server_callback(move |pool, _| {
+            std::future::ready(locked(&chooser).choose(pool).map(|addr| ReconnectToServer { addr, delay: None }))
+        });
         let clock = Clock::system();
         // The driver's timeout applies to each server separately, so limit the total time here.
-        let client = clock.timeout_at(answer_by, options.connect(settings.servers.clone())).await;
+        let client = clock.timeout_at(answer_by, options.connect(servers)).await;
         let client = client.ok_or_else(no_greeting)?.map_err(crate::error::from_connect)?;
         let inbox = format!("{}.>", settings.inbox);
-        Ok(Self { client, clock, op_timeout: settings.op_timeout, inbox, problems, is_closed })
+        Ok(Self {
+            client,
+            clock,
+            op_timeout: settings.op_timeout,
+            inbox,
+            problems,
+            is_closed,
+            choice,
+            doubts: Arc::default(),
+        })
+    }
+
+    /// The further servers of the URL, and those that the cluster has announced.
+    pub(crate) async fn other_servers(&self) -> Vec<ServerAddr> {
+        let pool = self.client.server_pool().await.unwrap_or_default();
+        let choice = locked(&self.choice);
+        pool.into_iter().map(|server| server.addr).filter(|server| choice.present.as_ref() != Some(server)).collect()
+    }
+
+    /// Connects to this server instead. The requests in flight fail.
+    pub(crate) async fn move_to(&self, server: ServerAddr) {
+        locked(&self.choice).next = Some(server);
+        // This fails only if the connection is closed.
+        let _ = self.client.force_reconnect().await;
+    }
+
+    async fn keep_doubting(&self) -> Infallible {
+        loop {
+            self.clock.sleep(self.op_timeout / PATIENCE_SHARE).await;
+            self.doubts.notify_waiters();
+        }
     }
 
     pub(crate) fn server_version(&self) -> String {
@@ -179,6 +246,7 @@ impl Connection {
         let reply = tokio::select! {
             biased;
             reply = self.clock.timeout_at(answer_by, reply) => reply,
+            never = self.keep_doubting() => match never {},
             Ok(was_denied) = async { problems.wait_for(has_failed).await.map(|problems| is_denied(&problems)) } => {
                 if was_denied {
                     return Err(denied(subject));

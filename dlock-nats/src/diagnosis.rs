@@ -39,7 +39,16 @@ pub(crate) async fn diagnose(connection: &Connection, settings: &Settings) -> Re
         diagnosis.ok("space", format!("the bucket {bucket} keeps every key, and has room"));
     }
 
+    let followers = info["cluster"]["replicas"].as_array().into_iter().flatten();
+    let offline: Vec<_> =
+        followers.filter(|one| one["offline"] == true).filter_map(|one| one["name"].as_str()).collect();
     match config["num_replicas"].as_i64().unwrap_or(1) {
+        _ if !offline.is_empty() => {
+            diagnosis.warn(
+                "replica",
+                format!("the bucket's replica on {} is offline; start that server", offline.join(" and ")),
+            );
+        }
         1 if settings.subjects.domain.is_none() && connection.is_clustered() => {
             let message =
                 format!("the bucket is on only one server of the cluster; run: nats kv edit {bucket} --replicas 3");

@@ -7,6 +7,7 @@ mod diagnosis;
 mod error;
 mod login;
 mod reply;
+mod servers;
 mod store;
 mod stream_config;
 mod subjects;

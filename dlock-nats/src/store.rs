@@ -7,7 +7,8 @@ use crate::config::Settings;
 use crate::connection::Connection;
 use crate::error::{ApiError, denied, has_too_many_clients, no_responder, too_old};
 use crate::reply::{MessageReply, Published, StoredMessage, StreamInfo, parse};
-use async_nats::{HeaderMap, Subscriber};
+use crate::servers::{leave_if_sick, open_healthy};
+use async_nats::{ConnectOptions, HeaderMap, Subscriber};
 use async_trait::async_trait;
 use dlock_core::backend::retry_connect;
 use dlock_core::record::{
@@ -19,8 +20,9 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 /// Locks in NATS JetStream.
@@ -37,7 +39,7 @@ struct StoreInner {
     /// A random name for this client. Other clients send notifications to this name.
     client: String,
     notifier: WaiterNotifier,
-    /// The task that receives notifications. It ends when the store is dropped.
+    /// The tasks that receive notifications and leave a sick server. They end when the store is dropped.
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -69,6 +71,9 @@ const SCAN_REQUESTS: usize = 64;
 
 /// How long to wait if the server is still replicating another write to the same record.
 const REPLICATION_PAUSE: Duration = Duration::from_millis(2);
+
+/// The least time between two searches for a healthier server.
+const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 
 /// With this header, the server accepts a message only if the subject's latest message has the given sequence number.
 const EXPECTED_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
@@ -108,14 +113,29 @@ impl NatsStore {
         let notifier = WaiterNotifier::default();
         let clock = Clock::system();
         let answer_by = clock.now() + settings.op_timeout;
-        let open = || Connection::open(&settings, options.clone(), notifier.clone(), answer_by);
-        let connection = retry_connect(&clock, answer_by, has_too_many_clients, open).await?;
+        let open = || Connection::open(&settings, options.clone(), notifier.clone(), None, answer_by);
+        let connection = match Box::pin(open_healthy(&settings, &options, &notifier)).await {
+            Some(connection) => connection,
+            None => retry_connect(&clock, answer_by, has_too_many_clients, open).await?,
+        };
         let is_new = retry_connect(&clock, answer_by, |_| true, || prepare(&connection, &settings, answer_by)).await?;
         let client = format!("{:016x}", dlock_core::backend::random_id());
         let shared = StoreInner { connection, settings, client, notifier, tasks: Mutex::default() };
         let grants = shared.subscribe_to_grants().await?;
         locked(&shared.tasks).spawn(receive_grants(grants, shared.notifier.clone()));
-        Ok((Self(Arc::new(shared)), is_new))
+        let shared = Arc::new(shared);
+        let doubts = shared.connection.doubts.clone();
+        locked(&shared.tasks).spawn(leave_sick_servers(Arc::downgrade(&shared), doubts, options));
+        Ok((Self(shared), is_new))
+    }
+}
+
+async fn leave_sick_servers(store: Weak<StoreInner>, doubts: Arc<Notify>, options: ConnectOptions) {
+    loop {
+        doubts.notified().await;
+        let Some(store) = store.upgrade() else { return };
+        leave_if_sick(&store.connection, &store.settings, &options).await;
+        store.connection.clock.sleep(SEARCH_PAUSE).await;
     }
 }
 
@@ -189,6 +209,13 @@ impl StoreInner {
             if subjects.len() >= info.total || subjects.len() == known {
                 return Ok((subjects.into_iter().collect(), reading));
             }
+        }
+    }
+
+    /// A server that is cut off from the others reports that the bucket has no leader.
+    fn doubt_server(&self, error: &Error) {
+        if error.is_retryable() {
+            self.connection.doubts.notify_waiters();
         }
     }
 
@@ -302,12 +329,13 @@ impl RecordStore for NatsStore {
         let subject = this.settings.subjects.record(key);
         let no_details = json!({});
         let (message, (_, reading)) =
-            tokio::try_join!(this.message(&subject, answer_by), this.info(&no_details, answer_by))?;
+            tokio::try_join!(this.message(&subject, answer_by), this.info(&no_details, answer_by))
+                .inspect_err(|error| this.doubt_server(error))?;
         Ok(Snapshot { reading: Some(reading), ..this.snapshot(message, &connection)? })
     }
 
     async fn swap(&self, change: &Change<Revision>) -> Result<SwapOutcome<Revision>> {
-        let outcome = self.0.publish(change).await;
+        let outcome = self.0.publish(change).await.inspect_err(|error| self.0.doubt_server(error));
         let is_written = match &outcome {
             Ok(SwapOutcome::Written { .. }) => true,
             Ok(SwapOutcome::Conflict(_) | SwapOutcome::Throttled(_)) => false,

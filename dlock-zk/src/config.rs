@@ -111,7 +111,9 @@ impl Settings {
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Client, zookeeper_client::Error> {
         self.reload();
         let connector = self.connector.clone().with_session_timeout(timeout);
-        connector.with_connection_timeout(connection_timeout(timeout, self.op_timeout)).connect(&self.hosts).await
+        let silence = connection_timeout(timeout, self.op_timeout);
+        let silence = if self.hosts.contains(',') { share_of_one_server(silence) } else { silence };
+        connector.with_connection_timeout(silence).connect(&self.hosts).await
     }
 
     pub(crate) fn options(&self, mode: CreateMode) -> CreateOptions<'static> {
@@ -125,6 +127,12 @@ impl Settings {
 /// shorter than the TTL, so that the client can reconnect before its session expires.
 fn connection_timeout(ttl: Duration, op_timeout: Duration) -> Duration {
     (op_timeout * 4 / 5).clamp(*CONNECTION_TIMEOUT_RANGE.start(), *CONNECTION_TIMEOUT_RANGE.end()).min(ttl * 2 / 5)
+}
+
+/// After a silence, the driver shuffles the hosts, and may wait for the same server again. So the time for one connection must be enough
+/// for three: the one that has become silent, a second one to that server, and one to a healthy server.
+fn share_of_one_server(timeout: Duration) -> Duration {
+    (timeout / 3).max(timeout.min(*CONNECTION_TIMEOUT_RANGE.start()))
 }
 
 fn root(path: &str) -> Result<String> {

@@ -5,6 +5,7 @@ use crate::exit::{CONFIG, Failure, USAGE};
 use crate::{store, switches, text};
 use dlocks::{Config, Diagnosis, Locks, Severity, StoreUrl};
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use std::process::ExitCode;
 use std::time::Instant;
 use tokio::time::timeout;
@@ -18,11 +19,15 @@ pub(super) struct Examination {
     pub(super) diagnosis: Diagnosis,
     /// The exit status of the first step that failed with an error.
     code: Option<u8>,
+    is_connected: bool,
 }
 
 pub(crate) async fn doctor(store: &StoreArgs, json: bool) -> Result<ExitCode, Failure> {
     let url = store::url(store)?;
-    let mut examination = examine(store, &url).await;
+    let (mut examination, hosts) = tokio::join!(examine(store, &url), try_each_host(store, &url));
+    if examination.is_connected && !hosts.is_empty() {
+        judge_hosts(&mut examination.diagnosis, &hosts);
+    }
     if store::given_url(store)?.is_none() {
         examination.diagnosis.warn("url", store::PRIVATE);
     }
@@ -30,6 +35,9 @@ pub(crate) async fn doctor(store: &StoreArgs, json: bool) -> Result<ExitCode, Fa
     let (verdict, summary, code) = match examination.failure() {
         Some(failure) => ("unfit", "locks don't work on this store", failure.code),
         None if worst == Some(Severity::Warning) => ("risky", "locks work, but see the warnings", RISKY),
+        None if worst == Some(Severity::Unknown) => {
+            ("fit", "this store is fit for locks, except perhaps for what is unknown", 0)
+        }
         None => ("fit", "this store is fit for locks", 0),
     };
     let Diagnosis { version, findings, .. } = &examination.diagnosis;
@@ -54,7 +62,7 @@ pub(crate) async fn doctor(store: &StoreArgs, json: bool) -> Result<ExitCode, Fa
 
 /// Connects, takes and releases one lock, and reads the store's settings.
 pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
-    let mut examination = Examination { diagnosis: Diagnosis::default(), code: None };
+    let mut examination = Examination { diagnosis: Diagnosis::default(), code: None, is_connected: false };
     for warning in url.warnings() {
         examination.diagnosis.warn("url", warning);
     }
@@ -65,6 +73,7 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
             return examination;
         }
     };
+    examination.is_connected = true;
     let limit = Config::op_timeout_of(url).unwrap_or(dlocks::LocksBuilder::OP_TIMEOUT);
     let (settings, locked) = tokio::join!(timeout(limit, locks.backend().diagnose()), lock_once(&locks));
     let settings = settings.map_err(|_| "the store did not answer".to_owned());
@@ -103,6 +112,28 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
     // The lock is already released, so a failure here changes no finding.
     let _ = locks.close().await;
     examination
+}
+
+/// Connects to each host of a cluster alone, because a client leaves a sick host in silence. Returns each host, and whether it works.
+async fn try_each_host(store: &StoreArgs, url: &StoreUrl) -> Vec<(String, bool)> {
+    let try_host = async |url: StoreUrl| {
+        let host = url.hosts()[0].to_string();
+        let Ok(locks) = store::connect_to(url, store, None).await else { return (host, false) };
+        let _ = locks.close().await;
+        (host, true)
+    };
+    let urls = Some(url.split_hosts()).filter(|urls| urls.len() > 1).unwrap_or_default();
+    join_all(urls.into_iter().map(try_host)).await
+}
+
+fn judge_hosts(diagnosis: &mut Diagnosis, hosts: &[(String, bool)]) {
+    let sick: Vec<_> = hosts.iter().filter(|(_, works)| !works).map(|(host, _)| host.as_str()).collect();
+    if sick.is_empty() {
+        diagnosis.ok("hosts", format!("each of the {} hosts serves clients", hosts.len()));
+    } else {
+        let sick = sick.join(", ");
+        diagnosis.warn("hosts", format!("no service from {sick}; run `dlock doctor` with only that host to see why"));
+    }
 }
 
 async fn lock_once(locks: &Locks) -> Result<String, Failure> {

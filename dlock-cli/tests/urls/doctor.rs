@@ -85,6 +85,54 @@ fn mysql() {
     examine(&url, 1, &["table", "persistence"]);
 }
 
+#[cfg(feature = "sql")]
+#[test]
+fn mysql_replica_that_allows_writes_is_never_called_a_primary() {
+    let primary = dlock_fixtures::MariaDbServer::start_with(&["--log-bin", "--server-id=1"], None);
+    let replica = primary.start_replica();
+    let user = User::new();
+    expect(user.dlock(&replica.url(), &["init"]), 0, &[]);
+    replica.sql("CREATE USER app@localhost; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO app@localhost");
+    replica.sql("SET GLOBAL innodb_flush_log_at_trx_commit = 1");
+    let url = replica.url().replace("root@", "app@");
+    expect(user.dlock(&url, &["doctor"]), 0, &["unknown replica", "PROCESS", "what is unknown"]);
+    replica.sql("GRANT PROCESS ON *.* TO app@localhost");
+    expect(user.dlock(&url, &["doctor"]), 1, &["WARNING replica", "a replica that allows writes"]);
+}
+
+#[test]
+fn redis_shard_that_is_out_of_reach_is_named() {
+    let never = std::time::Duration::from_secs(600);
+    let cluster = dlock_fixtures::RedisCluster::start(3, 0, never, &RedisOptions::default());
+    // The doctor's own lock is on the only shard that clients reach.
+    let reachable = &cluster.servers[cluster.primary_of("dlock-doctor", 0).unwrap()];
+    let key = (0..).map(|number| format!("k{number}")).find(|key| reachable.command(&["EXISTS", key]) != "0").unwrap();
+    let announced = free_port().to_string();
+    let hidden = &cluster.servers[cluster.primary_of(&key, 0).unwrap()];
+    hidden.expect_ok(&["CONFIG", "SET", "cluster-announce-port", &announced]);
+    // A node learns the new port with the next ping, which `MEET` brings forward.
+    let bus_port = reachable.command(&["CONFIG", "GET", "cluster-port"]);
+    hidden.expect_ok(&[
+        "CLUSTER",
+        "MEET",
+        "127.0.0.1",
+        &reachable.port().to_string(),
+        bus_port.lines().last().unwrap(),
+    ]);
+    dlock_fixtures::wait_until("the address is known", never / 10, || {
+        reachable.command(&["EXISTS", &key]).ends_with(&announced)
+    });
+    let address = format!("127.0.0.1:{announced}");
+    let user = User::new();
+    expect(
+        user.dlock(&reachable.url(), &["doctor"]),
+        78,
+        &["FAILED  cluster", "1 of 3 shards", &address, "locks don't work"],
+    );
+    let (code, text) = user.dlock(&reachable.url(), &["run", "--try", &key, "--", "true"]);
+    assert!(code == 69 && text.contains(&address) && !text.contains("check the URL"), "{code} {text}");
+}
+
 #[cfg(feature = "etcd")]
 #[test]
 fn etcd() {
