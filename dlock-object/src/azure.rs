@@ -5,7 +5,7 @@ use crate::config::{Settings, is_true};
 use crate::connector::Connector;
 use crate::credentials::Login;
 use async_trait::async_trait;
-use dlock_core::{Error, Result, StoreUrl};
+use dlock_core::{Error, ErrorKind, Result, StoreUrl};
 use dlock_credentials::azure::ConnectionString;
 use dlock_credentials::variable;
 use http::Method;
@@ -48,9 +48,13 @@ pub(crate) async fn open(
         let key = AzureAccessKey::try_new(key).map_err(|error| invalid(error.into()))?;
         given = Some(Arc::new(StaticCredentialProvider::new(AzureCredential::AccessKey(key))));
     }
+    let mut without_identity = None;
     if let Some(text) = variable(CONNECTION_STRING) {
         match ConnectionString::parse(CONNECTION_STRING, &text) {
-            Ok(connection) => builder = with_connection_string(builder, connection)?,
+            Ok(connection) => {
+                builder = with_connection_string(builder, connection)?;
+                without_identity = given.is_none().then(|| instead_of_identity(&builder, &text, &connector)).flatten();
+            }
             Err(error) if given.is_none() && !has_login(&builder) => return Err(error),
             Err(_) => {}
         }
@@ -61,9 +65,18 @@ pub(crate) async fn open(
     let endpoint = builder.get_config_value(&Key::Endpoint);
     let endpoint = endpoint.unwrap_or_else(|| format!("https://{account}.blob.core.windows.net"));
     let builder = builder.with_container_name(&settings.bucket).with_retry(no_retries()).with_http_connector(connector);
-    let login = given.map_or_else(|| standard_login(builder.clone()), |given| Ok(Login::from_provider(given)))?;
-    let bucket = builder.with_credentials(login.provider.clone()).build().map_err(invalid)?;
-    let credential = login.first(settings.op_timeout).await?;
+    let mut login = given.map_or_else(|| standard_login(builder.clone()), |given| Ok(Login::from_provider(given)))?;
+    let build = |login: &Login<_>| builder.clone().with_credentials(login.provider.clone()).build().map_err(invalid);
+    let mut bucket = build(&login)?;
+    let credential = match (login.first(settings.op_timeout).await, without_identity) {
+        // A passing failure is `Unavailable`, and must not change the client's identity.
+        (Err(error), Some(provider)) if error.kind() == ErrorKind::Unauthorized => {
+            login = Login::from_provider(provider);
+            bucket = build(&login)?;
+            login.first(settings.op_timeout).await?
+        }
+        (credential, _) => credential?,
+    };
     let mut creation = HttpRequest::new(String::new().into());
     *creation.method_mut() = Method::PUT;
     *creation.uri_mut() = uri(&format!("{}/{}?restype=container", endpoint.trim_end_matches('/'), settings.bucket))?;
@@ -100,15 +113,35 @@ fn with_connection_string(mut builder: Builder, mut connection: ConnectionString
     Ok(builder)
 }
 
+/// The credentials of the connection string, if only `IDENTITY_ENDPOINT` comes before them. App Service may set that variable for an
+/// application that has no identity.
+fn instead_of_identity(builder: &Builder, text: &str, connector: &Connector) -> Option<AzureCredentialProvider> {
+    let account = builder.get_config_value(&Key::AccountName)?;
+    let alone =
+        Builder::new().with_account(account).with_container_name("unused").with_http_connector(connector.clone());
+    let alone = with_connection_string(alone, ConnectionString::parse(CONNECTION_STRING, text).ok()?).ok()?;
+    let is_only_endpoint = builder.get_config_value(&Key::MsiEndpoint).is_some() && !has_chosen_login(builder);
+    Some(alone)
+        .filter(|alone| is_only_endpoint && has_login(alone))?
+        .build()
+        .ok()
+        .map(|built| built.credentials().clone())
+}
+
 fn is_on(builder: &Builder, key: Key) -> bool {
     builder.get_config_value(&key).is_some_and(|value| is_true(&value))
 }
 
 /// Whether the variables select one of the ways to log in that `object_store` has.
 fn has_login(builder: &Builder) -> bool {
+    has_chosen_login(builder) || builder.get_config_value(&Key::MsiEndpoint).is_some()
+}
+
+/// Like [`has_login`], but without the variable that the platform sets.
+fn has_chosen_login(builder: &Builder) -> bool {
     let has = |key| builder.get_config_value(&key).is_some();
     let secrets = [Key::Token, Key::AccessKey, Key::SasKey, Key::FabricSessionToken];
-    let identities = [Key::ObjectId, Key::MsiResourceId, Key::MsiEndpoint, Key::CredentialType];
+    let identities = [Key::ObjectId, Key::MsiResourceId, Key::CredentialType];
     secrets.into_iter().chain(identities).any(has)
         || (has(Key::ClientId) && has(Key::AuthorityId) && (has(Key::ClientSecret) || has(Key::FederatedTokenFile)))
         || [Key::UseAzureCli, Key::UseEmulator, Key::SkipSignature].into_iter().any(|key| is_on(builder, key))

@@ -83,6 +83,40 @@ fn azure_stores_use_the_command_line_logins() {
 }
 
 #[test]
+fn busy_identity_service_does_not_lead_to_the_command_line_login() {
+    side_by_side([Cloud::Blob, Cloud::Cosmos], |cloud| {
+        // The store refuses the token of `az`.
+        let store = Store::start(cloud);
+        let issuer = Issuer::start(&store, Behaviour { failures: [429, 503].into(), ..Behaviour::default() });
+        let mut client = Login::VirtualMachine.client(&store.url(), &issuer.url());
+        client.script("az", AZ_ANSWER);
+        assert_eq!(client.lock_and_release(), Ok(()), "{cloud:?}");
+        assert!(!store.front.take_requests().iter().any(|request| request.text().contains("FromTheCli")), "{cloud:?}");
+
+        // The metadata service of another cloud does not know the path.
+        let issuer = Issuer::start(&store, Behaviour { failures: [404; 100].into(), ..Behaviour::default() });
+        store.require(|header| header.contains("FromTheCli"));
+        let mut client = Login::VirtualMachine.client(&store.url(), &issuer.url());
+        client.script("az", AZ_ANSWER);
+        assert_eq!(client.lock_and_release(), Ok(()), "{cloud:?}");
+    });
+}
+
+#[test]
+fn connection_string_counts_only_if_the_application_has_no_identity() {
+    for (failures, sent) in [(vec![], "TOKEN0X"), (vec![429, 500], "TOKEN0X"), (vec![400; 100], "SharedKey shop:")] {
+        let store = Store::start(Cloud::Blob);
+        let issuer = Issuer::start(&store, Behaviour { failures: failures.into(), ..Behaviour::default() });
+        store.require(|_| true);
+        store.front.take_requests();
+        let mut client = Login::AppService.client("az://locks", &issuer.url());
+        let text = format!("BlobEndpoint=http://{};AccountName=shop;AccountKey=c2VjcmV0", store.front.address());
+        assert_eq!(client.env("AZURE_STORAGE_CONNECTION_STRING", text).lock_and_release(), Ok(()), "{sent}");
+        assert!(store.front.take_requests().iter().all(|request| request.text().contains(sent)), "{sent}");
+    }
+}
+
+#[test]
 fn aws_stores_use_the_command_line_logins() {
     side_by_side([Cloud::Dynamo, Cloud::S3], |cloud| {
         let store = Store::start(cloud);

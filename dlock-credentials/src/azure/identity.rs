@@ -9,6 +9,7 @@ use azure_identity::{
 };
 use dlock_core::{Clock, Error, ErrorKind, Result};
 use dlock_http::{CredentialCache, Fetched};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +27,8 @@ struct Identity {
     sources: Vec<Source>,
     /// The source of the first token. A passing failure must not change the client's identity.
     chosen: OnceLock<Source>,
+    /// Whether an identity service has been seen. If it can't be reached later, it is down, and not absent.
+    has_service: AtomicBool,
 }
 
 /// Keeps a token for `scope` fresh. `client_id` selects one of several managed identities. `advice` names the store's other ways to log in.
@@ -34,7 +37,14 @@ struct Identity {
 /// [`ErrorKind::InvalidConfig`] if `AZURE_TOKEN_CREDENTIALS` has an unknown value.
 pub fn tokens(scope: &str, client_id: Option<String>, advice: &'static str) -> Result<CredentialCache<String>> {
     let sources = sources(variable)?;
-    let identity = Arc::new(Identity { scope: scope.to_owned(), client_id, advice, sources, chosen: OnceLock::new() });
+    let identity = Arc::new(Identity {
+        scope: scope.to_owned(),
+        client_id,
+        advice,
+        sources,
+        chosen: OnceLock::new(),
+        has_service: AtomicBool::new(false),
+    });
     Ok(CredentialCache::new(Clock::system(), move |_| identity.clone().fetch()))
 }
 
@@ -77,10 +87,15 @@ impl Identity {
             };
             let failure = dlock_http::causes(&error).find_map(|cause| cause.downcast_ref::<Failure>());
             // Outside Azure, nothing answers at the metadata address.
-            is_temporary |= failure.is_some_and(|failure| !failure.is_absent || self.sources.len() == 1);
+            self.has_service.fetch_or(failure.is_some_and(|failure| !failure.is_absent), Ordering::Relaxed);
+            is_temporary |= failure.is_some() && (self.has_service.load(Ordering::Relaxed) || self.sources.len() == 1);
             let text = failure.map_or_else(|| text_of(&error), ToString::to_string);
             details
                 .push(text.lines().filter(|line| !line.starts_with("To troubleshoot")).collect::<Vec<_>>().join(" "));
+            // The next source would give another identity.
+            if is_temporary {
+                break;
+            }
         }
         if variable("AZURE_CLIENT_CERTIFICATE_PATH").is_some() {
             details.push("AZURE_CLIENT_CERTIFICATE_PATH is not supported".to_owned());

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// A failure that may pass.
 #[derive(Debug)]
 pub(super) struct Failure {
-    /// Whether the metadata service can't be reached at all.
+    /// Whether Azure's metadata service is not there: nothing answers at its address, or another cloud's service does.
     pub(super) is_absent: bool,
     text: String,
 }
@@ -89,7 +89,11 @@ impl azure_core::http::HttpClient for Client {
         // The service of a managed identity answers with 404 or 410 while it starts.
         let is_managed = request.headers().iter().any(|(name, _)| name.as_str() == "metadata");
         if matches!(status, 408 | 429 | 500..) || (is_managed && matches!(status, 404 | 410)) {
-            return Err(temporary(false, format!("the identity service answered with status {status}")));
+            let is_foreign = status == 404 && !reply.header("server").is_some_and(|server| server.starts_with("IMDS"));
+            return Err(temporary(
+                is_metadata_service && is_foreign,
+                format!("the identity service answered with status {status}"),
+            ));
         }
         Ok(AsyncRawResponse::from_bytes(status.into(), Headers::new(), with_usual_types(reply.body)))
     }
