@@ -4,7 +4,7 @@ use crate::history::{NemesisEvent, Recorder, Timed};
 use crate::proxy::{Proxy, ProxyState};
 use crate::schedule::{Fault, ScheduledFault, index};
 use dlock_core::locked;
-use dlock_fixtures::TestServer;
+use dlock_fixtures::{Network, Nodes, Rule, TestServer};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -30,11 +30,17 @@ pub(crate) struct Member {
     fault_in_progress: tokio::sync::Mutex<()>,
     /// The proxies through which the other members of the cluster connect to this member.
     peer_proxies: Vec<Proxy>,
+    nodes: Nodes,
 }
 
 impl Member {
     pub(crate) fn new(server: Box<dyn TestServer>, peer_proxies: Vec<Proxy>) -> Self {
-        Self { server: Mutex::new(server), fault_in_progress: tokio::sync::Mutex::default(), peer_proxies }
+        Self {
+            nodes: server.nodes(),
+            server: Mutex::new(server),
+            fault_in_progress: tokio::sync::Mutex::default(),
+            peer_proxies,
+        }
     }
 
     /// Calls `work` with the server, on a blocking thread.
@@ -198,6 +204,10 @@ impl Nemesis {
                 wait.await;
                 member.with_server(|server| server.resume()).await;
             }
+            Fault::IsolateMember { member, .. } if Network::current().is_some() => {
+                self.filter(fault, member, Network::cut_off, wait).await;
+            }
+            Fault::LagMember { member, .. } => self.filter(fault, member, Network::lag, wait).await,
             Fault::IsolateMember { member, .. } => {
                 let member = self.member(member);
                 let disconnected = ProxyState { disconnected: true, ..ProxyState::default() };
@@ -224,6 +234,16 @@ impl Nemesis {
             }
         }
         self.recorder.record(&Timed::now(NemesisEvent::Ended { fault }));
+    }
+
+    /// Applies a rule of the firewall to a member until `end` completes.
+    async fn filter(&self, fault: Fault, member: u32, rule: fn(Network, Nodes) -> Rule, end: impl Future<Output = ()>) {
+        let network = Network::current().expect("the run has a network of its own");
+        let nodes = self.member(member).nodes;
+        self.record_start(fault, None);
+        let rule = run_blocking(move || rule(network, nodes)).await;
+        end.await;
+        run_blocking(move || drop(rule)).await;
     }
 
     /// Puts a worker's proxy into `state` until `end` completes. If `worker` is `None`, this affects all proxies.

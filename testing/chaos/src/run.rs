@@ -8,7 +8,7 @@ use crate::schedule::{Targets, schedule};
 use crate::store::Store;
 use crate::worker::{KEYS, LONGEST_TTL, Usage};
 use dlock_core::locked;
-use dlock_fixtures::{Peer, free_port};
+use dlock_fixtures::{Network, Peer, free_port};
 use dlocks::{Error, Lifetime, Locks, Wake};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -53,6 +53,15 @@ const SHUTDOWN_LIMIT: Duration = Duration::from_secs(10);
 /// # Panics
 /// Panics if the store's server can't be started.
 pub fn run(options: &RunOptions) -> Result<Report, String> {
+    if options.store.needs_network() && Network::current().is_none() {
+        // A thread never leaves its network, so the caller's must not enter one.
+        let in_network = || {
+            Network::enter();
+            run(options)
+        };
+        return std::thread::scope(|scope| scope.spawn(in_network).join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let name = format!("{}-{}{}", options.store.name, options.seed, if options.checks { "" } else { "-no-checks" });
@@ -93,7 +102,8 @@ async fn record_history(options: &RunOptions, folder: &Path) -> Result<(), Strin
     write_run_info(options, &locks, folder).map_err(io_error)?;
     let members_count = options.store.members;
     let can_isolate = options.store.peer_ports > 0;
-    let targets = Targets { workers: options.workers, members: members_count, can_isolate, ttl: TTL };
+    let has_network = options.store.needs_network();
+    let targets = Targets { workers: options.workers, members: members_count, can_isolate, has_network, ttl: TTL };
     let schedule = schedule(options.seed, options.length, targets);
     let resource = ResourceProcess::start(options, folder).map_err(io_error)?;
     let mut workers = Vec::new();

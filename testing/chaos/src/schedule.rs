@@ -38,8 +38,15 @@ pub enum Fault {
         /// The duration of the fault in milliseconds.
         ms: u64,
     },
-    /// Blocks connections from the other cluster members to this server.
+    /// Blocks connections from the other cluster members to this server. In a network of the run's own, it blocks both directions.
     IsolateMember {
+        /// The index of the affected server.
+        member: u32,
+        /// The duration of the fault in milliseconds.
+        ms: u64,
+    },
+    /// Delays the traffic between this server and the other cluster members.
+    LagMember {
         /// The index of the affected server.
         member: u32,
         /// The duration of the fault in milliseconds.
@@ -90,6 +97,7 @@ impl Fault {
             Fault::KillServer { .. } => "kill_server",
             Fault::PauseServer { .. } => "pause_server",
             Fault::IsolateMember { .. } => "isolate_member",
+            Fault::LagMember { .. } => "lag_member",
             Fault::Disconnect { .. } => "disconnect",
             Fault::Stall { requests: true, replies: true, .. } => "stall_both",
             Fault::Stall { requests: true, .. } => "stall_requests",
@@ -107,6 +115,7 @@ impl Fault {
             | Fault::KillServer { ms, .. }
             | Fault::PauseServer { ms, .. }
             | Fault::IsolateMember { ms, .. }
+            | Fault::LagMember { ms, .. }
             | Fault::Disconnect { ms, .. }
             | Fault::Stall { ms, .. }
             | Fault::Delay { ms, .. }
@@ -133,6 +142,8 @@ pub struct Targets {
     pub members: u32,
     /// Whether [`Fault::IsolateMember`] is possible.
     pub can_isolate: bool,
+    /// Whether the servers run in a network of their own. More of the faults then make a member sick, and for longer.
+    pub has_network: bool,
     /// The TTL of most test locks. This TTL also determines how long the injected faults last.
     pub ttl: Duration,
 }
@@ -190,6 +201,7 @@ fn random_fault(rng: &mut ChaCha8Rng, targets: Targets) -> Fault {
     let choices = match targets.members {
         0 => 8,
         1 => 19,
+        _ if targets.has_network => 28,
         _ if targets.can_isolate => 24,
         _ => 22,
     };
@@ -206,7 +218,10 @@ fn random_fault(rng: &mut ChaCha8Rng, targets: Targets) -> Fault {
         17..19 => Fault::LoseReplies { worker: connections_of, ms: ms / 4 + 1 },
         19..21 => Fault::PauseServer { member, ms },
         21 => Fault::KillServer { member, ms },
-        _ => Fault::IsolateMember { member, ms },
+        22..24 => Fault::IsolateMember { member, ms },
+        // These last long enough for a failover.
+        24..26 => Fault::IsolateMember { member, ms: ms + 3 * millis(targets.ttl) },
+        _ => Fault::LagMember { member, ms: ms + millis(targets.ttl) },
     }
 }
 
@@ -218,7 +233,8 @@ impl BusyUntil {
             Fault::KillWorker { worker } | Fault::PauseWorker { worker, .. } => vec![&mut self.workers[index(*worker)]],
             Fault::KillServer { member, .. }
             | Fault::PauseServer { member, .. }
-            | Fault::IsolateMember { member, .. } => vec![&mut self.members[index(*member)]],
+            | Fault::IsolateMember { member, .. }
+            | Fault::LagMember { member, .. } => vec![&mut self.members[index(*member)]],
             Fault::Disconnect { worker, .. }
             | Fault::Stall { worker, .. }
             | Fault::Delay { worker, .. }
@@ -240,7 +256,8 @@ impl BusyUntil {
 mod tests {
     use super::*;
 
-    const TARGETS: Targets = Targets { workers: 6, members: 1, can_isolate: true, ttl: Duration::from_secs(1) };
+    const TARGETS: Targets =
+        Targets { workers: 6, members: 1, can_isolate: true, has_network: false, ttl: Duration::from_secs(1) };
 
     #[test]
     fn the_same_seed_gives_the_same_schedule() {
@@ -261,5 +278,7 @@ mod tests {
         assert_eq!(names(0).into_iter().collect::<Vec<_>>(), ["kill_worker", "pause_server", "pause_worker"]);
         assert_eq!(names(1).len(), 10, "{:?}", names(1));
         assert_eq!(names(3).len(), 11, "{:?}", names(3));
+        let sick = schedule(1, Duration::from_secs(300), Targets { members: 3, has_network: true, ..TARGETS });
+        assert!(sick.iter().any(|one| matches!(one.fault, Fault::LagMember { .. })));
     }
 }

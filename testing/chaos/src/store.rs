@@ -2,9 +2,10 @@
 
 use crate::history::LosesLeases;
 use crate::redis_failover::{DEPLOYMENTS, Deployment};
-use dlock_fixtures::{Peer, Servers, TestServer, with_parameters};
+use dlock_fixtures::{ClusterKind, Peer, Servers, TestServer, with_parameters};
 use rusqlite::{Connection, OpenFlags};
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -23,12 +24,21 @@ pub struct Store {
     row: Option<&'static dlock_fixtures::Store>,
     /// The servers of a Redis that fails over.
     redis: Option<Deployment>,
+    /// The machines of a cluster that runs in a network of its own.
+    sick: Option<ClusterKind>,
 }
 
 /// All stores: the local store, and each store that has a test server.
 pub static STORES: LazyLock<Vec<Store>> = LazyLock::new(|| {
-    let local =
-        Store { name: "local", loses_leases: LosesLeases::Never, members: 0, peer_ports: 0, row: None, redis: None };
+    let local = Store {
+        name: "local",
+        loses_leases: LosesLeases::Never,
+        members: 0,
+        peer_ports: 0,
+        row: None,
+        redis: None,
+        sick: None,
+    };
     let with_servers = dlock_fixtures::STORES.iter().map(|row| Store {
         name: row.name,
         loses_leases: match row.name {
@@ -40,6 +50,7 @@ pub static STORES: LazyLock<Vec<Store>> = LazyLock::new(|| {
         peer_ports: row.peer_ports,
         row: Some(row),
         redis: None,
+        sick: None,
     });
     std::iter::once(local).chain(with_servers).collect()
 });
@@ -53,16 +64,48 @@ static FAILOVERS: LazyLock<[Store; 4]> = LazyLock::new(|| {
         peer_ports: 0,
         row: None,
         redis: Some(deployment),
+        sick: None,
     })
 });
 
+/// The clusters whose members hang, lag, and lose each other while clients still reach them. They run only if they are named, because they
+/// need root.
+static SICK: LazyLock<[Store; 7]> = LazyLock::new(|| {
+    let clusters = [
+        ("redis-sentinel-sick", ClusterKind::Sentinel),
+        ("redis-cluster-sick", ClusterKind::RedisCluster),
+        ("etcd-sick", ClusterKind::Etcd),
+        ("zk-sick", ClusterKind::ZooKeeper),
+        ("consul-sick", ClusterKind::Consul),
+        ("nats-sick", ClusterKind::Nats),
+        ("galera-sick", ClusterKind::Galera),
+    ];
+    clusters.map(|(name, kind)| Store {
+        name,
+        loses_leases: if kind == ClusterKind::Etcd { LosesLeases::WhenResumed } else { LosesLeases::Never },
+        members: kind.size(),
+        peer_ports: 0,
+        row: None,
+        redis: None,
+        sick: Some(kind),
+    })
+});
+
+/// How long a member of a sick Redis or Galera cluster must be silent before the others give it up.
+const FAIL_AFTER: Duration = Duration::from_millis(1_500);
+
 impl Store {
+    /// Whether a run must first [enter a network](dlock_fixtures::Network::enter) of its own.
+    pub(crate) fn needs_network(&self) -> bool {
+        self.sick.is_some()
+    }
+
     /// Finds a store by its name.
     ///
     /// # Errors
     /// Fails if there is no such store. The error message lists the available stores.
     pub fn named(name: &str) -> Result<&'static Self, String> {
-        let all = || STORES.iter().chain(FAILOVERS.iter());
+        let all = || STORES.iter().chain(FAILOVERS.iter()).chain(SICK.iter());
         all().find(|store| store.name == name).ok_or_else(|| {
             let names: Vec<_> = all().map(|store| store.name).collect();
             format!("unknown store {name:?}; choose from {}", names.join(", "))
@@ -74,6 +117,9 @@ impl Store {
         if let Some(deployment) = self.redis {
             return vec![deployment.start()];
         }
+        if let Some(kind) = self.sick {
+            return kind.start(FAIL_AFTER).into_iter().map(|machine| Box::new(machine) as _).collect();
+        }
         match self.row {
             None => vec![Box::new(LockFile { path: lock_file(folder), write_lock: Mutex::default() })],
             Some(row) if row.name == "azure" => vec![Box::new(NeverKilled(row.start().0))],
@@ -83,13 +129,27 @@ impl Store {
 
     /// The URL for servers that listen on these ports on 127.0.0.1.
     pub(crate) fn url(&self, ports: &[u16], folder: &Path) -> String {
-        let url = match (self.redis, self.row) {
-            (Some(deployment), _) => deployment.url(ports[0]),
-            (None, Some(row)) => row.url_at(ports),
-            (None, None) => format!("local:{}", lock_file(folder)),
+        let url = match (self.sick, self.redis, self.row) {
+            (Some(kind), ..) => sick_url(kind, ports),
+            (_, Some(deployment), _) => deployment.url(ports[0]),
+            (.., Some(row)) => row.url_at(ports),
+            (None, None, None) => format!("local:{}", lock_file(folder)),
         };
         with_parameters(&url, "op_timeout=2s")
     }
+}
+
+/// Each URL begins with another machine. Redis promises exclusion only if every replica confirms each grant.
+fn sick_url(kind: ClusterKind, ports: &[u16]) -> String {
+    static URLS: AtomicUsize = AtomicUsize::new(0);
+    let mut rotated = ports.to_vec();
+    rotated.rotate_left(URLS.fetch_add(1, Ordering::Relaxed) % ports.len());
+    let parameters = match kind {
+        ClusterKind::Sentinel => "wait_replicas=2",
+        ClusterKind::RedisCluster => "wait_replicas=1",
+        _ => "",
+    };
+    with_parameters(&kind.url_at(&rotated), parameters)
 }
 
 fn lock_file(folder: &Path) -> String {
