@@ -250,7 +250,7 @@ impl Connection {
             let others =
                 members.from(present.member).skip(1).map(|member| members.healthy_client(member, &credentials));
             let others: Vec<_> = others.collect();
-            let is_healthy = async { !members.probe(present).await.is_err_and(|error| error.is_retryable()) };
+            let is_healthy = Box::pin(async { !members.probe(present).await.is_err_and(|error| error.is_retryable()) });
             let Some(other) = healthier_host(&self.clock, is_healthy, others).await else { return Ok(()) };
             Ok(other)
         } else {

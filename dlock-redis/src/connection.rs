@@ -58,12 +58,16 @@ impl Servers {
         }
     }
 
-    /// Returns when the primaries have confirmed all recent releases, or when these leases have expired (rule D8).
+    /// Returns when the primaries have confirmed all recent releases, when these leases have expired, or at the next
+    /// failover (rule D8).
     async fn repeat_releases(&self, context: &Context) {
         let failovers = context.releases.failovers();
         let mut left = context.releases.recent(context.clock.now());
         let mut pauses = backoff();
-        while !left.is_empty() && !context.is_closed.load(Ordering::Relaxed) {
+        while !left.is_empty()
+            && context.releases.failovers() == failovers
+            && !context.is_closed.load(Ordering::Relaxed)
+        {
             let repeat = async |one: Released| {
                 let operation = Operation::Remove { ignore_for: Duration::ZERO };
                 let call = Arc::new(Call { key: one.key.clone(), id: one.id.clone(), operation });
@@ -130,7 +134,7 @@ impl Connection {
         if let Some(sentinels) = self.sentinels() {
             sentinels.settle(answer_by - context.op_timeout / 4).await;
         }
-        if context.releases.is_due() {
+        while context.releases.is_due() && context.clock.now() < answer_by {
             context.clock.timeout_at(answer_by, Box::pin(self.servers.repeat_releases(context))).await;
         }
     }
