@@ -1,6 +1,6 @@
 //! Gets tokens with `azure_identity`, from the sources of Azure's `DefaultAzureCredential` and in its order.
 
-use super::transport::{Failure, client_options};
+use super::transport::{Failure, Service, client_options};
 use crate::{text_of, variable};
 use azure_core::credentials::TokenCredential;
 use azure_identity::{
@@ -86,14 +86,17 @@ impl Identity {
                 Err(error) => error,
             };
             let failure = dlock_http::causes(&error).find_map(|cause| cause.downcast_ref::<Failure>());
+            let service = failure.map(|failure| failure.service);
+            self.has_service.fetch_or(service == Some(Service::Present), Ordering::Relaxed);
+            let must_wait = service.is_some() && self.has_service.load(Ordering::Relaxed);
             // Outside Azure, nothing answers at the metadata address.
-            self.has_service.fetch_or(failure.is_some_and(|failure| !failure.is_absent), Ordering::Relaxed);
-            is_temporary |= failure.is_some() && (self.has_service.load(Ordering::Relaxed) || self.sources.len() == 1);
+            is_temporary |=
+                must_wait || service.is_some_and(|service| service != Service::Absent || self.sources.len() == 1);
             let text = failure.map_or_else(|| text_of(&error), ToString::to_string);
             details
                 .push(text.lines().filter(|line| !line.starts_with("To troubleshoot")).collect::<Vec<_>>().join(" "));
             // The next source would give another identity.
-            if is_temporary {
+            if must_wait {
                 break;
             }
         }

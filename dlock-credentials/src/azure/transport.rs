@@ -21,9 +21,18 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// A failure that may pass.
 #[derive(Debug)]
 pub(super) struct Failure {
-    /// Whether Azure's metadata service is not there: nothing answers at its address, or another cloud's service does.
-    pub(super) is_absent: bool,
+    pub(super) service: Service,
     text: String,
+}
+
+/// What a failure says about the identity service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Service {
+    /// Nothing answers at the metadata address.
+    Absent,
+    /// The path is unknown there. Azure's service may be starting, or the service is another cloud's.
+    Unknown,
+    Present,
 }
 
 #[derive(Debug)]
@@ -79,21 +88,22 @@ impl Client {
 impl azure_core::http::HttpClient for Client {
     async fn execute_request(&self, request: &Request) -> azure_core::Result<AsyncRawResponse> {
         // The library does not retry errors of this kind. The cache does, and within the caller's time limit.
-        let temporary = |is_absent, text| azure_core::Error::new(ErrorKind::Other, Failure { is_absent, text });
+        let temporary = |service, text| azure_core::Error::new(ErrorKind::Other, Failure { service, text });
         let is_metadata_service = request.url().as_str().starts_with(METADATA_SERVICE);
         let reply = self.send(request).await.map_err(|error| match error.is_retryable() {
-            true => temporary(is_metadata_service && error.effect() == Effect::NotApplied, error.chain()),
+            true if is_metadata_service && error.effect() == Effect::NotApplied => {
+                temporary(Service::Absent, error.chain())
+            }
+            true => temporary(Service::Present, error.chain()),
             false => azure_core::Error::new(ErrorKind::Other, error),
         })?;
         let status = reply.status.as_u16();
         // The service of a managed identity answers with 404 or 410 while it starts.
         let is_managed = request.headers().iter().any(|(name, _)| name.as_str() == "metadata");
         if matches!(status, 408 | 429 | 500..) || (is_managed && matches!(status, 404 | 410)) {
-            let is_foreign = status == 404 && !reply.header("server").is_some_and(|server| server.starts_with("IMDS"));
-            return Err(temporary(
-                is_metadata_service && is_foreign,
-                format!("the identity service answered with status {status}"),
-            ));
+            let is_azure = status != 404 || reply.header("server").is_some_and(|server| server.starts_with("IMDS"));
+            let service = if is_azure { Service::Present } else { Service::Unknown };
+            return Err(temporary(service, format!("the identity service answered with status {status}")));
         }
         Ok(AsyncRawResponse::from_bytes(status.into(), Headers::new(), with_usual_types(reply.body)))
     }
