@@ -88,7 +88,8 @@ const CONNECTED_CHECK: Duration = Duration::from_millis(10);
 const PATIENCE_SHARE: u32 = 5;
 
 impl Connection {
-    /// Connects to the server `first`, or else to any of the URL. After each reconnection, all waiters are woken, because notifications may have been lost.
+    /// Connects to the server `first`, or else to any of the URL. After each reconnection, all waiters are woken, because notifications may
+    /// have been lost.
     pub(crate) async fn open(
         settings: &Settings,
         options: ConnectOptions,

@@ -245,8 +245,8 @@ impl<DB: SqlDatabase> Connections<DB> {
         self.runtime.spawn(async move { tokio::time::timeout(PING, returned).await });
     }
 
-    /// Closes all idle connections after the client finds that the server is read-only or cut off. The next statement then resolves the host
-    /// name again.
+    /// Closes all idle connections after the client finds that the server is read-only or cut off. The next statement then resolves
+    /// the host name again.
     fn leave_server(&self) {
         let kept = std::mem::take(&mut *locked(&self.kept)).into_iter().map(|borrowed| borrowed.connection);
         for idle in kept.chain(std::iter::from_fn(|| self.pool.try_acquire())) {
