@@ -1,14 +1,10 @@
 //! [`AnyRecordStore`]: a type-erased record store.
 
-use crate::Proxy;
 use async_trait::async_trait;
-use dlock_core::record::{
-    Change, ClockReading, HandOver, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
-};
-use dlock_core::{Capabilities, Clock, Error, ErrorKind, HolderId, LockKey, Moment, Result};
-use futures_util::future::BoxFuture;
+use dlock_core::record::{Change, ClockReading, HandOver, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
+use dlock_core::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result};
 use futures_util::stream::BoxStream;
-use futures_util::{FutureExt, StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt};
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
@@ -73,7 +69,13 @@ impl AnyVersion {
         let change = |(range, new): (std::ops::Range<usize>, &str)| {
             Self::new(format!("{}{new}{}", &text[..range.start], &text[range.end..]))
         };
-        changes.into_iter().chain(replacements).map(change).collect()
+        // In hex digits, both cases mean the same number.
+        let has_words =
+            text.contains(|letter: char| letter.is_alphabetic() && !letter.is_ascii_hexdigit() && letter != 'x');
+        let cases = [text.to_lowercase(), text.to_uppercase()];
+        let has_both_cases = has_words && !text.starts_with("W/") && !cases.contains(text);
+        let cases = cases.into_iter().filter(|_| has_both_cases).map(Self::new);
+        changes.into_iter().chain(replacements).map(change).chain(cases).collect()
     }
 
     fn get<V: 'static>(&self) -> &V {
@@ -120,6 +122,7 @@ fn typed<V: Clone + 'static>(change: &Change<AnyVersion>) -> Change<V> {
 }
 
 #[async_trait]
+#[deny(clippy::missing_trait_methods)]
 impl<S: RecordStore> RecordStore for Erased<S> {
     type Version = AnyVersion;
 
@@ -191,6 +194,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.max_bulk_size()
     }
 
+    async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<AnyVersion>>>> {
+        Ok(self.0.read_many(keys, answer_by).await?.into_iter().map(|found| found.map(erase)).collect())
+    }
+
     async fn swap_many(&self, changes: &[Change<AnyVersion>]) -> Result<Vec<SwapOutcome<AnyVersion>>> {
         let changes: Vec<_> = changes.iter().map(typed).collect();
         Ok(self.0.swap_many(&changes).await?.into_iter().map(erase_outcome).collect())
@@ -214,139 +221,16 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.scan_used(prefix).map_ok(|(key, found)| (key, erase(found))).boxed()
     }
 
+    async fn diagnose(&self) -> Result<Diagnosis> {
+        self.0.diagnose().await
+    }
+
     async fn close(&self) -> Result<()> {
         self.0.close().await
     }
-}
 
-/// Connects a backend to a record store through an in-process proxy.
-pub(crate) async fn connect_through_proxy(
-    store: AnyRecordStore,
-    proxy: &Proxy,
-    op_timeout: Duration,
-) -> Result<RecordBackend<impl RecordStore>> {
-    proxy.carry(b"connect", op_timeout, || async { Ok(()) }.boxed()).await?;
-    Ok(RecordBackend::with_store(BehindProxy { store, proxy: proxy.clone(), op_timeout }))
-}
-
-/// A record store behind an in-process proxy, which treats each call as one request.
-#[derive(Debug)]
-struct BehindProxy {
-    store: AnyRecordStore,
-    proxy: Proxy,
-    op_timeout: Duration,
-}
-
-/// Waiters poll, because notifications would bypass the proxy and its faults.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// How long a call may keep running in the store after the client has given up.
-const SERVER_LIMIT: Duration = Duration::from_secs(10);
-
-/// Runs a call to completion even if the client disconnects, as a real server would.
-fn on_server<T: Send + 'static>(
-    call: impl Future<Output = Result<T>> + Send + 'static,
-) -> BoxFuture<'static, Result<T>> {
-    let ended = |error| Error::new(ErrorKind::Unexpected, "the store panicked").with_source(error);
-    async move { tokio::spawn(call).await.map_err(ended)? }.boxed()
-}
-
-fn server_limit(store: &AnyRecordStore) -> Moment {
-    store.clock().now() + SERVER_LIMIT
-}
-
-#[async_trait]
-impl RecordStore for BehindProxy {
-    type Version = AnyVersion;
-
-    fn name(&self) -> &'static str {
-        self.store.name()
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.store.capabilities()
-    }
-
-    fn clock(&self) -> Clock {
-        self.store.clock()
-    }
-
-    fn read_clock(&self) -> Option<ClockReading> {
-        self.store.read_clock()
-    }
-
-    fn clock_margin(&self) -> Duration {
-        self.store.clock_margin()
-    }
-
-    fn max_queue(&self) -> usize {
-        self.store.max_queue()
-    }
-
-    fn read_times_may_lag(&self) -> bool {
-        self.store.read_times_may_lag()
-    }
-
-    fn origin(&self) -> Option<String> {
-        self.store.origin()
-    }
-
-    fn expect_turn(&self, key: &LockKey, waiter: &HolderId, record: &Record) -> Option<Duration> {
-        self.store.expect_turn(key, waiter, record)
-    }
-
-    fn notifier(&self) -> WaiterNotifier {
-        self.store.notifier()
-    }
-
-    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<AnyVersion>> {
-        let call = || {
-            let store = self.store.clone();
-            let key = key.clone();
-            on_server(async move { store.read(&key, server_limit(&store)).await })
-        };
-        let limit = answer_by.since(self.clock().now()).min(self.op_timeout);
-        self.proxy.carry(key.as_str().as_bytes(), limit, call).await
-    }
-
-    async fn swap(&self, change: &Change<AnyVersion>) -> Result<SwapOutcome<AnyVersion>> {
-        let call = || {
-            let store = self.store.clone();
-            let change = change.clone();
-            on_server(async move { store.swap(&Change { answer_by: server_limit(&store), ..change }).await })
-        };
-        let limit = change.answer_by.since(self.clock().now());
-        self.proxy.carry(change.key.as_str().as_bytes(), limit, call).await
-    }
-
-    async fn wait_for_change(
-        &self,
-        _key: &LockKey,
-        _waiter: &HolderId,
-        _since: Option<&AnyVersion>,
-        at_most: Duration,
-    ) -> Result<()> {
-        self.clock().sleep(at_most.min(POLL_INTERVAL)).await;
-        Ok(())
-    }
-
-    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<AnyVersion>)>> {
-        let store = self.store.clone();
-        let proxy = self.proxy.clone();
-        let op_timeout = self.op_timeout;
-        let prefix = prefix.to_owned();
-        let all = async move {
-            let call = || {
-                let all = store.scan(&prefix).collect::<Vec<_>>();
-                async move { Ok(all.await) }.boxed()
-            };
-            let all = proxy.carry(prefix.as_bytes(), op_timeout, call).await;
-            futures_util::stream::iter(all.unwrap_or_else(|error| vec![Err(error)]))
-        };
-        futures_util::stream::once(all).flatten().boxed()
-    }
-
-    async fn close(&self) -> Result<()> {
-        self.store.close().await
+    #[cfg(unix)]
+    fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
+        self.0.liveness_fd()
     }
 }

@@ -2,9 +2,13 @@
 
 use crate::Fault;
 use crate::context::CaseContext;
+use crate::unchecked::Gap;
 use dlock_core::{Capabilities, Lifetime, Wake};
 use futures_util::future::LocalBoxFuture;
 use std::time::Duration;
+
+/// Stores whose clocks have a resolution of seconds stay below this limit.
+const QUICK_EXPIRY: Duration = Duration::from_secs(12);
 
 /// A test of one requirement. It panics if the backend does not meet the requirement.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +55,7 @@ pub(crate) enum Requirement {
     LeasesSurviveRestart,
     TokensSurviveRestart,
     TokensSurviveLoss,
-    /// A lease with the shortest TTL expires within four seconds. Cases that wait for an expiry would take too long on other stores.
+    /// The case waits for several expiries. Quick mode skips it if the store's shortest lease lasts longer than [`QUICK_EXPIRY`].
     QuickExpiry,
     /// The suite can make a client crash.
     Crash,
@@ -60,7 +64,7 @@ pub(crate) enum Requirement {
 }
 
 impl Requirement {
-    fn missing(self, capabilities: &Capabilities, faults: &[Fault]) -> Option<String> {
+    fn missing(self, capabilities: &Capabilities, faults: &[Fault]) -> Option<(Gap, String)> {
         let has_session = capabilities.lifetime == Lifetime::Session;
         let survives = capabilities.token_survives;
         let (is_met, reason) = match self {
@@ -80,25 +84,34 @@ impl Requirement {
             }
             Requirement::TokensSurviveRestart => (survives.restart, "tokens do not survive a restart"),
             Requirement::TokensSurviveLoss => (survives.data_loss, "tokens do not survive the loss of all data"),
-            Requirement::QuickExpiry => {
-                (capabilities.expires_within(capabilities.ttl.min) <= Duration::from_secs(4), "leases expire slowly")
-            }
-            Requirement::Crash => {
-                (!has_session || Fault::Death.is_offered_by(faults), "the harness can't crash a session")
-            }
+            Requirement::QuickExpiry => return None,
+            Requirement::Crash if has_session => return Requirement::Can(Fault::Death).missing(capabilities, faults),
+            Requirement::Crash => return None,
             Requirement::Can(fault) => {
                 return (!fault.is_offered_by(faults))
-                    .then(|| format!("the harness does not support Fault::{fault:?}"));
+                    .then(|| (Gap::NotChecked, format!("add Fault::{fault:?} to the harness")));
             }
         };
-        (!is_met).then(|| reason.to_owned())
+        (!is_met).then(|| (Gap::NotApplicable, reason.to_owned()))
     }
 }
 
 impl Case {
     /// Returns why the case can't run, or `None` if it can.
-    pub(crate) fn missing(&self, capabilities: &Capabilities, faults: &[Fault]) -> Option<String> {
-        self.requirements.iter().find_map(|requirement| requirement.missing(capabilities, faults))
+    pub(crate) fn missing(&self, capabilities: &Capabilities, faults: &[Fault]) -> Option<(Gap, String)> {
+        // A case that does not apply needs no fault.
+        let missing = self.requirements.iter().filter_map(|requirement| requirement.missing(capabilities, faults));
+        missing.min_by_key(|(gap, _)| *gap)
+    }
+
+    /// Whether the case takes minutes on a store with these capabilities.
+    pub(crate) fn waits_long(&self, capabilities: &Capabilities) -> bool {
+        self.requirements.contains(&Requirement::QuickExpiry)
+            && capabilities.expires_within(capabilities.ttl.min) > QUICK_EXPIRY
+    }
+
+    pub(crate) fn group(&self) -> &'static str {
+        self.name.split("::").next().unwrap_or_default()
     }
 
     pub(crate) fn runs_alone(&self) -> bool {
@@ -121,11 +134,26 @@ impl Case {
 
     /// Returns the requirement that this case tests, and the usual cause of a failure.
     pub fn explanation(&self) -> (&'static str, &'static str) {
-        let row = include_str!("cases.md").lines().find_map(|line| {
-            let mut cells = line.strip_prefix("| `")?.strip_suffix(" |")?.splitn(3, " | ");
-            (cells.next()?.strip_suffix('`')? == self.name).then_some((cells.next()?, cells.next()?))
-        });
-        row.unwrap_or_default()
+        self.row().map_or(("", ""), |[_, requirement, cause]| (requirement, cause))
+    }
+
+    /// Returns the calls that this case tests.
+    pub(crate) fn calls(&self) -> &'static str {
+        self.row().map_or("", |[calls, ..]| calls)
+    }
+
+    /// Returns the cells of the case in `cases.md`. A table without a column for the calls names them in a line above it.
+    fn row(&self) -> Option<[&'static str; 3]> {
+        let mut of_table = "";
+        include_str!("cases.md").lines().find_map(|line| {
+            of_table = line.strip_prefix("Calls under test: ").map_or(of_table, |calls| calls.trim_end_matches('.'));
+            let cells = line.strip_prefix("| `")?.strip_prefix(self.name)?.strip_prefix("` | ")?.strip_suffix(" |")?;
+            match cells.split(" | ").collect::<Vec<_>>()[..] {
+                [calls, requirement, cause] => Some([calls, requirement, cause]),
+                [requirement, cause] => Some([of_table, requirement, cause]),
+                _ => None,
+            }
+        })
     }
 }
 
@@ -137,6 +165,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::record_store::CASES,
         crate::cases::clock_readings::CASES,
         crate::cases::other_writes::CASES,
+        crate::cases::record_model::CASES,
         crate::cases::similar::CASES,
         crate::cases::atomicity::CASES,
         crate::cases::exclusion::CASES,
@@ -148,18 +177,23 @@ pub fn cases() -> Vec<Case> {
         crate::cases::ranges::CASES,
         crate::cases::waiting::CASES,
         crate::cases::crowds::CASES,
+        crate::cases::spinning::CASES,
         crate::cases::settings::CASES,
         crate::cases::local_queue::CASES,
         crate::cases::cancellation::CASES,
         crate::cases::modes::CASES,
+        crate::cases::permits::CASES,
         crate::cases::inspect::CASES,
         crate::cases::extremes::CASES,
         crate::cases::sequences::CASES,
         crate::cases::parking::CASES,
+        crate::cases::parked_states::CASES,
         crate::cases::pieces::CASES,
+        crate::cases::batches::CASES,
         crate::cases::races::CASES,
         crate::cases::lost_replies::CASES,
         crate::cases::repeats::CASES,
+        crate::cases::answers::CASES,
         crate::cases::late_requests::CASES,
         crate::cases::outages::CASES,
         crate::cases::recovery::CASES,

@@ -1,5 +1,9 @@
 //! [`CaseContext`]: the harness, keys and helper functions of a case.
 
+pub(crate) use crate::delay::{OrFail, eventually, in_time, within};
+
+use crate::delay::failed;
+use crate::proxy::Requests;
 use crate::stopwatch::Stopwatch;
 use crate::{Fault, Harness, Proxy};
 use dlock_core::{
@@ -9,6 +13,7 @@ use dlock_core::{
 use futures_util::TryStreamExt;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::OnceCell;
 use tokio::task::{JoinError, JoinHandle};
 
 /// A delay that users don't notice. The suite adds it to each time limit that the backend declares.
@@ -29,11 +34,23 @@ pub(crate) struct CaseContext {
     pub(crate) harness: Arc<dyn Harness>,
     pub(crate) capabilities: Capabilities,
     prefix: Arc<str>,
+    /// Whether a proxy that does not know the protocol finds the keys in the requests. All cases of a run share the answer.
+    shows_keys: Arc<OnceCell<bool>>,
 }
 
 impl CaseContext {
-    pub(crate) fn new(harness: Arc<dyn Harness>, capabilities: Capabilities, prefix: &str) -> Self {
-        Self { harness, capabilities, prefix: prefix.into() }
+    pub(crate) fn new(
+        harness: Arc<dyn Harness>,
+        capabilities: Capabilities,
+        prefix: &str,
+        shows_keys: Arc<OnceCell<bool>>,
+    ) -> Self {
+        Self { harness, capabilities, prefix: prefix.into(), shows_keys }
+    }
+
+    /// Returns a context whose keys differ from those of a context with another suffix.
+    pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
+        Self { prefix: self.name(suffix).into(), ..self.clone() }
     }
 
     pub(crate) fn prefix(&self) -> &str {
@@ -50,7 +67,7 @@ impl CaseContext {
     }
 
     pub(crate) async fn client(&self) -> Client {
-        answered("Harness::client", || self.harness.client()).await.expect("the harness connects a client")
+        answered("Harness::client", || self.harness.client()).or_fail("Harness::client").await
     }
 
     pub(crate) async fn clients<const N: usize>(&self) -> [Client; N] {
@@ -66,7 +83,24 @@ impl CaseContext {
     }
 
     pub(crate) async fn proxy(&self) -> Proxy {
-        self.harness.proxy().await.expect("the harness starts a proxy")
+        let mut proxy = self.harness.proxy().await.expect("the harness starts a proxy");
+        if proxy.has_unknown_protocol() {
+            proxy.misses_keys = !*self.shows_keys.get_or_init(|| self.finds_keys()).await;
+        }
+        proxy
+    }
+
+    async fn finds_keys(&self) -> bool {
+        let proxy = self.harness.proxy().await.expect("the harness starts a proxy");
+        let with_key = proxy.count(Requests::with(&self.name("seen")));
+        let all = proxy.count(Requests::all());
+        let client = self.client_through(&proxy).await;
+        release(&acquire_now(&client, &self.request("seen")).await).await;
+        assert!(
+            all.seen() > 0,
+            "no request came through the proxy; let Harness::proxied_client connect to Proxy::address"
+        );
+        with_key.seen() > 0
     }
 
     pub(crate) async fn client_through(&self, proxy: &Proxy) -> Client {
@@ -74,9 +108,7 @@ impl CaseContext {
     }
 
     pub(crate) async fn client_with_timeout(&self, proxy: &Proxy, op_timeout: Duration) -> Client {
-        with_retries(|| self.harness.proxied_client(proxy, op_timeout))
-            .await
-            .expect("a client connects through the proxy")
+        with_retries(|| self.harness.proxied_client(proxy, op_timeout)).or_fail("Harness::proxied_client").await
     }
 
     /// A [`Locks`] client behind the proxy. Its locks don't expire during a test case.
@@ -141,7 +173,10 @@ impl CaseContext {
             return sleep(self.hand_over_limit()).await;
         }
         let what = format!("inspect shows {count} waiting acquisitions");
-        eventually(PATIENCE, &what, async || waiters(client, &self.key(key)).await.len() == count).await;
+        eventually(PATIENCE + self.expiry_limit(self.short_ttl()), &what, async || {
+            waiters(client, &self.key(key)).await.len() == count
+        })
+        .await;
     }
 }
 
@@ -174,33 +209,35 @@ pub(crate) async fn answered<T, F: Future<Output = Result<T>>>(name: &str, call:
 
 /// Acquires a lock, and panics if it is not free.
 pub(crate) async fn acquire_now(client: &Client, request: &Request) -> Arc<dyn Lease> {
-    match answered("try_acquire", || client.try_acquire(request)).await {
-        Ok(Attempt::Acquired(lease)) => lease,
-        Ok(Attempt::Held(info)) => {
-            panic!("{:?} is free, but try_acquire answered that it is held: {info:?}", request.key().as_str())
-        }
-        Err(error) => panic!("{:?} is free, but try_acquire failed: {}", request.key().as_str(), error.chain()),
+    let key = request.key().as_str();
+    match answered("try_acquire", || client.try_acquire(request))
+        .or_fail(format!("try_acquire of the free lock {key:?}"))
+        .await
+    {
+        Attempt::Acquired(lease) => lease,
+        Attempt::Held(info) => panic!("{key:?} is free, but try_acquire answered that it is held: {info:?}"),
     }
 }
 
 /// Checks that a lock is held, and returns its [`LockInfo`].
 pub(crate) async fn expect_held(client: &Client, request: &Request) -> LockInfo {
-    match answered("try_acquire", || client.try_acquire(request)).await {
-        Ok(Attempt::Held(info)) => info,
-        Ok(Attempt::Acquired(_)) => panic!("{:?} is held, but it was granted a second time", request.key().as_str()),
-        Err(error) => panic!("{:?} is held, but try_acquire failed: {}", request.key().as_str(), error.chain()),
+    let key = request.key().as_str();
+    match answered("try_acquire", || client.try_acquire(request))
+        .or_fail(format!("try_acquire of the held lock {key:?}"))
+        .await
+    {
+        Attempt::Held(info) => info,
+        Attempt::Acquired(_) => panic!("{key:?} is held, but try_acquire granted it a second time"),
     }
 }
 
 pub(crate) async fn inspect(client: &Client, key: &LockKey) -> LockInfo {
-    let seen = answered("inspect", || client.inspect(key)).await;
-    seen.unwrap_or_else(|error| panic!("inspect of {key} failed: {}", error.chain()))
+    answered("inspect", || client.inspect(key)).or_fail(format!("inspect of {key}")).await
 }
 
 /// Lists the locks whose keys begin with `prefix`.
 pub(crate) async fn list(client: &Client, prefix: &str) -> Vec<LockInfo> {
-    let listed = answered("list", || client.list(prefix).try_collect()).await;
-    listed.unwrap_or_else(|error| panic!("list of {prefix:?} failed: {}", error.chain()))
+    answered("list", || client.list(prefix).try_collect()).or_fail(format!("list of {prefix:?}")).await
 }
 
 pub(crate) async fn waiters(client: &Client, key: &LockKey) -> Vec<HolderId> {
@@ -233,7 +270,11 @@ pub(crate) async fn is_unused(client: &Client, key: &LockKey) -> bool {
 
 /// An `acquire` call that waits in the background.
 #[derive(Debug)]
-pub(crate) struct Waiting(JoinHandle<Granted>);
+pub(crate) struct Waiting {
+    call: JoinHandle<Granted>,
+    /// Longer than [`PATIENCE`] if the store's shortest lease lasts long.
+    patience: Duration,
+}
 
 /// A granted lease and the time at which the waiter received it.
 #[derive(Debug)]
@@ -246,20 +287,19 @@ pub(crate) struct Granted {
 pub(crate) fn wait_for(client: &Client, request: &Request) -> Waiting {
     let client = client.clone();
     let request = request.clone();
-    Waiting(tokio::spawn(async move {
-        match with_retries(|| client.acquire(&request)).await {
-            Ok(Attempt::Acquired(lease)) => Granted { lease, at: now() },
-            Ok(Attempt::Held(info)) => panic!("acquire stopped waiting, although nobody cancelled the wait: {info:?}"),
-            Err(error) => panic!("acquire failed while it waited: {}", error.chain()),
+    Waiting::start(client.capabilities(), async move {
+        match with_retries(|| client.acquire(&request)).or_fail("a waiting acquire").await {
+            Attempt::Acquired(lease) => Granted { lease, at: now() },
+            Attempt::Held(info) => panic!("acquire stopped waiting, although nobody cancelled the wait: {info:?}"),
         }
-    }))
+    })
 }
 
 /// Waits for a lock in the background, and retries failed calls the way dlock-core does.
 pub(crate) fn wait_through_faults(client: &Client, request: &Request) -> Waiting {
     let client = client.clone();
     let request = request.clone();
-    Waiting(tokio::spawn(async move {
+    Waiting::start(client.capabilities(), async move {
         loop {
             match client.acquire(&request).await {
                 Ok(Attempt::Acquired(lease)) => return Granted { lease, at: now() },
@@ -267,24 +307,29 @@ pub(crate) fn wait_through_faults(client: &Client, request: &Request) -> Waiting
                     panic!("acquire stopped waiting, although its cancel has not fired: {info:?}")
                 }
                 Err(error) if error.is_retryable() => sleep(Duration::from_millis(20)).await,
-                Err(error) => panic!("acquire failed while it waited: {}", error.chain()),
+                Err(error) => failed("a waiting acquire", &error, now()),
             }
         }
-    }))
+    })
 }
 
 impl Waiting {
-    /// Returns the granted lease, or fails the test case after [`PATIENCE`].
+    fn start(capabilities: Capabilities, call: impl Future<Output = Granted> + Send + 'static) -> Self {
+        Self { call: tokio::spawn(call), patience: PATIENCE.max(4 * capabilities.expires_within(capabilities.ttl.min)) }
+    }
+
+    /// Returns the granted lease, or fails the test case if it takes very long.
     pub(crate) async fn granted(self, what: &str) -> Granted {
-        self.granted_within(PATIENCE, what).await
+        let limit = self.patience;
+        self.granted_within(limit, what).await
     }
 
     pub(crate) async fn granted_within(self, limit: Duration, what: &str) -> Granted {
-        joined(within(limit, what, self.0).await)
+        joined(within(limit, what, self.call).await)
     }
 
     pub(crate) fn is_finished(&self) -> bool {
-        self.0.is_finished()
+        self.call.is_finished()
     }
 
     /// Waits until the store has confirmed the request's queue entry, or the call has returned.
@@ -301,8 +346,8 @@ impl Waiting {
 
     /// Stops polling the `acquire` call, as if its task had died.
     pub(crate) async fn abort(self) {
-        self.0.abort();
-        let _ = self.0.await;
+        self.call.abort();
+        let _ = self.call.await;
     }
 }
 
@@ -315,34 +360,8 @@ pub(crate) fn joined<T>(output: std::result::Result<T, JoinError>) -> T {
     }
 }
 
-/// Returns the output of a future, or fails the test case after `limit`. `what` names the future in the failure message.
-pub(crate) async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(limit, future).await {
-        Ok(output) => output,
-        Err(_) => panic!("did not happen within {limit:?}: {what}"),
-    }
-}
-
-/// Like [`within`], but time spent waiting for a CPU does not count towards the limit.
-pub(crate) async fn in_time<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
-    let stopwatch = Stopwatch::start();
-    let output = within(limit + PATIENCE / 3, what, future).await;
-    stopwatch.check_now(limit, what);
-    output
-}
-
-/// Calls `done` until it returns `true`. Fails the test case if this takes longer than `limit`.
-pub(crate) async fn eventually(limit: Duration, what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let end = now() + limit;
-    while !done().await {
-        assert!(now() < end, "did not happen within {limit:?}: {what}");
-        sleep(Duration::from_millis(2)).await;
-    }
-}
-
 pub(crate) async fn release(lease: &Arc<dyn Lease>) -> Release {
-    let released = answered("release", || lease.release(now() + PATIENCE / 2)).await;
-    released.unwrap_or_else(|error| panic!("release failed: {}", error.chain()))
+    answered("release", || lease.release(now() + PATIENCE / 2)).or_fail("release").await
 }
 
 pub(crate) async fn renew(lease: &Arc<dyn Lease>) -> Result<()> {

@@ -1,7 +1,8 @@
 //! [`Execution`]: runs cases, each with its own runtime and a time limit.
 
-use crate::context::{CaseContext, HANGS, answered};
-use crate::unchecked::Unchecked;
+use crate::context::{CaseContext, HANGS, answered, now};
+use crate::delay::{DELAY, mark};
+use crate::unchecked::{Gap, Notes, Stopped};
 use crate::{Case, CaseResult, Harness, Outcome};
 use dlock_core::Capabilities;
 use futures_util::StreamExt;
@@ -9,6 +10,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, mpsc};
 use std::time::{Duration, Instant};
+use tokio::sync::OnceCell;
 
 /// The number of cases that run at the same time. They spend most of their time waiting.
 pub(crate) const AT_ONCE: usize = 8;
@@ -28,6 +30,7 @@ pub(crate) struct Execution {
     prefix: String,
     started: AtomicU32,
     hangs: AtomicUsize,
+    shows_keys: Arc<OnceCell<bool>>,
 }
 
 /// The time limit of a case. `DLOCK_CONFORMANCE_LIMIT` sets another one, in seconds.
@@ -39,13 +42,13 @@ pub(crate) fn limit() -> Duration {
 impl Execution {
     pub(crate) fn new(harness: Arc<dyn Harness>) -> Self {
         let prefix = format!("{}t{:09x}", harness.key_prefix(), rand::random::<u64>() >> 28);
-        Self { harness, prefix, started: AtomicU32::new(0), hangs: AtomicUsize::new(0) }
+        Self { harness, prefix, started: AtomicU32::new(0), hangs: AtomicUsize::new(0), shows_keys: Arc::default() }
     }
 
     /// Connects a client, and returns its capabilities.
     pub(crate) fn capabilities(&self) -> Result<Capabilities, String> {
         let harness = self.harness.clone();
-        on_own_thread(limit(), Unchecked::default(), async move || connect(&harness).await.capabilities())
+        on_own_thread(limit(), Notes::default(), async move || connect(&harness).await.capabilities())
     }
 
     /// Runs a case as soon as no other case needs the whole store.
@@ -66,26 +69,36 @@ impl Execution {
         let case = *case;
         let harness = self.harness.clone();
         let prefix = format!("{}{:03x}", self.prefix, self.started.fetch_add(1, Ordering::Relaxed));
-        let unchecked = Unchecked::default();
+        let notes = Notes::default();
+        let shows_keys = self.shows_keys.clone();
         let limit = if case.is_slow() || case.runs_alone() { 2 * limit() } else { limit() };
-        let ended = on_own_thread(limit, unchecked.clone(), async move || {
+        let ended = on_own_thread(limit, notes.clone(), async move || {
             let capabilities = connect(&harness).await.capabilities();
             let missing = case.missing(&capabilities, harness.faults());
             if missing.is_none() {
-                (case.run)(CaseContext::new(harness, capabilities, &prefix)).await;
+                (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys)).await;
             }
             missing
         });
+        let ignored = |gap: Option<(Gap, String)>| {
+            gap.map_or(Outcome::Passed, |(gap, why)| Outcome::Ignored(format!("{}{why}", gap.prefix())))
+        };
+        let calls = notes.failed_call().unwrap_or(case.calls());
         match ended {
-            Ok(missing) => missing.or_else(|| unchecked.reason()).map_or(Outcome::Passed, Outcome::Ignored),
+            Ok(missing) => ignored(missing.or_else(|| notes.gap())),
+            Err(why) if why == STOPPED => ignored(notes.gap()),
             Err(why) if why.starts_with(HANGS) => {
                 self.hangs.fetch_add(1, Ordering::Relaxed);
-                Outcome::Failed(format!("{why}\nevery call must end within its request's `op_timeout`"))
+                Outcome::Failed(format!(
+                    "{why}\ncall under test: {calls}\nevery call must end within its request's `op_timeout`"
+                ))
             }
-            Err(why) if why.starts_with(NO_CLIENT) => Outcome::Failed(why),
+            Err(why) if why.trim_start_matches(DELAY).starts_with(NO_CLIENT) => Outcome::Failed(why),
             Err(why) => {
                 let (owed, cause) = case.explanation();
-                Outcome::Failed(format!("{why}\nwhat the backend must do: {owed}\nusual cause: {cause}"))
+                Outcome::Failed(format!(
+                    "{why}\ncall under test: {calls}\nwhat the backend must do: {owed}\nusual cause: {cause}"
+                ))
             }
         }
     }
@@ -95,7 +108,7 @@ impl Execution {
         let harness = self.harness.clone();
         let prefix = self.prefix.clone();
         // The cases have already reported a store that fails. The entries then expire.
-        let _ = on_own_thread(limit() / 4, Unchecked::default(), async move || {
+        let _ = on_own_thread(limit() / 4, Notes::default(), async move || {
             let client = connect(&harness).await;
             let locks: Vec<_> = client.list(&prefix).collect().await;
             for lock in locks.into_iter().flatten() {
@@ -111,10 +124,13 @@ impl Execution {
 }
 
 const NO_CLIENT: &str = "the harness can't connect a client";
+/// Stands for the message of a case that has ended itself with [`stop`](crate::unchecked::stop).
+const STOPPED: &str = "the case was stopped";
 
 async fn connect(harness: &Arc<dyn Harness>) -> crate::context::Client {
+    let began = now();
     let client = answered("Harness::client", || harness.client()).await;
-    client.unwrap_or_else(|error| panic!("{NO_CLIENT}: {}", error.chain()))
+    client.unwrap_or_else(|error| panic!("{}{NO_CLIENT}: {}", mark(&error, began), error.chain()))
 }
 
 /// Runs `work` on a new thread and runtime. Returns its panic message, or a message that it hangs.
@@ -122,7 +138,7 @@ async fn connect(harness: &Arc<dyn Harness>) -> crate::context::Client {
 /// A backend may block its thread for ever, so the calling thread keeps the time. The future of a case is not `Send`.
 fn on_own_thread<T: Send + 'static>(
     limit: Duration,
-    unchecked: Unchecked,
+    notes: Notes,
     work: impl AsyncFnOnce() -> T + Send + 'static,
 ) -> Result<T, String> {
     /// How long the tasks of a case may take to end.
@@ -130,9 +146,9 @@ fn on_own_thread<T: Send + 'static>(
     let hangs = move || format!("{HANGS}: the case did not end within {limit:?}");
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
-        unchecked.enter();
+        notes.enter();
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(2).enable_all().on_thread_start(move || unchecked.enter()).build();
+        let runtime = builder.worker_threads(2).enable_all().on_thread_start(move || notes.enter()).build();
         let ended = runtime.map_err(|error| format!("no runtime: {error}")).and_then(|runtime| {
             let in_time = async { tokio::time::timeout(limit, work()).await.map_err(|_| hangs()) };
             let ended = std::panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(in_time)));
@@ -140,7 +156,7 @@ fn on_own_thread<T: Send + 'static>(
             runtime.shutdown_timeout(SHUTDOWN);
             ended.unwrap_or_else(|panic| {
                 let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
-                Err(text.unwrap_or("it panicked").to_owned())
+                Err(text.unwrap_or(if panic.is::<Stopped>() { STOPPED } else { "it panicked" }).to_owned())
             })
         });
         let _ = sender.send(ended);

@@ -1,7 +1,9 @@
 //! [`Harness`]: connects the suite to a backend.
 
 use crate::Proxy;
-use crate::any_store::{AnyRecordStore, connect_through_proxy};
+use crate::any_store::AnyRecordStore;
+use crate::behind_proxy::connect_through_proxy;
+use crate::unchecked::not_checked;
 use async_trait::async_trait;
 use dlock_core::{Error, ErrorKind, LockBackend, LockKey, Result};
 use std::fmt::Debug;
@@ -39,8 +41,8 @@ pub enum Fault {
     Password,
     /// The harness implements [`Harness::client_by_tls`].
     Tls,
-    /// The harness implements [`Harness::record_store`]. Without [`Fault::Proxy`], the suite uses an in-process proxy for the
-    /// store.
+    /// The harness implements [`Harness::record_store`]. Without [`Fault::Proxy`], the suite injects faults between dlock and the
+    /// store. They never reach a connection, so for a store on a server, such cases can fail but don't pass.
     RecordStore,
     /// The store may carry out a request after the client has given up. [`Fault::Proxy`] implies this feature, so a harness need not
     /// list both.
@@ -168,7 +170,7 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("record_store"))
     }
 
-    /// Starts a new proxy in front of the store's server. Call [`Proxy::tcp`] with the server's protocol and address.
+    /// Starts a new proxy in front of the store's server. Call [`Proxy::any_protocol`] with the server's address.
     ///
     /// # Errors
     /// Fails if no port is free.
@@ -183,7 +185,14 @@ pub trait Harness: Debug + Send + Sync + 'static {
     /// Fails if the client can't connect. If the proxy refuses connections or does not answer, the error must be
     /// [`ErrorKind::Unavailable`].
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
-        Ok(Arc::new(connect_through_proxy(self.record_store().await?, proxy, op_timeout).await?))
+        let store = self.record_store().await?;
+        if proxy.is_tcp() || store.read_clock().is_none() || self.faults().contains(&Fault::LateRequests) {
+            not_checked(
+                "the faults did not reach the store's connection; add Fault::Proxy, return Proxy::any_protocol from Harness::proxy, \
+                 and implement Harness::proxied_client",
+            );
+        }
+        Ok(Arc::new(connect_through_proxy(store, proxy, op_timeout).await?))
     }
 
     /// Connects a client that uses the password `password` to a server that accepts only the password `right`. The suite does not

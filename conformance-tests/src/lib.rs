@@ -20,31 +20,35 @@
 //! }
 //! ```
 //!
-//! If your backend is a [`RecordStore`](dlock_core::record::RecordStore), add `Fault::RecordStore` and implement
-//! [`Harness::record_store`]. The suite then also tests your store directly, and injects faults into its calls.
+//! If your store has a server, add `Fault::Proxy`, return [`Proxy::any_protocol`] from [`Harness::proxy`], and implement
+//! [`Harness::proxied_client`]. The suite then injects faults into your real connections. If your backend is a
+//! [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement [`Harness::record_store`].
 //!
-//! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is skipped if
-//! the backend lacks a feature, or if the harness can't inject a fault. A case also counts as ignored if it could not check its
-//! requirement, for example because the machine was too busy. A failing case reports what another client saw. It also states the
-//! requirement and the usual cause of the failure.
+//! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is ignored if the
+//! backend lacks a feature, or if the case could not check its requirement. The end of the run then says what the harness lacks, and for
+//! which cases the machine was too busy. A failing case reports what another client saw, the call under test, the requirement and the usual
+//! cause. Its message begins with `[delay]` if something only took too long.
 //!
 //! | | |
 //! |---|---|
 //! | `cargo test --test conformance` | all cases |
 //! | `cargo test --test conformance lease::` | one group |
 //! | `DLOCK_CONFORMANCE_QUICK=1` | skips slow cases, so that the suite takes a few seconds on a local store |
-//! | `DLOCK_CONFORMANCE_GROUPS=lease,tokens` | skips the cases of other groups |
+//! | `DLOCK_CONFORMANCE_GROUPS=lease,tokens` | skips all but these groups or cases |
+//! | `DLOCK_CONFORMANCE_SLOW=expiry` | runs the slow cases of these groups in quick mode too |
 //! | `DLOCK_CONFORMANCE_JSON=report.json` | writes a report |
 //! | `DLOCK_CONFORMANCE_LIMIT=600` | gives each case this many seconds instead of 200, and a slow case twice as many |
 //!
 #![doc = include_str!("cases.md")]
 
 mod any_store;
+mod behind_proxy;
 #[cfg(target_os = "linux")]
 mod blocked;
 mod case;
 mod cases;
 mod context;
+mod delay;
 mod execution;
 mod harness;
 pub mod proxy;

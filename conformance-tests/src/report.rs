@@ -1,6 +1,8 @@
 //! [`check`]: runs the suite and returns the results as data.
 
+use crate::delay::DELAY;
 use crate::execution::{AT_ONCE, Execution};
+use crate::unchecked::Gap;
 use crate::{Case, Harness, cases};
 use dlock_core::Cancel;
 use serde::Serialize;
@@ -17,6 +19,18 @@ pub enum Outcome {
     Failed(String),
     /// The case was skipped, or could not check its requirement. The text says why.
     Ignored(String),
+}
+
+impl Outcome {
+    /// Whether the case has failed only because something took too long. It may pass on a machine that is less busy.
+    pub fn is_delay(&self) -> bool {
+        matches!(self, Outcome::Failed(why) if why.starts_with(DELAY))
+    }
+
+    /// Whether the case could not check its requirement, because the machine was too busy.
+    pub fn was_too_busy(&self) -> bool {
+        matches!(self, Outcome::Ignored(why) if Gap::of(why).0 == Gap::TooBusy)
+    }
 }
 
 /// A case and its result.
@@ -79,8 +93,8 @@ impl Report {
     }
 }
 
-/// Runs all cases whose name contains `filter`, and calls `on_end` after each case. Finally, removes the holders and waiters that
-/// the cases have left. This function blocks, so call it outside a runtime.
+/// Runs all cases whose name contains `filter`, and calls `on_end` after each case. A case that the machine was too busy for runs
+/// again alone. Finally, removes the holders and waiters that the cases have left. This function blocks, so call it outside a runtime.
 pub fn check(backend: &str, harness: Arc<dyn Harness>, filter: &str, on_end: impl Fn(&CaseResult) + Sync) -> Report {
     check_until(backend, harness, filter, &Cancel::new(), on_end)
 }
@@ -104,14 +118,22 @@ pub fn check_until(
                     let case = next.lock().unwrap_or_else(PoisonError::into_inner).next();
                     let Some(case) = case.filter(|_| !stop.is_fired()) else { return };
                     let ended = execution.test(case);
-                    on_end(&ended);
+                    if !ended.outcome.was_too_busy() {
+                        on_end(&ended);
+                    }
                     tested.lock().unwrap_or_else(PoisonError::into_inner).push(ended);
                 }
             });
         }
     });
-    execution.clean_up();
     let mut ended = tested.into_inner().unwrap_or_else(PoisonError::into_inner);
+    for tested in ended.iter_mut().filter(|tested| tested.outcome.was_too_busy()) {
+        if let Some(case) = cases.iter().find(|case| case.name == tested.case && !stop.is_fired()) {
+            *tested = execution.test(case);
+        }
+        on_end(tested);
+    }
+    execution.clean_up();
     ended.sort_by_key(|tested| cases.iter().position(|case| case.name == tested.case));
     Report { backend: backend.to_owned(), cases: ended }
 }

@@ -2,8 +2,11 @@
 
 use crate::execution::{AT_ONCE, Execution};
 use crate::report::{Outcome, Report};
-use crate::{Harness, cases, worker};
+use crate::unchecked::Gap;
+use crate::{Case, Harness, cases, worker};
+use dlock_core::Capabilities;
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,8 +24,9 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     let mut arguments = Arguments::from_args();
     arguments.test_threads.get_or_insert(AT_ONCE);
     let tested = Arc::new(Mutex::new(Report { backend: backend.to_owned(), cases: Vec::new() }));
+    let mut skipped = Vec::new();
     let trials = match made {
-        Ok(harness) => trials(harness, &tested).unwrap_or_else(|why| {
+        Ok(harness) => trials(harness, &arguments, &tested, &mut skipped).unwrap_or_else(|why| {
             // No filter may hide this failure.
             arguments = Arguments::default();
             vec![Trial::test("harness::connects", move || Err(Failed::from(why)))]
@@ -41,7 +45,8 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     if !arguments.list {
         let _ = writeln!(
             std::io::stdout(),
-            "{}conformance: {backend} {} passed, {} ignored, {} failed",
+            "{}{}conformance: {backend} {} passed, {} ignored, {} failed",
+            gaps(&report, &skipped),
             report.first_failures(),
             conclusion.num_passed,
             conclusion.num_ignored,
@@ -51,30 +56,93 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     conclusion.exit_code()
 }
 
-/// Returns one test for each case. Each test adds its result to `tested`.
-fn trials(harness: Arc<dyn Harness>, tested: &Arc<Mutex<Report>>) -> Result<Vec<Trial>, String> {
+/// Says what the run has not checked, and what the harness lacks for it.
+fn gaps(report: &Report, skipped: &[(Gap, String)]) -> String {
+    let mut text = String::new();
+    let mut all: Vec<_> = skipped.iter().map(|(gap, why)| (*gap, why.as_str())).collect();
+    for tested in &report.cases {
+        let Outcome::Ignored(why) = &tested.outcome else { continue };
+        let (gap, why) = Gap::of(why);
+        if gap == Gap::TooBusy {
+            text += &format!("too busy: {}: {why}\n", tested.case);
+        }
+        all.push((gap, why));
+    }
+    let mut advice: BTreeMap<&str, usize> = BTreeMap::new();
+    all.iter().filter(|(gap, _)| *gap == Gap::NotChecked).for_each(|(_, why)| *advice.entry(why).or_default() += 1);
+    for (why, count) in advice {
+        text += &format!("not checked ({count}): {why}\n");
+    }
+    let count = |wanted| all.iter().filter(|(gap, _)| *gap == wanted).count();
+    format!(
+        "{text}ignored cases: {} not applicable, {} not run at this level, {} not checked\n",
+        count(Gap::NotApplicable),
+        count(Gap::OtherLevel),
+        count(Gap::NotChecked) + count(Gap::TooBusy)
+    )
+}
+
+/// The cases that the environment variables select.
+struct Level {
+    is_quick: bool,
+    /// Empty for all cases.
+    wanted: Vec<String>,
+    wanted_if_slow: Vec<String>,
+}
+
+impl Level {
+    fn read() -> Result<Self, String> {
+        let names = |variable: &str| {
+            let names = std::env::var(variable).unwrap_or_default();
+            let names: Vec<_> =
+                names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(str::to_owned).collect();
+            match names.iter().find(|name| !cases().iter().any(|case| is_named(case, name))) {
+                Some(unknown) => {
+                    Err(format!("{variable} names {unknown:?}, which is no group and no case; `--list` shows them"))
+                }
+                None => Ok(names),
+            }
+        };
+        Ok(Self {
+            is_quick: is_set("DLOCK_CONFORMANCE_QUICK"),
+            wanted: names("DLOCK_CONFORMANCE_GROUPS")?,
+            wanted_if_slow: names("DLOCK_CONFORMANCE_SLOW")?,
+        })
+    }
+
+    fn leaves_out(&self, case: &Case, capabilities: &Capabilities) -> Option<&'static str> {
+        let is_in = |names: &[String]| names.iter().any(|name| is_named(case, name));
+        if self.is_quick && (case.is_slow() && !is_in(&self.wanted_if_slow) || case.waits_long(capabilities)) {
+            return Some("slow");
+        }
+        (!self.wanted.is_empty() && !is_in(&self.wanted)).then_some("other group")
+    }
+}
+
+fn is_named(case: &Case, name: &str) -> bool {
+    case.group() == name || case.name == name
+}
+
+/// Returns one test for each case. Each test adds its result to `tested`. `skipped` gets the reasons of the tests that will not run.
+fn trials(
+    harness: Arc<dyn Harness>,
+    arguments: &Arguments,
+    tested: &Arc<Mutex<Report>>,
+    skipped: &mut Vec<(Gap, String)>,
+) -> Result<Vec<Trial>, String> {
     let faults = harness.faults();
     let execution = Arc::new(Execution::new(harness));
     let capabilities = execution.capabilities()?;
-    let is_quick = is_set("DLOCK_CONFORMANCE_QUICK");
-    let groups = std::env::var("DLOCK_CONFORMANCE_GROUPS").unwrap_or_default();
-    let is_in_groups =
-        |name: &str| groups.is_empty() || groups.split(',').any(|group| name.split("::").next() == Some(group.trim()));
+    let level = Level::read()?;
     let mut cases = cases();
-    let is_known = |group: &str| cases.iter().any(|case| case.name.split("::").next() == Some(group));
-    if let Some(unknown) = groups.split(',').map(str::trim).find(|group| !group.is_empty() && !is_known(group)) {
-        return Err(format!(
-            "DLOCK_CONFORMANCE_GROUPS names {unknown:?}, which is no group; `--list` shows the groups"
-        ));
-    }
     // The basic cases run first, so that their failures are reported first. The slow cases follow. The cases that must run alone come
     // last. Within that last group, the slow cases run at the end, because they leave a lot of data in the store.
     cases.sort_by_key(|case| {
         (!case.starts_first(), case.runs_alone(), !case.is_basic(), case.is_slow() == case.runs_alone())
     });
     let trials = cases.into_iter().map(|case| {
-        let reason = case.missing(&capabilities, faults).or((is_quick && case.is_slow()).then(|| "slow".to_owned()));
-        let reason = reason.or((!is_in_groups(case.name)).then(|| "other group".to_owned()));
+        let left_out = level.leaves_out(&case, &capabilities).map(|why| (Gap::OtherLevel, why.to_owned()));
+        let reason = case.missing(&capabilities, faults).or(left_out);
         let execution = execution.clone();
         let tested = tested.clone();
         let trial = Trial::ignorable_test(case.name, move || {
@@ -87,7 +155,12 @@ fn trials(harness: Arc<dyn Harness>, tested: &Arc<Mutex<Report>>) -> Result<Vec<
                 Outcome::Failed(why) => Err(Failed::from(why)),
             }
         });
-        trial.with_ignored_flag(reason.is_some()).with_kind(reason.unwrap_or_default())
+        let Some(reason) = reason else { return trial };
+        let trial = trial.with_ignored_flag(true).with_kind(&reason.1);
+        if arguments.is_ignored(&trial) && !arguments.is_filtered_out(&trial) {
+            skipped.push(reason);
+        }
+        trial
     });
     Ok(trials.collect())
 }

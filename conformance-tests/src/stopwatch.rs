@@ -1,6 +1,7 @@
 //! [`Stopwatch`]: checks time limits, and allows for the delays of an overloaded machine.
 
-use crate::unchecked::ignore;
+use crate::delay::DELAY;
+use crate::unchecked::too_busy;
 use dlock_core::{Clock, Moment, locked};
 use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
@@ -76,10 +77,10 @@ impl Stopwatch {
     /// If only a long wait for a CPU can explain the delay, the check proves nothing, and the case counts as ignored.
     pub(crate) fn check(&self, limit: Duration, ended: Moment, what: &str) {
         let took = ended.since(self.start).saturating_sub(self.stalled());
-        assert!(took <= limit, "too late: {what} took {took:.1?}, and at most {limit:.1?} is allowed");
+        assert!(took <= limit, "{DELAY}{what} took {took:.1?}, and at most {limit:.1?} is allowed");
         let took = ended.since(self.start);
         if took > limit + limit / 4 + MOST_FORGIVEN {
-            ignore(format!("the machine is too busy: {what} took {took:.1?}, and at most {limit:.1?} is allowed"));
+            too_busy(format!("{what} took {took:.1?}, and at most {limit:.1?} is allowed"));
         }
     }
 

@@ -1,29 +1,120 @@
-//! [`Unchecked`]: lets a case report that it could not check its requirement.
+//! [`Notes`]: what a running case reports besides its failure, and [`Gap`]: why a case has no result.
 
+use dlock_core::locked;
 use std::cell::RefCell;
-use std::sync::{Arc, OnceLock};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, OnceLock};
+
+/// Why a case is ignored. If a case has several reasons, the last one in this list counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Gap {
+    /// The backend lacks the feature.
+    NotApplicable,
+    /// The environment variables of the run leave the case out.
+    OtherLevel,
+    /// The case did not reach the code that it tests.
+    NotChecked,
+    TooBusy,
+}
+
+impl Gap {
+    /// How the text of [`Outcome::Ignored`](crate::Outcome::Ignored) begins. That closed enum has no other place for the gap.
+    pub(crate) fn prefix(self) -> &'static str {
+        match self {
+            Gap::NotApplicable | Gap::OtherLevel => "",
+            Gap::NotChecked => "not checked: ",
+            Gap::TooBusy => "the machine is too busy: ",
+        }
+    }
+
+    /// Splits the text of an outcome.
+    pub(crate) fn of(text: &str) -> (Self, &str) {
+        let split = |gap: Gap| Some((gap, text.strip_prefix(gap.prefix())?));
+        split(Gap::TooBusy).or(split(Gap::NotChecked)).unwrap_or((Gap::NotApplicable, text))
+    }
+}
 
 thread_local! {
     /// Belongs to the case that this thread works for. Each case has its own runtime and threads.
-    static CURRENT: RefCell<Option<Unchecked>> = const { RefCell::new(None) };
+    static CURRENT: RefCell<Notes> = RefCell::default();
 }
 
-/// The reason why a case could not check its requirement, if there is one.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Unchecked(Arc<OnceLock<String>>);
+pub(crate) struct Notes {
+    gap: Arc<Mutex<Option<(Gap, String)>>>,
+    failed_call: Arc<OnceLock<String>>,
+}
 
-impl Unchecked {
-    /// Makes [`ignore`] on this thread report to this value.
+impl Notes {
+    /// Makes the functions of this module report to this value, if they run on this thread.
     pub(crate) fn enter(&self) {
-        CURRENT.set(Some(self.clone()));
+        CURRENT.set(self.clone());
     }
 
-    pub(crate) fn reason(&self) -> Option<String> {
-        self.0.get().cloned()
+    pub(crate) fn gap(&self) -> Option<(Gap, String)> {
+        locked(&self.gap).clone()
+    }
+
+    /// The call that was under test when the case failed, if the case tests several.
+    pub(crate) fn failed_call(&self) -> Option<&str> {
+        self.failed_call.get().map(String::as_str)
     }
 }
 
-/// Makes the current case count as ignored, unless it fails. The case goes on.
+fn note(gap: Gap, reason: String) {
+    CURRENT.with_borrow(|notes| {
+        let mut known = locked(&notes.gap);
+        if known.as_ref().is_none_or(|(known, _)| *known < gap) {
+            *known = Some((gap, reason));
+        }
+    });
+}
+
+/// Makes the current case count as not applicable, unless it fails. The case goes on.
 pub(crate) fn ignore(reason: impl Into<String>) {
-    CURRENT.with_borrow(|current| current.as_ref().map(|current| current.0.set(reason.into())));
+    note(Gap::NotApplicable, reason.into());
+}
+
+/// Like [`ignore`], for a case that applies but does not reach its code. `advice` says what to add.
+pub(crate) fn not_checked(advice: impl Into<String>) {
+    note(Gap::NotChecked, advice.into());
+}
+
+/// Like [`ignore`], for a check that proves nothing on a machine that is this busy.
+pub(crate) fn too_busy(reason: impl Into<String>) {
+    note(Gap::TooBusy, reason.into());
+}
+
+/// What [`stop`] unwinds with.
+pub(crate) struct Stopped;
+
+/// Like [`not_checked`], but ends the case.
+pub(crate) fn stop(advice: &str) -> ! {
+    not_checked(advice);
+    std::panic::resume_unwind(Box::new(Stopped))
+}
+
+/// Names the call under test, just before the case fails.
+pub(crate) fn blame(call: impl Into<String>) {
+    CURRENT.with_borrow(|notes| drop(notes.failed_call.set(call.into())));
+}
+
+/// Runs `checks`. If they fail, [blames](blame) the call that `call` then returns. Checks that run at the same time are not blamed.
+#[allow(clippy::future_not_send, reason = "a case runs on one thread")]
+pub(crate) async fn testing<T>(call: impl Fn() -> Option<String>, checks: impl Future<Output = T>) -> T {
+    struct Blame<'a, F: Fn() -> Option<String>>(&'a F);
+    impl<F: Fn() -> Option<String>> Drop for Blame<'_, F> {
+        fn drop(&mut self) {
+            if let Some(call) = std::thread::panicking().then(self.0).flatten() {
+                blame(call);
+            }
+        }
+    }
+    let mut checks = pin!(checks);
+    poll_fn(|context| {
+        let _blame = Blame(&call);
+        checks.as_mut().poll(context)
+    })
+    .await
 }

@@ -3,10 +3,10 @@
 
 mod broken;
 
-use broken::{Flaw, Harness as Broken};
+use broken::{Flaw, Harness as Broken, Remote, WithoutProxy};
 use dlock_conformance::{Case, Harness, Outcome, cases, run, run_case};
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -22,7 +22,7 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("basics::other_tasks_run_during_a_call", &[Flaw::WaitBlocksBriefly, Flaw::CallsBlockBriefly, Flaw::WithdrawalBlocksBriefly]),
     ("similar::holder_ids_are_compared_exactly", &[Flaw::BreakComparesIdsByPrefix]),
     ("similar::versions_are_compared_exactly",
-        &[Flaw::VersionComparedByOrder, Flaw::VersionCutTo16Bits, Flaw::VersionComparedBySuffix]),
+        &[Flaw::VersionComparedByOrder, Flaw::VersionCutTo16Bits, Flaw::VersionComparedBySuffix, Flaw::VersionsComparedWithoutCase]),
     ("atomicity::one_of_many_swaps_succeeds_in_every_state", &[Flaw::CreateReadsThenWrites, Flaw::IdleRecordReadsThenWrites]),
     ("atomicity::one_of_many_tries_succeeds_in_every_state", &[Flaw::CreateReadsThenWrites, Flaw::IdleRecordReadsThenWrites]),
     ("atomicity::delayed_request_does_not_take_a_used_lock_from_its_holder",
@@ -173,10 +173,11 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("extremes::list_matches_any_prefix", &[Flaw::ListRangeEndsEarly]),
     ("extremes::hundreds_of_readers_keep_a_writer_out", &[Flaw::OnlyTwentyHolders]),
     ("extremes::holders_are_shown_oldest_first", &[Flaw::HoldersSortedByExpiry]),
-    ("extremes::any_limit_of_permits_is_kept", &[Flaw::DisagreementIgnored, Flaw::OnePermitTooMany]),
+    ("extremes::any_limit_of_permits_is_kept", &[Flaw::DisagreementIgnored, Flaw::OnePermitTooMany, Flaw::PermitLimitCutTo16Bits]),
     ("extremes::lock_with_any_key_and_label_is_handed_over", &[Flaw::LabelWithoutQuotes, Flaw::SwallowedSlash]),
     ("sequences::each_call_returns_what_the_rules_say",
-        &[Flaw::OnlyReleasesNotify, Flaw::HandOverSkipsBlockedWaiters, Flaw::Lifo, Flaw::ReadersOvertake]),
+        &[Flaw::OnlyReleasesNotify, Flaw::HandOverSkipsBlockedWaiters, Flaw::Lifo, Flaw::ReadersOvertake,
+        Flaw::ProlongAlwaysSucceeds, Flaw::AdoptsAnyHolder]),
     ("sequences::each_lease_gets_the_right_tokens",
         &[Flaw::RangeNotReserved, Flaw::FloorOfWaiterIsOwnToken, Flaw::TokenRenewed]),
     ("sequences::inspect_and_list_show_each_change",
@@ -193,11 +194,29 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("record_store::full_batch_reports_the_outcome_of_each_change", &[Flaw::BatchResultsSorted, Flaw::BatchCutShort]),
     ("record_store::conflict_returns_the_current_record", &[Flaw::ConflictReturnsOwnRecord]),
     ("record_store::waiter_is_woken_by_a_grant_at_any_time", &[Flaw::ListensTooLate]),
-    ("record_store::records_of_any_size_are_kept", &[Flaw::RecordLimitedTo64K]),
+    ("record_store::records_of_any_size_are_kept", &[Flaw::RecordLimitedTo64K, Flaw::ValuesCutAt16K]),
     ("record_store::scan_returns_all_large_records", &[Flaw::ListEndsAtOneMegabyte]),
     ("record_store::clock_readings_are_right", &[Flaw::ClockInMilliseconds]),
     ("record_store::all_replies_show_the_same_clock", &[Flaw::WriteShowsTheEarlierTime]),
     ("record_store::clock_readings_allow_for_slow_replies", &[Flaw::ClockSentAfterReply]),
+    ("record_store::each_call_agrees_with_a_model",
+        &[Flaw::BatchOverwritesInsteadOfCreating, Flaw::BatchAnsweredInKeyOrder, Flaw::BulkReadMovesMissingRecordsToTheEnd,
+        Flaw::ScanUsedNeedsOneHolder, Flaw::HandOverKeepsTheVersion, Flaw::VersionOfTheText, Flaw::KeysLoseTrailingSpaces]),
+    ("record_store::bulk_calls_accept_their_largest_size", &[Flaw::BulkReadsFromAReplica]),
+    ("waiting::waiter_pauses_between_its_requests", &[Flaw::WaitReturnsAtOnce]),
+    ("modes::permits_that_are_freed_together_go_to_as_many_waiters", &[Flaw::PermitWakeUpsAreMerged]),
+    ("modes::large_limit_has_room_for_all_its_holders", &[Flaw::AtMost32Permits]),
+    ("parking::ended_lease_is_not_parked", &[Flaw::ParksAFreeLock]),
+    ("parking::used_ticket_changes_nothing", &[Flaw::ProlongAlwaysSucceeds, Flaw::AdoptsAFreeLock]),
+    ("parking::expired_ticket_changes_nothing", &[Flaw::AdoptsAFreeLock]),
+    ("parking::each_call_sets_the_time_of_its_request", &[Flaw::ParkKeepsTheTtl, Flaw::ProlongNotStored]),
+    ("parking::failed_call_ends_in_time_and_is_in_doubt", &[Flaw::AdoptionNeverInDoubt]),
+    ("batches::many_locks_in_any_state_are_held_or_none", &[Flaw::BatchWithoutCondition]),
+    ("batches::unanswered_request_for_many_locks_leaves_nothing", &[Flaw::BatchNeverInDoubt]),
+    ("batches::unanswered_renewals_keep_their_leases", &[Flaw::RenewalUnansweredIsLoss]),
+    ("batches::unanswered_release_hands_the_lock_over_once", &[Flaw::HandOverNeverInDoubt]),
+    ("lost_replies::answers_are_right_during_and_after_a_fault",
+        &[Flaw::ConnectionKeptAfterATimeout, Flaw::BrokenConnectionKept, Flaw::FailedScanIsEmpty, Flaw::ClosedConnectionIsNoRecord]),
     ("races::one_of_two_competing_requests_succeeds", &[Flaw::SwapWithoutCondition]),
     ("races::delayed_call_does_not_affect_the_next_holder", &[Flaw::ReleaseChecksThenDeletes, Flaw::ProlongChecksThenWrites]),
     ("races::waiter_notices_a_release_between_any_two_requests", &[Flaw::PermitWakeLost]),
@@ -208,15 +227,15 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("lost_replies::failed_try_of_a_held_lock_leaves_nothing", &[Flaw::FailedTryLeavesAWaiter]),
     ("lost_replies::unanswered_acquire_expires_if_the_outage_lasts", &[Flaw::TtlInSecondRequest]),
     ("lost_replies::unanswered_acquire_is_withdrawn_after_an_outage",
-        &[Flaw::AcquireInDoubtLeft, Flaw::SecondErrorHidesTheFirst]),
+        &[Flaw::AcquireInDoubtLeft, Flaw::SecondErrorHidesTheFirst, Flaw::NeverInDoubt]),
     ("lost_replies::grant_during_an_outage_is_noticed_soon", &[Flaw::SleepsAfterAnOutage]),
     ("lost_replies::grant_that_arrives_too_late_is_ignored", &[Flaw::LateGrantBelieved]),
     ("lost_replies::grant_for_an_expired_queue_entry_is_ignored", &[Flaw::SwapWithoutCondition]),
     ("lost_replies::lock_is_free_after_a_late_try", &[Flaw::DoubtNotReported]),
     ("lost_replies::repeated_try_does_not_return_another_lease_of_its_client", &[Flaw::RetryTakesOwnLock]),
     ("lost_replies::repeated_release_affects_only_its_own_lease", &[Flaw::RenewalEndsAReleasedLease]),
-    ("lost_replies::unanswered_release_frees_the_lock", &[Flaw::LostReleaseIsLoss]),
-    ("lost_replies::lost_release_is_repeated_until_it_arrives", &[Flaw::LostReleaseForgotten]),
+    ("lost_replies::unanswered_release_frees_the_lock", &[Flaw::LostReleaseIsLoss, Flaw::SwapIsResent, Flaw::BrokenConnectionIsAConflict]),
+    ("lost_replies::lost_release_is_repeated_until_it_arrives", &[Flaw::LostReleaseForgotten, Flaw::FailedReadUsesTheLastCopy]),
     ("lost_replies::unanswered_renewal_keeps_the_lease", &[Flaw::RenewalUnansweredIsLoss]),
     ("lost_replies::held_lock_survives_lost_renewals", &[Flaw::RenewalUnansweredIsLoss]),
     ("lost_replies::unanswered_withdrawal_frees_the_lock", &[Flaw::WithdrawnTwiceFails]),
@@ -234,7 +253,8 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("late_requests::late_reply_does_not_confirm_a_later_renewal", &[Flaw::UnansweredRenewalExtends]),
     ("late_requests::withdrawal_is_remembered_for_a_long_time", &[Flaw::SwapWithoutCondition]),
     ("outages::calls_fail_in_time_when_the_server_is_down", &[Flaw::RefusedIsHeld, Flaw::BreakWaitsForever]),
-    ("outages::calls_fail_in_time_when_the_server_is_silent", &[Flaw::WaitsForever]),
+    ("outages::calls_fail_in_time_when_the_server_is_silent", &[Flaw::WaitsForever,
+        Flaw::NoTimeLimits, Flaw::WaitForTheConnectionHasNoLimit]),
     ("outages::lock_is_lost_in_time_when_the_server_is_down", &[Flaw::LostByReplyOnly]),
     ("outages::lock_is_lost_in_time_when_the_server_is_silent", &[Flaw::LostByReplyOnly]),
     ("outages::calls_end_in_time_on_a_slow_connection", &[Flaw::WaitsForever]),
@@ -249,7 +269,7 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("recovery::waiters_are_notified_after_each_outage", &[Flaw::SleepsAfterAnOutage]),
     ("recovery::repeated_try_leaves_no_queue_entry", &[Flaw::FailedTryLeavesAWaiter]),
     ("recovery::failed_call_that_changed_the_store_is_in_doubt",
-        &[Flaw::DoubtNotReported, Flaw::LostUndoForgotten, Flaw::LostReleaseForgotten]),
+        &[Flaw::DoubtNotReported, Flaw::LostUndoForgotten, Flaw::LostReleaseForgotten, Flaw::NeverInDoubt]),
     ("recovery::each_call_keeps_its_own_time_limit", &[Flaw::RenewalIgnoresItsLimit, Flaw::WaitsForever]),
     ("recovery::every_change_survives_a_restart", &[Flaw::RestartUndoesRenewals]),
     ("recovery::old_leases_are_lost_after_a_loss_of_data", &[Flaw::VersionsStartOver]),
@@ -287,43 +307,83 @@ fn is_answered_by_core(case: &str) -> bool {
     ANSWERED_BY_CORE.contains(&case) || case.starts_with("pieces::")
 }
 
-/// Runs a case once on a correct backend, and then once for each bug in `flaws`. Returns the bugs that the case
-/// did not detect.
-fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<String> {
-    let run = |flaw: Option<Flaw>, has_sessions: bool| {
+/// Returns the backend to which `kind` belongs, with `flaw` as its only bug.
+fn harness(kind: Flaw, flaw: Option<Flaw>, file: Option<PathBuf>) -> Arc<dyn Harness> {
+    match kind.is_remote() {
+        true => Arc::new(Remote::new(flaw)),
+        false => Arc::new(Broken::new(flaw, kind.is_about_sessions(), file)),
+    }
+}
+
+/// A case that has not shown that it detects a bug.
+struct Miss {
+    case: &'static str,
+    flaw: Flaw,
+    /// Whether the case has found a wrong result in the correct backend. A second try could only hide that.
+    is_final: bool,
+}
+
+/// Runs a case once on a correct backend, and then once for each bug in `flaws`. Returns the bugs that the case did not detect.
+fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<Miss> {
+    let run = |kind: Flaw, flaw: Option<Flaw>| {
         // Only the `processes` cases share records through a file.
         let file = case.name.starts_with("processes::").then(|| folder.join(format!("{}{flaw:?}", case.name)));
-        run_case(case, &(Arc::new(Broken::new(flaw, has_sessions, file)) as Arc<dyn Harness>))
+        run_case(case, &harness(kind, flaw, file))
     };
     let mut missed = Vec::new();
-    let mut sound = [None, None];
+    let mut sound = BTreeMap::new();
     for &flaw in flaws {
         let start = Instant::now();
-        let has_sessions = flaw.is_about_sessions();
-        let sound = sound[usize::from(has_sessions)].get_or_insert_with(|| run(None, has_sessions));
-        // Try up to three times, because a busy machine can hide the bug.
+        let sound = &*sound.entry((flaw.is_about_sessions(), flaw.is_remote())).or_insert_with(|| run(flaw, None));
+        // Some bugs are races, which a case does not win each time.
         let mut flawed = Vec::new();
         while flawed.len() < 3 && !matches!(flawed.last(), Some(Outcome::Failed(_))) {
-            flawed.push(run(Some(flaw), has_sessions));
+            flawed.push(run(flaw, Some(flaw)));
         }
         let took = start.elapsed();
-        let is_too_busy = |outcome: &Outcome| matches!(outcome, Outcome::Ignored(why) if why.contains("too busy"));
-        // The correct store has a clock of its own, and only a bug adds readings to its replies.
-        let has_no_readings = matches!(sound, Outcome::Ignored(why) if why.starts_with("no reply shows"));
-        let is_sound = *sound == Outcome::Passed || is_too_busy(sound) || has_no_readings;
+        // Some cases have nothing to check in the correct backend, which has no clock readings and no real restart.
+        let is_sound = !matches!(sound, Outcome::Failed(_)) && !sound.was_too_busy();
         if let (true, Some(Outcome::Failed(why))) = (is_sound, flawed.last()) {
-            println!("{}: {flaw:?} caught ({took:.1?})\n    {}", case.name, why.lines().next().unwrap_or_default());
-        } else if is_sound && flawed.iter().any(is_too_busy) {
-            println!("test {} with {flaw:?} ... ignored, the machine is too busy", case.name);
+            let why = why.lines().next().unwrap_or_default();
+            println!("{}: {flaw:?} caught at try {} ({took:.1?})\n    {why}", case.name, flawed.len());
         } else {
-            println!("{}: {flaw:?} MISSED\n    without the flaw: {sound:?}", case.name);
-            missed.push(format!("{}: {flaw:?}", case.name));
+            println!(
+                "{}: {flaw:?} MISSED\n    without the flaw: {sound:?}\n    with it: {:?}",
+                case.name,
+                flawed.last()
+            );
+            missed.push(Miss {
+                case: case.name,
+                flaw,
+                is_final: matches!(sound, Outcome::Failed(_)) && !sound.is_delay(),
+            });
         }
     }
     missed
 }
 
-/// If this variable is set, the program runs the whole suite on the harness that the value names.
+/// Checks that a case does not pass for code that it has not reached. Returns the harnesses for which it does.
+fn false_passes(cases: &BTreeMap<&str, Case>) -> Vec<String> {
+    let case = &cases["lost_replies::unanswered_try_succeeds_or_frees_the_lock"];
+    let harnesses: [(Arc<dyn Harness>, _); 2] = [
+        (
+            Arc::new(WithoutProxy(Remote::new(Some(Flaw::NoTimeLimits)))),
+            "return Proxy::any_protocol from Harness::proxy",
+        ),
+        (Arc::new(Remote::with_hidden_keys()), "no request shows its key"),
+    ];
+    let check = |(harness, advice): (Arc<dyn Harness>, &str)| {
+        let mut tries = std::iter::repeat_with(|| run_case(case, &harness)).take(3);
+        match tries.find(|outcome| !outcome.is_delay() && !outcome.was_too_busy()) {
+            Some(Outcome::Ignored(why)) if why.starts_with("not checked: ") && why.contains(advice) => None,
+            outcome => Some(format!("a case must count as not checked and say {advice:?}, but it gave {outcome:?}")),
+        }
+    };
+    harnesses.into_iter().filter_map(check).collect()
+}
+
+/// If this variable is set, the program runs the whole suite on the harness that the value names: a [`Flaw`], `remote` for the correct
+/// store on a TCP server, or one of the [`misleading_runs`].
 const RUN: &str = "DLOCK_BROKEN_RUN";
 
 #[derive(Debug)]
@@ -342,13 +402,19 @@ fn misleading_runs() -> Vec<String> {
         ("cannot-connect", "the harness can't connect a client: the port is closed"),
         ("unknown-group", r#"DLOCK_CONFORMANCE_GROUPS names "token""#),
         ("hangs", "harness::clients_are_separate: the backend hangs: try_acquire did not return"),
+        ("AdoptionNeverInDoubt", "call under test: `adopt`, with LoseReply of request"),
     ];
     let is_clear = |(harness, cause): &(&str, &str)| {
+        let (groups, limit) = match *harness {
+            "unknown-group" => ("lease, token", "9"),
+            "AdoptionNeverInDoubt" => ("parking::failed_call_ends_in_time_and_is_in_doubt", "200"),
+            _ => ("", "9"),
+        };
         let mut suite = std::process::Command::new(std::env::current_exe().unwrap());
         let output = suite
             .env(RUN, harness)
-            .env("DLOCK_CONFORMANCE_LIMIT", "9")
-            .env("DLOCK_CONFORMANCE_GROUPS", if *harness == "unknown-group" { "lease, token" } else { "" })
+            .env("DLOCK_CONFORMANCE_LIMIT", limit)
+            .env("DLOCK_CONFORMANCE_GROUPS", groups)
             .env_remove("DLOCK_TEST_REQUIRE")
             .output()
             .unwrap();
@@ -363,7 +429,15 @@ fn misleading_runs() -> Vec<String> {
 fn main() -> ExitCode {
     match std::env::var(RUN).as_deref() {
         Ok("hangs" | "unknown-group") => return run("broken", || Ok(Broken::new(Some(Flaw::TryHangs), false, None))),
-        Ok(_) => return run("broken", || Ok(CannotConnect)),
+        Ok("cannot-connect") => return run("broken", || Ok(CannotConnect)),
+        Ok(name) => {
+            return match Flaw::ALL.iter().copied().find(|flaw| format!("{flaw:?}") == name) {
+                Some(flaw) if !flaw.is_remote() => {
+                    run(name, || Ok(Broken::new(Some(flaw), flaw.is_about_sessions(), None)))
+                }
+                flaw => run(name, || Ok(Remote::new(flaw))),
+            };
+        }
         Err(_) => {}
     }
     // The suite runs this program again for its worker processes.
@@ -382,17 +456,16 @@ fn main() -> ExitCode {
     let next = || wanted.lock().unwrap().next();
     let work =
         || std::iter::from_fn(next).flat_map(|(name, flaws)| missed(&cases[name], flaws, folder.path())).collect();
-    let mut wrong: Vec<String> = std::thread::scope(|scope| {
+    let (misses, mut wrong): (Vec<Miss>, Vec<String>) = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(work)).collect();
-        let runs = if is_named("whole-runs") { misleading_runs() } else { Vec::new() };
-        threads.into_iter().flat_map(|thread| -> Vec<String> { thread.join().unwrap() }).chain(runs).collect()
+        let runs = if is_named("whole-runs") { [misleading_runs(), false_passes(&cases)].concat() } else { Vec::new() };
+        (threads.into_iter().flat_map(|thread| -> Vec<Miss> { thread.join().unwrap() }).collect(), runs)
     });
-    // The other cases may have disturbed a case, so repeat it alone.
-    for (name, flaws) in CAUGHT {
-        let is_missed = |flaw: &Flaw| wrong.contains(&format!("{name}: {flaw:?}"));
-        let repeated: Vec<_> = flaws.iter().copied().filter(is_missed).collect();
-        wrong.retain(|missed| !missed.starts_with(&format!("{name}: ")));
-        wrong.extend(missed(&cases[name], &repeated, TempDir::new().unwrap().path()));
+    // The other cases may have kept the machine busy, so repeat a case alone.
+    for Miss { case, flaw, is_final } in misses {
+        if is_final || !missed(&cases[case], &[flaw], TempDir::new().unwrap().path()).is_empty() {
+            wrong.push(format!("{case}: {flaw:?}"));
+        }
     }
     let is_tested = |name: &str| CAUGHT.iter().any(|(tested, _)| *tested == name) || is_answered_by_core(name);
     wrong.extend(cases.keys().filter(|name| !is_tested(name)).map(|name| format!("{name}: no flaw for this case")));
@@ -403,5 +476,6 @@ fn main() -> ExitCode {
     };
     let passed = count(true).saturating_sub(wrong.len());
     println!("{wrong:#?}\ntest result: {passed} passed; {} failed; {} ignored", wrong.len(), count(false));
+    println!("ignored cases: {} not run at this level", count(false));
     if wrong.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -122,7 +122,8 @@ async fn proxy_can_refuse_hold_back_and_delay_data() {
     // The client sends all requests in a single write, so the proxy delays them together.
     let answer = ask(&mut client, &b"PING\r\n".repeat(20), &b"+PONG\r\n".repeat(20)).await.unwrap();
     assert_eq!(answer.len(), 20 * 7);
-    assert!(start.elapsed() >= delay && start.elapsed() < 10 * delay, "{:?}", start.elapsed());
+    assert!(start.elapsed() >= delay, "{:?}", start.elapsed());
+    assert!(start.elapsed() < 10 * delay, "[delay] {:?}", start.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use super::variants::{key_of, modes, rival};
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, PATIENCE, acquire_now, eventually, joined, now, release, sleep, with_retries,
+    CaseContext, Client, OrFail, PATIENCE, acquire_now, eventually, joined, now, release, sleep, with_retries,
 };
 use crate::proxy::Action;
 use dlock_core::record::{Change, Record, SwapOutcome};
@@ -45,7 +45,7 @@ impl Past {
         let lease = acquire_now(client, &request.with_mode(mode)).await;
         match self {
             Past::Released => drop(release(&lease).await),
-            Past::Broken => drop(client.break_lock(&context.key(part), &lease.holder()).await.expect("break_lock")),
+            Past::Broken => drop(client.break_lock(&context.key(part), &lease.holder()).or_fail("break_lock").await),
             Past::Read => return Some(lease),
             Past::Unused | Past::Expired => {}
         }
@@ -196,7 +196,7 @@ async fn one_of_many_swaps_succeeds_in_every_state(context: CaseContext) {
         for (state, next) in [("missing", &held), ("held", &idle), ("idle", &held), ("held", &idle)] {
             // If the store removes idle records, the removal of another lock's record may make all swaps conflict.
             eventually(PATIENCE, "a swap with the present version succeeds", async || {
-                let present = stores[0].read(&key, now() + PATIENCE).await.expect("read");
+                let present = stores[0].read(&key, now() + PATIENCE).or_fail("read").await;
                 // Such a store also refuses a token that a removed record may have had.
                 let mut next =
                     Record { last_token: present.record.last_token.max(next.last_token) + 1, ..next.clone() };

@@ -2,7 +2,9 @@
 
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, OP_TIMEOUT, acquire_now, expect_held, in_time, inspect, now, release};
+use crate::context::{
+    CaseContext, NOTICED, OP_TIMEOUT, OrFail, acquire_now, expect_held, in_time, inspect, now, release,
+};
 use crate::stopwatch::Stopwatch;
 use dlock_core::Mode;
 use std::time::Duration;
@@ -70,7 +72,7 @@ const MEASURED: Duration = Duration::from_millis(700);
 #[allow(clippy::unused_async, reason = "every case is async")]
 async fn other_tasks_run_during_a_call(_context: CaseContext) {
     let _ = (MOST_BLOCKED, MEASURED);
-    crate::unchecked::ignore("only Linux shows why a thread does not run");
+    crate::unchecked::not_checked("only Linux shows why a thread does not run");
 }
 
 #[cfg(target_os = "linux")]
@@ -107,15 +109,15 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
                     while work == Work::Other && now() < end {
                         let refused = context.request("waits");
                         expect_held(&client, &refused).await;
-                        with_retries(|| client.withdraw(&refused)).await.expect("withdraw");
+                        with_retries(|| client.withdraw(&refused)).or_fail("withdraw").await;
                         list(&client, context.prefix()).await;
                         let id = refused.holder();
-                        with_retries(|| client.break_lock(refused.key(), &id)).await.expect("break_lock");
+                        with_retries(|| client.break_lock(refused.key(), &id)).or_fail("break_lock").await;
                         sleep(Duration::from_millis(5)).await;
                     }
                     while work == Work::Holding && now() < end {
                         let lease = acquire_now(&client, &context.request("calls")).await;
-                        renew(&lease).await.expect("a renewal");
+                        renew(&lease).or_fail("a renewal").await;
                         inspect(&client, &context.key("calls")).await;
                         release(&lease).await;
                         sleep(Duration::from_millis(5)).await;
@@ -128,13 +130,13 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
                 })
             });
             let Some(share) = joined(measured.await) else {
-                return crate::unchecked::ignore("this kernel does not show why a thread does not run");
+                return crate::unchecked::not_checked("this kernel does not show why a thread does not run");
             };
             shares.push(share);
         }
         let least = shares.into_iter().fold(1.0, f64::min);
         if least > MOST_BLOCKED && stopwatch.excuses_a_failure() {
-            return crate::unchecked::ignore("the machine is too busy: the thread was often blocked");
+            return crate::unchecked::too_busy("the thread was often blocked");
         }
         assert!(least <= MOST_BLOCKED, "a client that {what} blocks its thread for {:.0}% of the time", least * 100.0);
     }

@@ -4,7 +4,7 @@ use super::inject::retry;
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, in_time, inspect,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, in_time, inspect,
     is_unused, joined, release, sleep, wait_for, within,
 };
 use crate::proxy::Direction;
@@ -71,7 +71,7 @@ async fn dropped_acquire_leaves_nothing(context: CaseContext) {
         let next = two.lock(&key).wait_at_most(PATIENCE).acquire();
         // The lock may first go to the dropped call, and then from there to this one.
         let guard = in_time(2 * context.hand_over_limit(), "the lock is free after a call was dropped", next).await;
-        guard.expect("acquire").release().await.expect("release");
+        guard.expect("acquire").release().or_fail("release").await;
     }
     // A call sends no request before its future is polled.
     drop(one.lock(&key).acquire());
@@ -112,12 +112,12 @@ async fn dropped_guard_releases_the_lock(context: CaseContext) {
     let two = context.locks().await;
     let key = context.name("a");
     for _ in 0..5 {
-        drop(one.lock(&key).acquire().await.expect("acquire"));
+        drop(one.lock(&key).acquire().or_fail("acquire").await);
         let next = two.lock(&key).wait_at_most(PATIENCE).acquire();
         let guard = in_time(context.hand_over_limit(), "the lock is free after its guard was dropped", next).await;
-        guard.expect("acquire").release().await.expect("release");
+        guard.expect("acquire").release().or_fail("release").await;
     }
-    let guard = one.lock(&key).acquire().await.expect("acquire");
+    let guard = one.lock(&key).acquire().or_fail("acquire").await;
     std::thread::spawn(move || drop(guard)).join().expect("a guard is dropped on a thread without a runtime");
     nothing_is_left(&context, two.backend(), "a").await;
 }
@@ -127,20 +127,20 @@ async fn closed_client_leaves_nothing(context: CaseContext) {
     let two = context.locks().await;
     let held = context.name("a");
     let waited = context.name("b");
-    let guard = one.lock(&held).acquire().await.expect("acquire");
-    let other = two.lock(&waited).acquire().await.expect("acquire");
+    let guard = one.lock(&held).acquire().or_fail("acquire").await;
+    let other = two.lock(&waited).acquire().or_fail("acquire").await;
     let waiting = tokio::spawn(one.lock(&waited).acquire());
     context.queued(two.backend(), "b", 1).await;
-    one.close().await.expect("close");
+    one.close().or_fail("close").await;
     let ended = joined(within(PATIENCE, "a waiter of a closed client gives up", waiting).await);
     assert_eq!(ended.expect_err("a waiter of a closed client got the lock").kind(), ErrorKind::Closed);
     assert_eq!(guard.lost_cause(), Some(LostCause::Released), "the lock of a closed client");
     let refused = one.lock(&held).try_acquire().await.expect_err("a closed client acquired a lock");
     assert_eq!(refused.kind(), ErrorKind::Closed, "{}", refused.chain());
     one.close().await.expect("a second close");
-    let next = two.lock(&held).try_acquire().await.expect("try_acquire");
-    next.expect("the lock of a closed client is still held").release().await.expect("release");
-    other.release().await.expect("release");
+    let next = two.lock(&held).try_acquire().or_fail("try_acquire").await;
+    next.expect("the lock of a closed client is still held").release().or_fail("release").await;
+    other.release().or_fail("release").await;
     nothing_is_left(&context, two.backend(), "a").await;
     nothing_is_left(&context, two.backend(), "b").await;
 }
@@ -153,7 +153,7 @@ async fn lock_is_free_one_ttl_after_its_runtime_ended(context: CaseContext) {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let guard = runtime.block_on(async {
             let locks = Locks::builder(holder.client().await).build().expect("a client");
-            locks.lock(holder.name("a")).ttl(ttl).acquire().await.expect("acquire")
+            locks.lock(holder.name("a")).ttl(ttl).acquire().or_fail("acquire").await
         });
         runtime.shutdown_background();
         guard

@@ -2,9 +2,9 @@
 
 use super::row::{LIMIT, Row, store};
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, PATIENCE, acquire_now, now, release, renew, sleep};
+use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, renew, sleep};
 use crate::proxy::Direction;
-use crate::unchecked::ignore;
+use crate::unchecked::{ignore, too_busy};
 use dlock_core::record::{ClockReading, SwapOutcome};
 use futures_util::TryStreamExt;
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn clock_readings_are_right(context: CaseContext) {
     let reading = async || -> Option<ClockReading> {
         let sent = now();
         let read =
-            row.store.read(&row.key, now() + LIMIT).await.expect("read").reading.or_else(|| row.store.read_clock())?;
+            row.store.read(&row.key, now() + LIMIT).or_fail("read").await.reading.or_else(|| row.store.read_clock())?;
         let times = [sent, read.sent, read.received, now()];
         let order = "the start of the call, `ClockReading::sent`, `ClockReading::received`, the end of the call";
         assert!(times.is_sorted(), "these local times must not decrease: {order}; they are {times:?}");
@@ -50,7 +50,7 @@ async fn clock_readings_are_right(context: CaseContext) {
 async fn all_replies_show_the_same_clock(context: CaseContext) {
     let row = Row::new(&context, "a").await;
     let store = &row.store;
-    let first = store.read(&row.key, now() + LIMIT).await.expect("read").reading.or_else(|| store.read_clock());
+    let first = store.read(&row.key, now() + LIMIT).or_fail("read").await.reading.or_else(|| store.read_clock());
     let first = first.expect("neither a read nor the store itself shows the store's clock");
     // Let time pass, so that the check fails if a reply shows the time of the last write instead of the current time.
     sleep(first.granularity + store.clock_margin() + 2 * NOTICED).await;
@@ -59,13 +59,13 @@ async fn all_replies_show_the_same_clock(context: CaseContext) {
         let expected = (call == "a write").then_some(&row.version);
         let start = now();
         let reading = match call {
-            "a write" | "a conflict" => match store.swap(&row.next_change(expected)).await.expect("swap") {
+            "a write" | "a conflict" => match store.swap(&row.next_change(expected)).or_fail("swap").await {
                 SwapOutcome::Written { reading, .. } => reading,
                 SwapOutcome::Conflict(shown) => shown.and_then(|shown| shown.reading),
                 SwapOutcome::Throttled(_) => None,
             },
-            "a scan" => store.scan(context.prefix()).try_next().await.expect("scan").and_then(|(_, row)| row.reading),
-            _ => store.read(&context.key("missing"), now() + LIMIT).await.expect("read").reading,
+            "a scan" => store.scan(context.prefix()).try_next().or_fail("scan").await.and_then(|(_, row)| row.reading),
+            _ => store.read(&context.key("missing"), now() + LIMIT).or_fail("read").await.reading,
         };
         let Some(reading) = reading else { continue };
         assert!(
@@ -90,7 +90,7 @@ async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
     let store = store(&context).await;
     let key = context.key("a");
     let read = async || {
-        let found = store.read(&key, now() + LIMIT).await.expect("read");
+        let found = store.read(&key, now() + LIMIT).or_fail("read").await;
         (found.reading.or_else(|| store.read_clock()), found.record)
     };
     let granularity = read().await.0.map_or(Duration::ZERO, |reading| reading.granularity);
@@ -108,14 +108,14 @@ async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
     for is_renewed in [false, true] {
         // On a busy machine, the renewal may fail because the lease has expired.
         if is_renewed && renew(&lease).await.is_err() {
-            ignore("the machine is too busy: the lease expired");
+            too_busy("the lease expired");
             break;
         }
         let (Some(reading), record) = read().await else {
             panic!("neither a read nor the store itself shows the store's clock")
         };
         let Some(holder) = record.holder(&lease.holder()) else {
-            ignore("the machine is too busy: the lease expired");
+            too_busy("the lease expired");
             break;
         };
         let early = lease.deadline().at().since(reading.received).saturating_sub(holder.expires.since(reading.at));

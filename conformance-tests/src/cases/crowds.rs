@@ -3,10 +3,10 @@
 use super::waiting::Crowd;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, in_time, inspect, joined, now, release, renew, sleep,
-    wait_through_faults, waiters, within,
+    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, in_time, inspect, joined, now, release, renew,
+    sleep, wait_through_faults, waiters, within,
 };
-use crate::unchecked::ignore;
+use crate::unchecked::not_checked;
 use dlock_core::{Lease, Locks, Wake};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ async fn many_waits_do_not_delay_other_calls(context: CaseContext) {
     let own = acquire_now(client, &context.request("own")).await;
     let count = if context.capabilities.wake == Wake::Event { 64 } else { 16 };
     let (held, waiting) = wait_for_many(&context, &locks, count).await;
-    in_time(OP_TIMEOUT, "a renewal while the client waits for other locks", renew(&own)).await.expect("a renewal");
+    in_time(OP_TIMEOUT, "a renewal while the client waits for other locks", renew(&own)).or_fail("a renewal").await;
     in_time(OP_TIMEOUT, "a lock is acquired while the client waits for others", async {
         release(&acquire_now(client, &context.request("free")).await).await;
     })
@@ -83,7 +83,7 @@ async fn hundreds_of_waiters_get_the_lock(context: CaseContext) {
                         acquired => break acquired.expect("a waiter of the crowd gets the lock"),
                     }
                 };
-                guard.release().await.expect("release");
+                guard.release().or_fail("release").await;
             });
         }
     }
@@ -140,7 +140,7 @@ async fn is_too_slow(context: &CaseContext) -> bool {
             return false;
         }
     }
-    ignore("the store is too slow to count the requests of a hand-over");
+    not_checked("the store is too slow to count the requests of a hand-over");
     true
 }
 

@@ -2,8 +2,8 @@
 
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, PATIENCE, acquire_now, answered, eventually, expect_held, inspect, joined, list, release,
-    sleep, wait_for, waiters,
+    CaseContext, Client, OrFail, PATIENCE, acquire_now, answered, eventually, expect_held, inspect, joined, list,
+    release, sleep, wait_for, waiters,
 };
 use dlock_core::{FencingToken, LockInfo, LockKey, Locks, Mode, Release, Request};
 use futures_util::TryStreamExt;
@@ -202,9 +202,9 @@ impl CriticalSection {
     }
 
     async fn enter(self: Arc<Self>, locks: Locks, key: String) {
-        let guard = locks.lock(key).wait_at_most(PATIENCE).acquire().await.expect("acquire");
+        let guard = locks.lock(key).wait_at_most(PATIENCE).acquire().or_fail("acquire").await;
         self.work(guard.token(), Duration::ZERO).await;
-        guard.release().await.expect("release");
+        guard.release().or_fail("release").await;
     }
 
     /// Requests the lock directly from the backend, not through [`Locks`].
@@ -265,16 +265,16 @@ async fn clients_with_different_prefixes_are_separate(context: CaseContext) {
     let with = |prefix: String| Locks::builder(store.clone()).prefix(prefix).build().expect("a client");
     let one = with(context.name("p"));
     let two = with(context.name("q"));
-    let first = one.lock("a").acquire().await.expect("acquire");
-    let second = two.lock("a").try_acquire().await.expect("try_acquire");
+    let first = one.lock("a").acquire().or_fail("acquire").await;
+    let second = two.lock("a").try_acquire().or_fail("try_acquire").await;
     let second = second.expect("the lock is free, but a client with another prefix blocks it");
-    assert_eq!(one.inspect("a").await.expect("inspect").key.as_str(), "a", "inspect shows the key with its prefix");
-    let listed: Vec<LockInfo> = answered("list", || one.list("").try_collect()).await.expect("list");
+    assert_eq!(one.inspect("a").or_fail("inspect").await.key.as_str(), "a", "inspect shows the key with its prefix");
+    let listed: Vec<LockInfo> = answered("list", || one.list("").try_collect()).or_fail("list").await;
     let listed: Vec<_> = listed.iter().map(|info| info.key.as_str()).collect();
     assert_eq!(listed, ["a"], "a client must list its own locks, without the prefix");
     drop((first, second));
     eventually(PATIENCE, "both locks are free", async || {
-        !one.inspect("a").await.expect("inspect").is_held() && !two.inspect("a").await.expect("inspect").is_held()
+        !one.inspect("a").or_fail("inspect").await.is_held() && !two.inspect("a").or_fail("inspect").await.is_held()
     })
     .await;
 }

@@ -6,8 +6,8 @@ use super::variants::{CROWDED, Origin, expect_stored, key_of, modes, permit, riv
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, PATIENCE, acquire_now, eventually, expect_held, expect_holders, inspect, list, now,
-    release, renew, sleep, wait_for, waiters, with_retries, within,
+    CaseContext, Client, NOTICED, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, inspect,
+    list, now, release, renew, sleep, wait_for, waiters, with_retries, within,
 };
 use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, Clock, ErrorKind, Lifetime, Mode, Request, Ttl};
@@ -63,7 +63,7 @@ async fn every_kind_of_lease_gets_its_whole_ttl(context: CaseContext) {
         let what = format!("a lease ({mode}, origin: {origin:?})");
         assert!(lease.ttl() >= request.ttl().get(), "{what} has a TTL of {:?}, not {}", lease.ttl(), request.ttl());
         expect_stored(&context, &two, request.key(), &lease, "the grant").await;
-        renew(&lease).await.unwrap_or_else(|error| panic!("{what} was not renewed: {}", error.chain()));
+        renew(&lease).or_fail(format!("the renewal of {what}")).await;
         expect_stored(&context, &two, request.key(), &lease, "a renewal").await;
         let left = lease.deadline().at().since(now());
         assert!(left > lease.ttl() / 2, "after a renewal, {what} has {left:.1?} of {:?} left", lease.ttl());
@@ -86,7 +86,7 @@ async fn longest_ttl_is_granted_in_full_or_refused(context: CaseContext) {
     };
     assert!(lease.ttl() >= request.ttl().get(), "requested a TTL of {}, but got {:?}", request.ttl(), lease.ttl());
     expect_stored(&context, &two, request.key(), &lease, "a request with the longest TTL").await;
-    renew(&lease).await.expect("a renewal");
+    renew(&lease).or_fail("a renewal").await;
     expect_stored(&context, &two, request.key(), &lease, "a renewal with the longest TTL").await;
     // The server may have shortened the TTL without the backend noticing. If `inspect` does not show the remaining time, the case can
     // detect this only by waiting. Skip the wait if the store takes several TTLs to end a session, because it would take too long.
@@ -142,11 +142,11 @@ impl Neighbour {
             _ => with_retries(|| client.try_acquire(&request)).await,
         };
         match (self, attempt.expect("the request of another client")) {
-            (Neighbour::Withdraws, _) => client.withdraw(&request).await.expect("withdraw"),
+            (Neighbour::Withdraws, _) => client.withdraw(&request).or_fail("withdraw").await,
             (Neighbour::Renews, Attempt::Acquired(lease)) => drop(renew(&lease).await),
             (Neighbour::Releases | Neighbour::Waits, Attempt::Acquired(lease)) => drop(release(&lease).await),
             (Neighbour::IsBroken, Attempt::Acquired(lease)) => {
-                client.break_lock(request.key(), &lease.holder()).await.expect("break_lock");
+                client.break_lock(request.key(), &lease.holder()).or_fail("break_lock").await;
             }
             _ => {}
         }
@@ -276,7 +276,7 @@ async fn expired_lock_goes_to_the_first_waiter(context: CaseContext) {
         let overtake = async {
             while has_rival && !waiting.is_finished() {
                 let request = request(mode);
-                let attempt = with_retries(|| three.try_acquire(&request)).await.expect("try_acquire");
+                let attempt = with_retries(|| three.try_acquire(&request)).or_fail("try_acquire").await;
                 assert!(matches!(attempt, Attempt::Held(_)), "after an expiry, try_acquire ({mode}) overtook a waiter");
                 sleep(Duration::from_millis(1)).await;
             }
@@ -319,7 +319,7 @@ async fn expired_entries_are_not_shown(context: CaseContext) {
     assert_eq!(waiters(&three, &context.key("stays")).await, [], "inspect shows a waiter whose entry has expired");
     for (key, lease) in &expired {
         expect_holders(&three, key, &[]).await;
-        let broken = three.break_lock(key, &lease.holder()).await.expect("break_lock");
+        let broken = three.break_lock(key, &lease.holder()).or_fail("break_lock").await;
         assert!(!broken, "break_lock returned true for a holder whose lease had expired");
     }
     release(&stays).await;
@@ -409,7 +409,7 @@ async fn leases_last(context: &CaseContext) {
         let request = context.request(&key_of(variant)).with_mode(mode);
         let lease = origin.lease(context, [&one, &two], &request).await;
         if is_renewed {
-            renew(&lease).await.expect("a renewal");
+            renew(&lease).or_fail("a renewal").await;
         }
         (variant, lease)
     });

@@ -5,8 +5,8 @@ use super::variants::{CROWDED, modes, permit, rival};
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, PATIENCE, acquire_now, expect_held, expect_holders, in_time, inspect, list, now, only_holder,
-    release, renew, wait_for, within,
+    CaseContext, Client, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, in_time, inspect, list, now,
+    only_holder, release, renew, wait_for, within,
 };
 use crate::proxy::{Action, Requests};
 use dlock_core::{ErrorKind, Lease, LockKey, LocksBuilder, Mode, Request};
@@ -149,9 +149,12 @@ async fn hundreds_of_readers_keep_a_writer_out(context: CaseContext) {
     let listed: Vec<_> = list(&two, context.prefix()).await.iter().map(|info| info.holders.len()).collect();
     assert_eq!(listed, [readers.len()], "list must show the lock once, with all its readers");
     let (_, last) = readers.pop().expect("a reader");
-    renew(&last).await.expect("the last of many readers renews its lease");
+    renew(&last).or_fail("the renewal by the last of many readers").await;
     if let Some((_, broken)) = readers.pop() {
-        assert!(two.break_lock(&key, &broken.holder()).await.expect("break_lock"), "one of many readers was not found");
+        assert!(
+            two.break_lock(&key, &broken.holder()).or_fail("break_lock").await,
+            "one of many readers was not found"
+        );
     }
     for (_, lease) in &readers {
         release(lease).await;
@@ -168,7 +171,7 @@ async fn holders_are_shown_oldest_first(context: CaseContext) {
         readers.push(acquire_now(&client, &context.request("a").with_mode(Mode::Shared)).await);
     }
     release(&readers.remove(1)).await;
-    renew(&readers[0]).await.expect("a renewal");
+    renew(&readers[0]).or_fail("a renewal").await;
     let shown: Vec<_> = inspect(&client, &context.key("a")).await.holders.into_iter().map(|holder| holder.id).collect();
     let expected: Vec<_> = readers.iter().map(|lease| lease.holder()).collect();
     assert_eq!(shown, expected, "inspect must show the oldest holder first (left: the order shown)");
@@ -180,7 +183,7 @@ async fn holders_are_shown_oldest_first(context: CaseContext) {
 async fn any_limit_of_permits_is_kept(context: CaseContext) {
     let [one, two] = context.clients().await;
     // Some of these limits become zero or negative if the backend stores them in an integer type that is too small.
-    for limit in [1, 11, 1 << 16, u32::MAX] {
+    for limit in [1, 11, 1 << 16, (1 << 16) + 300, u32::MAX] {
         let part = format!("{limit}-");
         let request = |mode| context.request(&part).with_mode(mode);
         let count = if limit > 11 { 2 } else { limit };
@@ -191,7 +194,18 @@ async fn any_limit_of_permits_is_kept(context: CaseContext) {
         if count == limit {
             expect_held(&two, &request(permit(limit))).await;
         }
-        for other in [Mode::Exclusive, permit(if limit == 1 { 11 } else { 1 })] {
+        if context.capabilities.shows.label {
+            let shown: Vec<_> =
+                inspect(&two, &context.key(&part)).await.holders.iter().map(|holder| holder.mode).collect();
+            assert!(
+                shown.iter().all(|mode| *mode == Some(permit(limit))),
+                "the limit is {limit}, but inspect shows {shown:?}"
+            );
+        }
+        // A store that cuts limits takes one of the last three for the limit in use.
+        let limits = [if limit == 1 { 11 } else { 1 }, limit - 1, limit % (1 << 8), limit % (1 << 16)];
+        let limits = limits.into_iter().filter(|other| ![0, limit].contains(other));
+        for other in limits.map(permit).chain([Mode::Exclusive]) {
             let tried = two.try_acquire(&request(other)).await.map_err(|error| error.kind());
             assert!(
                 matches!(tried, Err(ErrorKind::InvalidConfig)),
@@ -233,7 +247,10 @@ async fn lock_with_any_key_and_label_is_handed_over(context: CaseContext) {
     for (key, next) in held.await {
         let listed: Vec<_> = list(&one, key.as_str()).await.into_iter().map(|info| info.key).collect();
         assert_eq!(listed, std::slice::from_ref(&key), "list shows the wrong keys (left)");
-        assert!(one.break_lock(&key, &next.holder()).await.expect("break_lock"), "the holder of {key:?} was not found");
+        assert!(
+            one.break_lock(&key, &next.holder()).or_fail("break_lock").await,
+            "the holder of {key:?} was not found"
+        );
         expect_holders(&one, &key, &[]).await;
     }
 }

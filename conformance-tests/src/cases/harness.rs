@@ -2,7 +2,7 @@
 
 use super::row::{Row, read, store};
 use crate::case::declare;
-use crate::context::{CaseContext, PATIENCE, acquire_now, now, release};
+use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, now, release};
 use dlock_core::record::SwapOutcome;
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ async fn clients_are_separate(context: CaseContext) {
     let [one, two] = context.clients().await;
     assert!(!Arc::ptr_eq(&one, &two), "Harness::client returned the same client twice");
     release(&acquire_now(&one, &context.request("a")).await).await;
-    one.close().await.expect("close");
+    one.close().or_fail("close").await;
     if let Err(error) = two.inspect(&context.key("a")).await {
         panic!("after one client was closed, another one failed: {}", error.chain());
     }

@@ -1,10 +1,11 @@
 //! [`for_each_request`] repeats an operation, each time with a fault in a different request.
 
 use crate::context::{CaseContext, Client, OP_TIMEOUT, PATIENCE, eventually, expect_holders, is_unused, now, within};
+use crate::delay::{failed, mark};
 use crate::proxy::{Action, Proxy, Requests, Rule};
 use crate::stopwatch::Stopwatch;
-use crate::unchecked::ignore;
-use dlock_core::{Cancel, Error, ErrorKind, Lease, LockKey, Release, Request, Result};
+use crate::unchecked::{testing, too_busy};
+use dlock_core::{Cancel, Error, ErrorKind, Lease, LockKey, Moment, Release, Request, Result};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,7 +23,10 @@ pub(crate) struct Round<'a> {
     nth: usize,
     part: String,
     rules: Mutex<Vec<Rule>>,
+    began: Moment,
     stopwatch: Stopwatch,
+    /// The call under test, if the case has several.
+    call: Mutex<Option<String>>,
     /// Whether a stalled machine made a call time out before the fault.
     was_stalled: AtomicBool,
 }
@@ -44,6 +48,11 @@ impl Round<'_> {
     /// The TTL is so long that the lease does not expire during the case.
     pub(crate) fn request(&self) -> Request {
         self.context.request(&self.part).with_op_timeout(OP_TIMEOUT)
+    }
+
+    /// Names the call that the following checks are about.
+    pub(crate) fn begin(&self, call: &str) {
+        *self.call.lock().expect("the call") = Some(call.to_owned());
     }
 
     /// Arms the fault for the `nth` upcoming request that contains this round's key.
@@ -83,6 +92,7 @@ impl Round<'_> {
 
     /// Activates the fault, makes a call, and retries it until it succeeds.
     pub(crate) async fn succeeds<T>(&self, what: &str, mut call: impl AsyncFnMut() -> Result<T>) -> T {
+        self.begin(what);
         let rule = self.arm();
         let first = within(2 * OP_TIMEOUT, what, call()).await;
         rule.end();
@@ -97,15 +107,17 @@ impl Round<'_> {
 
     /// Checks that the call failed because of the injected fault. If a stalled machine made it fail, the case counts as ignored.
     pub(crate) fn check_error(&self, error: &Error) {
-        self.check_error_of("a call", error);
+        let call = self.call.lock().expect("the call").clone();
+        self.check_error_of(call.as_deref().unwrap_or("the call"), error);
     }
 
     fn check_error_of(&self, what: &str, error: &Error) {
         if !self.was_triggered() {
             let failure = format!("{what} failed before {}: {}", self.fault(), error.chain());
-            assert!(error.is_retryable() && self.stopwatch.stalled() >= OP_TIMEOUT, "{failure}");
+            let is_stalled = error.is_retryable() && self.stopwatch.stalled() >= OP_TIMEOUT;
+            assert!(is_stalled, "{}{failure}", mark(error, self.began));
             self.was_stalled.store(true, Ordering::SeqCst);
-            return ignore(format!("the machine is too busy: {failure}"));
+            return too_busy(failure);
         }
         assert_eq!(
             error.kind(),
@@ -142,9 +154,22 @@ pub(crate) async fn for_first_requests(
 ) {
     for nth in 0..count {
         let part = round_part(variant, action, nth);
-        let (rules, was_stalled) = Default::default();
-        let round = Round { context, proxy, action, nth, part, rules, stopwatch: Stopwatch::start(), was_stalled };
-        play(&round).await;
+        let (rules, call, was_stalled) = Default::default();
+        let round = Round {
+            context,
+            proxy,
+            action,
+            nth,
+            part,
+            rules,
+            began: now(),
+            stopwatch: Stopwatch::start(),
+            call,
+            was_stalled,
+        };
+        let call =
+            || round.call.lock().expect("the call").as_ref().map(|call| format!("`{call}`, with {}", round.fault()));
+        testing(call, play(&round)).await;
         if !round.was_triggered() && !round.was_stalled.load(Ordering::SeqCst) {
             assert!(nth > 0, "no request with the lock's key came through the proxy");
             break;
@@ -199,7 +224,7 @@ pub(crate) async fn retry<T>(what: &str, mut call: impl AsyncFnMut() -> Result<T
         done = match call().await {
             Ok(done) => Some(done),
             Err(error) if error.kind() == ErrorKind::Unavailable => None,
-            Err(error) => panic!("{what} failed: {}", error.chain()),
+            Err(error) => failed(what, &error, now()),
         };
         done.is_some()
     })

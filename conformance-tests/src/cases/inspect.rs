@@ -1,10 +1,11 @@
 //! Cases that inspect, list and break locks.
 
 use super::inject::retry;
+use super::variants::CROWDED;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time, inspect,
-    is_unused, joined, list, now, only_holder, release, renew, sleep, wait_for, waiters, within,
+    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time,
+    inspect, is_unused, joined, list, now, only_holder, release, renew, sleep, wait_for, waiters, within,
 };
 use crate::proxy::Direction;
 use crate::stopwatch::Stopwatch;
@@ -109,7 +110,7 @@ async fn labels_are_shown_unchanged(context: CaseContext) {
             let shown = only_holder(&two, &context.key("a")).await.label;
             assert_eq!(shown.as_deref(), Some(label), "inspect shows another label (left) than the holder's (right)");
         }
-        renew(&lease).await.expect("a renewal");
+        renew(&lease).or_fail("a renewal").await;
         release(&lease).await;
     }
 }
@@ -123,14 +124,14 @@ async fn remaining_time_follows_renewals(context: CaseContext) {
         let remaining = async || only_holder(&two, &context.key("a")).await.remaining.unwrap_or_default();
         eventually(lease.ttl(), "the remaining time decreases", async || remaining().await < first).await;
         let later = remaining().await;
-        renew(&lease).await.expect("a renewal");
+        renew(&lease).or_fail("a renewal").await;
         let renewed = remaining().await;
         assert!(
             renewed > later,
             "a renewal did not increase the remaining time: it was {later:?}, and is now {renewed:?}"
         );
     }
-    renew(&lease).await.expect("a renewal");
+    renew(&lease).or_fail("a renewal").await;
     let listed = list(&two, &context.name("a")).await;
     let renewed = only_holder(&two, &context.key("a")).await;
     let listed = listed.first().and_then(|info| info.holders.first()).and_then(|holder| holder.remaining);
@@ -327,7 +328,7 @@ async fn broken_lock_is_free_and_its_holder_is_notified(context: CaseContext) {
     let locks = context.locks().await;
     let lease = acquire_now(&one, &context.request("a")).await;
     let seen = only_holder(&two, &context.key("a")).await.id;
-    assert!(two.break_lock(&context.key("a"), &seen).await.expect("break_lock"), "the holder was not found");
+    assert!(two.break_lock(&context.key("a"), &seen).or_fail("break_lock").await, "the holder was not found");
     let next = acquire_now(&two, &context.request("a")).await;
     let error = renew(&lease).await.expect_err("a lease was renewed after its lock had been broken");
     assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
@@ -335,28 +336,28 @@ async fn broken_lock_is_free_and_its_holder_is_notified(context: CaseContext) {
     expect_held(&one, &context.request("a")).await;
     release(&next).await;
     // A guard must report the loss even if the application makes no further calls.
-    let guard = locks.lock(context.name("b")).ttl(context.ttl(2_000)).acquire().await.expect("acquire");
+    let guard = locks.lock(context.name("b")).ttl(context.ttl(2_000)).acquire().or_fail("acquire").await;
     // A second task waits for the same lock and gives up. The client must still keep watching the guard's lease.
     let gives_up = locks.lock(context.name("b")).ttl(context.ttl(2_000)).label("another task").wait_at_most(NOTICED);
     gives_up.acquire().await.expect_err("a lock that is held was granted again");
-    assert!(two.break_lock(&context.key("b"), &guard.holder()).await.expect("break_lock"), "the holder was not found");
+    assert!(two.break_lock(&context.key("b"), &guard.holder()).or_fail("break_lock").await, "the holder was not found");
     let cause = in_time(guard.ttl() + NOTICED, "the holder of a broken lock is notified", guard.lost()).await;
     assert_eq!(cause, LostCause::Revoked, "the cause that the guard of a broken lock reports");
     // The release must report the loss, even if no other client has taken the lock.
     let lease = acquire_now(&one, &context.request("c")).await;
-    assert!(two.break_lock(&context.key("c"), &lease.holder()).await.expect("break_lock"), "the holder was not found");
+    assert!(two.break_lock(&context.key("c"), &lease.holder()).or_fail("break_lock").await, "the holder was not found");
     assert_eq!(release(&lease).await, Release::AlreadyLost, "the release of a broken lock that is free");
 }
 
 async fn breaking_an_unknown_holder_changes_nothing(context: CaseContext) {
     let [one, two] = context.clients().await;
-    let broken = two.break_lock(&context.key("a"), &HolderId::random()).await.expect("break_lock");
+    let broken = two.break_lock(&context.key("a"), &HolderId::random()).or_fail("break_lock").await;
     assert!(!broken, "break_lock found a holder of a lock that nobody used");
     let old = acquire_now(&one, &context.request("a")).await;
     release(&old).await;
     let lease = acquire_now(&one, &context.request("a")).await;
     for id in [HolderId::random(), old.holder()] {
-        let broken = two.break_lock(&context.key("a"), &id).await.expect("break_lock");
+        let broken = two.break_lock(&context.key("a"), &id).or_fail("break_lock").await;
         assert!(!broken, "break_lock answered that {id} held the lock, but the holder is {}", lease.holder());
         expect_held(&two, &context.request("a")).await;
     }
@@ -372,7 +373,7 @@ async fn waiter_can_be_removed(context: CaseContext) {
     let stays = wait_for(&one, &context.request("a"));
     context.queued(&one, "a", 2).await;
     let first = waiters(&one, &context.key("a")).await.remove(0);
-    assert!(one.break_lock(&context.key("a"), &first).await.expect("break_lock"), "the waiter was not found");
+    assert!(one.break_lock(&context.key("a"), &first).or_fail("break_lock").await, "the waiter was not found");
     // The removed waiter may have rejoined at the end of the queue.
     let left = waiters(&one, &context.key("a")).await;
     assert!(!left.contains(&first) && (1..=2).contains(&left.len()), "after one of two waiters was removed: {left:?}");
@@ -382,9 +383,16 @@ async fn waiter_can_be_removed(context: CaseContext) {
     // The removed waiter rejoins the queue under a new holder id, and then gets the lock promptly.
     context.queued(&one, "a", 1).await;
     let released = Stopwatch::start();
+    let began = now();
     release(&next.lease).await;
+    let took = now().since(began);
     let last = removed.granted("the removed waiter queues again and gets the lock").await;
-    released.check(context.hand_over_limit(), last.at, "the hand-over to a waiter that was removed once");
+    // The limit also covers the requests to a slow server. A waiter that misses its notification takes five seconds.
+    released.check(
+        context.hand_over_limit() + CROWDED + 2 * took.min(OP_TIMEOUT),
+        last.at,
+        "the hand-over to a waiter that was removed once",
+    );
     release(&last.lease).await;
 }
 

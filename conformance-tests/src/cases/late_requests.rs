@@ -4,8 +4,8 @@ use super::inject::{Round, SOON, deliver, for_first_requests, release_after_faul
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, inspect, is_unused, now, release,
-    sleep, wait_for, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, inspect, is_unused, now,
+    release, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Direction, Requests, Rule};
 use dlock_core::{Attempt, Clock, Effect, Lease, Lifetime, LocksBuilder, Release, Request};
@@ -79,7 +79,7 @@ async fn lock_stays_free_after_its_guard_has_ended(context: CaseContext) {
             let guard = retry("acquire", async || lock.acquire().await).await;
             rule.end();
             if end == "broken" {
-                direct.break_lock(&round.key(), &guard.holder()).await.expect("break_lock");
+                direct.break_lock(&round.key(), &guard.holder()).or_fail("break_lock").await;
             }
             let _ = guard.release().await;
             sleep(NOTICED).await;
@@ -187,15 +187,15 @@ pub(super) async fn expect_late_request_is_refused(
     }
     match call {
         "withdraw" => retry("withdraw", async || client.withdraw(&request).await).await,
-        _ => drop(direct.break_lock(request.key(), &request.holder()).await.expect("break_lock")),
+        _ => drop(direct.break_lock(request.key(), &request.holder()).or_fail("break_lock").await),
     }
     assert!(rule.is_triggered(), "the proxy held back no request, because no request contained the lock's key");
     let end = now() + delay;
     // End other leases of this lock in every possible way. The store must still remember that it has to refuse the delayed request.
     let other = || context.short_request(&part);
     let broken = acquire_now(direct, &other()).await;
-    direct.break_lock(request.key(), &broken.holder()).await.expect("break_lock");
-    direct.withdraw(&other()).await.expect("withdraw");
+    direct.break_lock(request.key(), &broken.holder()).or_fail("break_lock").await;
+    direct.withdraw(&other()).or_fail("withdraw").await;
     release(&acquire_now(direct, &other()).await).await;
     if is_repeated {
         let _expires = acquire_now(direct, &other()).await;
@@ -245,7 +245,7 @@ async fn late_reply_does_not_confirm_a_later_renewal(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     let locks = context.locks_through(&proxy).await;
-    let guard = locks.lock(context.name("a")).ttl(context.ttl(3_000)).acquire().await.expect("acquire");
+    let guard = locks.lock(context.name("a")).ttl(context.ttl(3_000)).acquire().or_fail("acquire").await;
     // Let the client start its watch.
     sleep(NOTICED).await;
     proxy.delay(Direction::Down, guard.ttl().mul_f64(0.3));

@@ -3,9 +3,10 @@
 use super::inject::{MOST_REQUESTS, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, expect_held, expect_holders, in_time,
-    inspect, joined, now, only_holder, release, renew, sleep, wait_for, within,
+    CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, expect_held, expect_holders,
+    in_time, inspect, joined, now, only_holder, release, renew, sleep, wait_for, within,
 };
+use crate::delay::DELAY;
 use crate::proxy::{Action, Requests};
 use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, Clock, ErrorKind, Lease, Lifetime, Locks, LostCause, Moment, Release, Ttl};
@@ -78,7 +79,7 @@ async fn renewed_lease_outlives_three_ttls(context: CaseContext) {
             return;
         }
     }
-    panic!("this machine is too busy for this case: the suite could not renew a lease in time");
+    panic!("{DELAY}the suite could not renew a lease in time");
 }
 
 /// Returns `false` if the machine was too busy to renew the lease in time.
@@ -98,7 +99,7 @@ async fn outlives_three_ttls(context: &CaseContext, [one, two]: [&Client; 2], ke
         renewed = sent;
         let left = lease.deadline().at().since(sent);
         assert!(left > lease.ttl() / 2, "after a renewal, only {left:.1?} of the TTL of {:?} are left", lease.ttl());
-        match two.try_acquire(&context.request_for(key, ttl)).await.expect("try_acquire") {
+        match two.try_acquire(&context.request_for(key, ttl)).or_fail("try_acquire").await {
             Attempt::Held(_) => {}
             Attempt::Acquired(_) if is_late(renewed) => return false,
             Attempt::Acquired(_) => panic!("another client got the lock, although it was renewed in time"),
@@ -136,7 +137,7 @@ async fn lock_of_a_dead_holder_is_free_after_many_renewals(context: CaseContext)
 async fn taken(context: &CaseContext, [one, two]: [&Client; 2]) -> (Arc<dyn Lease>, Arc<dyn Lease>) {
     let lease = acquire_now(one, &context.short_request("a")).await;
     if context.capabilities.lifetime == Lifetime::Session {
-        let broken = two.break_lock(&context.key("a"), &lease.holder()).await.expect("break_lock");
+        let broken = two.break_lock(&context.key("a"), &lease.holder()).or_fail("break_lock").await;
         assert!(broken, "break_lock did not find the holder");
     }
     let next = wait_for(two, &context.request("a")).granted("another client takes the lock").await;
@@ -151,7 +152,7 @@ async fn renewal_fails_once_another_client_holds(context: CaseContext) {
     assert!(old.deadline().at() <= now(), "the old holder still treats its lease as valid");
     expect_holders(&two, &context.key("a"), &[&new]).await;
     expect_held(&two, &context.request("a")).await;
-    renew(&new).await.expect("the new holder renews its lease");
+    renew(&new).or_fail("the renewal by the new holder").await;
     release(&new).await;
 }
 
@@ -199,13 +200,13 @@ async fn delayed_release_does_not_affect_the_next_holder(context: CaseContext) {
                 break;
             }
         }
-        let _ = direct.break_lock(&context.key(&part), &old.holder()).await.expect("break_lock");
+        let _ = direct.break_lock(&context.key(&part), &old.holder()).or_fail("break_lock").await;
         let next = wait_for(&direct, &context.request(&part)).granted("the next client gets the lock").await;
         held_back.resume();
         within(PATIENCE, "the delayed request is carried out", held_back.answered()).await;
         let _ = joined(within(PATIENCE, "the release answers", releasing).await);
         expect_holders(&direct, &context.key(&part), &[&next.lease]).await;
-        renew(&next.lease).await.expect("the next holder renews its lease");
+        renew(&next.lease).or_fail("the renewal by the next holder").await;
         release(&next.lease).await;
     }
 }
@@ -269,7 +270,7 @@ async fn locks_of_one_client_are_independent(context: CaseContext) {
     let b = acquire_now(&one, &context.request("b")).await;
     let c = acquire_now(&one, &context.request("c")).await;
     release(&a).await;
-    assert!(two.break_lock(&context.key("b"), &b.holder()).await.expect("break_lock"), "the holder was not found");
+    assert!(two.break_lock(&context.key("b"), &b.holder()).or_fail("break_lock").await, "the holder was not found");
     assert!(renew(&b).await.is_err(), "a broken lease was renewed");
     renew(&c).await.expect("a lease is renewed after another lock of its client was broken");
     assert!(c.deadline().at() > now(), "a lease ended together with another one of its client");
@@ -292,7 +293,7 @@ async fn lost_locks_are_noticed_among_many(context: CaseContext) {
     let lost: Vec<_> = (1..COUNT).step_by(3).collect();
     for &number in &lost {
         let holder = leases[number].holder();
-        let broken = other.break_lock(&context.key(&part(number)), &holder).await.expect("break_lock");
+        let broken = other.break_lock(&context.key(&part(number)), &holder).or_fail("break_lock").await;
         assert!(broken, "the holder was not found");
     }
     if context.capabilities.lifetime == Lifetime::Session {
@@ -323,7 +324,7 @@ async fn renewal_after_the_deadline_fails(context: CaseContext) {
 async fn holder_is_notified_that_its_session_ended(context: CaseContext) {
     let [one, two] = context.clients().await;
     let locks = Locks::builder(one.clone()).ttl(context.short_ttl()).build().expect("a client");
-    let guard = locks.lock(context.name("a")).acquire().await.expect("acquire");
+    let guard = locks.lock(context.name("a")).acquire().or_fail("acquire").await;
     context.harness.end_session(&one).await.expect("the harness ends the session");
     let cause = in_time(guard.ttl() + NOTICED, "the holder is notified that its session ended", guard.lost()).await;
     assert!(
@@ -332,7 +333,7 @@ async fn holder_is_notified_that_its_session_ended(context: CaseContext) {
     );
     release(&wait_for(&two, &context.request("a")).granted("another client gets the lock").await.lease).await;
     let again = retry("the same client acquires again", async || locks.lock(context.name("b")).try_acquire().await);
-    again.await.expect("the lock is free, but was reported as held").release().await.expect("release");
+    again.await.expect("the lock is free, but was reported as held").release().or_fail("release").await;
 }
 
 async fn idle_client_continues_after_its_session_ended(context: CaseContext) {

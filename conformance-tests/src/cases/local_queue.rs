@@ -2,8 +2,8 @@
 
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, joined, only_holder, release, sleep, wait_for,
-    waiters, within,
+    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, joined, only_holder, release, sleep,
+    wait_for, waiters, within,
 };
 use crate::stopwatch::Stopwatch;
 use dlock_core::{ErrorKind, HolderId, Lock, LockGuard, Locks, LocksBuilder, Result};
@@ -52,7 +52,7 @@ async fn expired_lease_is_not_passed_on(context: CaseContext) {
     let third = start(&lock).await;
     release(&before).await;
     // The first task has its own lease. The second and third tasks share another lease.
-    granted(first, "the first task gets the lock").await.release().await.expect("release");
+    granted(first, "the first task gets the lock").await.release().or_fail("release").await;
     let second = granted(second, "the second task gets the lock").await;
     proxy.cut().await;
     let next = wait_for(&direct, &context.request("a")).granted("the lease expires, because nobody can renew it").await;
@@ -64,7 +64,7 @@ async fn expired_lease_is_not_passed_on(context: CaseContext) {
     release(&next.lease).await;
     let third = granted(third, "the third task gets the lock").await;
     assert!(third.token() > next.lease.token(), "the third task got a token of the expired lease");
-    third.release().await.expect("release");
+    third.release().or_fail("release").await;
 }
 
 /// How long each task holds the lock.
@@ -85,7 +85,7 @@ async fn other_clients_get_their_turn(context: CaseContext) {
         let leases = leases.clone();
         tasks.spawn(async move {
             while !is_over.load(Ordering::SeqCst) {
-                let guard = lock.acquire().await.expect("acquire");
+                let guard = lock.acquire().or_fail("acquire").await;
                 {
                     let mut leases = leases.lock().expect("the leases");
                     if leases.last() != Some(&guard.holder()) {
@@ -93,7 +93,7 @@ async fn other_clients_get_their_turn(context: CaseContext) {
                     }
                 }
                 sleep(HOLD).await;
-                guard.release().await.expect("release");
+                guard.release().or_fail("release").await;
             }
         });
     }
@@ -144,7 +144,7 @@ async fn next_task_keeps_the_place_of_a_cancelled_one(context: CaseContext) {
         second.is_finished()
     })
     .await;
-    granted(second, "the second task gets the lock").await.release().await.expect("release");
+    granted(second, "the second task gets the lock").await.release().or_fail("release").await;
     release(&other.granted("the other client gets the lock").await.lease).await;
 }
 
@@ -153,22 +153,22 @@ async fn task_that_is_not_polled_blocks_others_only_briefly(context: CaseContext
     let two = context.locks().await;
     let lock = one.lock(context.name("a"));
     let other = two.lock(context.name("a"));
-    let guard = lock.acquire().await.expect("acquire");
+    let guard = lock.acquire().or_fail("acquire").await;
     let mut not_polled = pin!(lock.acquire());
     assert!(poll!(not_polled.as_mut()).is_pending(), "the lock is held, but acquire did not wait");
     let next = start(&lock).await;
     let mut others = JoinSet::new();
-    others.spawn(async move { joined(next.await).expect("acquire").release().await.expect("release") });
-    others.spawn(async move { other.acquire().await.expect("acquire").release().await.expect("release") });
+    others.spawn(async move { joined(next.await).expect("acquire").release().or_fail("release").await });
+    others.spawn(async move { other.acquire().or_fail("acquire").await.release().or_fail("release").await });
     context.queued(two.backend(), "a", 2).await;
-    guard.release().await.expect("release");
+    guard.release().or_fail("release").await;
     // `not_polled` is first in the client's queue, but no task polls it.
     while let Some(ended) =
         within(PATIENCE / 3, "the lock goes to the next task if a task is not polled", others.join_next()).await
     {
         joined(ended);
     }
-    let guard = not_polled.await.expect("acquire");
+    let guard = not_polled.or_fail("acquire").await;
 
     // This time, the unpolled task is the client's only waiter.
     let mut not_polled = pin!(two.lock(context.name("a")).acquire());
@@ -177,10 +177,10 @@ async fn task_that_is_not_polled_blocks_others_only_briefly(context: CaseContext
         !context.capabilities.shows.waiters || waiters(one.backend(), &context.key("a")).await.len() == 1
     };
     eventually(PATIENCE, "the task joins the queue", is_queued).await;
-    guard.release().await.expect("release");
+    guard.release().or_fail("release").await;
     let what = "another client gets the lock if the only waiter is not polled";
-    within(PATIENCE / 3, what, lock.acquire()).await.expect("acquire").release().await.expect("release");
-    not_polled.await.expect("acquire").release().await.expect("release");
+    within(PATIENCE / 3, what, lock.acquire()).or_fail("acquire").await.release().or_fail("release").await;
+    not_polled.or_fail("acquire").await.release().or_fail("release").await;
 }
 
 async fn tasks_with_different_settings_have_their_own_lease(context: CaseContext) {
@@ -201,7 +201,7 @@ async fn tasks_with_different_settings_have_their_own_lease(context: CaseContext
             let shown = only_holder(&holder, &context.key("a")).await.label;
             assert_eq!(shown.as_deref(), Some(label), "the lock has the label of another task");
         }
-        guard.release().await.expect("release");
+        guard.release().or_fail("release").await;
     }
 }
 

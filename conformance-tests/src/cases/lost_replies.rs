@@ -3,9 +3,10 @@
 use super::inject::{SOON, for_each_request, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, PATIENCE, Waiting, acquire_now, eventually, expect_held,
+    CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, Waiting, acquire_now, eventually, expect_held,
     in_time, inspect, joined, now, only_holder, release, sleep, wait_for, wait_through_faults, waiters, within,
 };
+use crate::delay::mark_of_loss;
 use crate::proxy::{Action, Direction, Requests};
 use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, LockGuard, Locks, Release, Result};
@@ -49,7 +50,7 @@ async fn unanswered_acquire_succeeds_or_frees_the_lock(context: CaseContext) {
                 assert!(guard.is_valid(), "acquire returned a lock that was lost already");
                 let holder = only_holder(&direct, &round.key()).await.id;
                 assert_eq!(holder, guard.holder(), "another client sees another holder (left)");
-                guard.release().await.expect("release");
+                guard.release().or_fail("release").await;
             }
             Err(error) => round.check_error(&error),
         }
@@ -70,7 +71,7 @@ async fn unanswered_try_succeeds_or_frees_the_lock(context: CaseContext) {
             Ok(Some(guard)) => {
                 let holder = only_holder(&direct, &round.key()).await.id;
                 assert_eq!(holder, guard.holder(), "another client sees another holder (left)");
-                guard.release().await.expect("release");
+                guard.release().or_fail("release").await;
             }
             Ok(None) => panic!("a repeated try_acquire treated its own lease as that of another client"),
             Err(error) => round.check_error(&error),
@@ -370,8 +371,8 @@ async fn lost_release_is_repeated_until_it_arrives(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     let locks = context.locks_through(&proxy).await;
-    let dropped = locks.lock(context.name("dropped")).acquire().await.expect("acquire");
-    let released = locks.lock(context.name("released")).acquire().await.expect("acquire");
+    let dropped = locks.lock(context.name("dropped")).acquire().or_fail("acquire").await;
+    let released = locks.lock(context.name("released")).acquire().or_fail("acquire").await;
     proxy.cut().await;
     drop(dropped);
     let error = in_time(OP_TIMEOUT + NOTICED, "a release during an outage", released.release()).await;
@@ -423,16 +424,23 @@ async fn held_lock_survives_lost_renewals(context: CaseContext) {
     for nth in 0..3 {
         let part = format!("r{nth}-");
         // The last third of the TTL must be enough for a new connection and three requests to a slow store.
-        let guard = locks.lock(context.name(&part)).ttl(context.ttl(3_000)).acquire().await.expect("acquire");
+        let guard = locks.lock(context.name(&part)).ttl(context.ttl(3_000)).acquire().or_fail("acquire").await;
         let granted = guard.valid_until();
         let renewals = if has_session { Requests::all() } else { Requests::with(&context.name(&part)) };
         let rule = proxy.on(renewals, nth, Action::LoseReply);
-        within(PATIENCE / 3, "a renewal is sent", rule.triggered()).await;
-        eventually(guard.ttl(), "the lock is renewed after a lost reply", async || guard.valid_until() > granted).await;
+        let stopwatch = Stopwatch::start();
+        let is_renewed = async || !guard.is_valid() || rule.is_triggered() && guard.valid_until() > granted;
+        eventually(PATIENCE / 3 + guard.ttl(), "the lock is renewed, and the reply to one renewal is lost", is_renewed)
+            .await;
         locks.clock().sleep_until(granted).await;
-        assert!(guard.is_valid(), "the reply to one renewal was lost, and so was the lock: {:?}", guard.lost_cause());
+        assert!(
+            guard.is_valid(),
+            "{}the reply to one renewal was lost, and so was the lock: {:?}",
+            mark_of_loss(&guard, stopwatch),
+            guard.lost_cause()
+        );
         expect_held(&direct, &context.request(&part)).await;
-        guard.release().await.expect("release");
+        guard.release().or_fail("release").await;
     }
 }
 

@@ -1,8 +1,10 @@
 //! The cases, grouped by the part of the contract that they test.
 
+pub(crate) mod answers;
 pub(crate) mod atomicity;
 pub(crate) mod auth;
 pub(crate) mod basics;
+pub(crate) mod batches;
 pub(crate) mod cancellation;
 pub(crate) mod clock_readings;
 pub(crate) mod crowds;
@@ -19,11 +21,14 @@ pub(crate) mod lost_replies;
 pub(crate) mod modes;
 pub(crate) mod other_writes;
 pub(crate) mod outages;
+pub(crate) mod parked_states;
 pub(crate) mod parking;
+pub(crate) mod permits;
 pub(crate) mod pieces;
 pub(crate) mod processes;
 pub(crate) mod races;
 pub(crate) mod ranges;
+pub(crate) mod record_model;
 pub(crate) mod record_store;
 pub(crate) mod recovery;
 pub(crate) mod repeats;
@@ -32,6 +37,7 @@ pub(crate) mod sequences;
 pub(crate) mod sessions;
 pub(crate) mod settings;
 pub(crate) mod similar;
+pub(crate) mod spinning;
 pub(crate) mod tokens;
 pub(crate) mod validity;
 pub(crate) mod variants;

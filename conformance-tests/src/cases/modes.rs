@@ -2,8 +2,8 @@
 
 use crate::case::declare;
 use crate::context::{
-    CaseContext, PATIENCE, acquire_now, eventually, expect_held, expect_holders, inspect, joined, list, only_holder,
-    release, renew, sleep, wait_for, within,
+    CaseContext, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, inspect, joined, list,
+    only_holder, release, renew, sleep, wait_for, within,
 };
 use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, ErrorKind, Mode, Request, Wake};
@@ -151,7 +151,7 @@ async fn readers_behind_a_writer_that_gives_up_get_the_lock(context: CaseContext
 async fn renewed_reader_stays_a_reader(context: CaseContext) {
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &reader(&context)).await;
-    renew(&lease).await.expect("a renewal");
+    renew(&lease).or_fail("a renewal").await;
     if context.capabilities.shows.label {
         let mode = only_holder(&two, &context.key("a")).await.mode;
         assert_eq!(mode, Some(Mode::Shared), "a renewal changed the mode");
@@ -211,7 +211,7 @@ async fn breaking_one_reader_leaves_the_others(context: CaseContext) {
     let a = acquire_now(&one, &reader(&context)).await;
     let b = acquire_now(&two, &reader(&context)).await;
     let c = acquire_now(&one, &reader(&context)).await;
-    assert!(two.break_lock(&context.key("a"), &a.holder()).await.expect("break_lock"), "the reader was not found");
+    assert!(two.break_lock(&context.key("a"), &a.holder()).or_fail("break_lock").await, "the reader was not found");
     expect_holders(&two, &context.key("a"), &[&b, &c]).await;
     assert!(renew(&a).await.is_err(), "a broken lease was renewed, because other readers still hold the lock");
     renew(&b).await.expect("a reader renews its lease after another one was broken");
@@ -231,11 +231,11 @@ async fn permits_never_exceed_their_limit(context: CaseContext) {
         let most = most.clone();
         tasks.spawn(async move {
             for _ in 0..5 {
-                let guard = lock.acquire().await.expect("acquire");
+                let guard = lock.acquire().or_fail("acquire").await;
                 most.fetch_max(inside.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
-                guard.release().await.expect("release");
+                guard.release().or_fail("release").await;
             }
         });
     }
@@ -299,11 +299,11 @@ async fn lost_permit_is_freed_only_once(context: CaseContext) {
     let [one, two] = context.clients().await;
     let request = permit(&context, 2);
     let lost = acquire_now(&one, &request).await;
-    let broken = two.break_lock(&context.key("a"), &lost.holder()).await.expect("break_lock");
+    let broken = two.break_lock(&context.key("a"), &lost.holder()).or_fail("break_lock").await;
     assert!(broken, "the holder was not found");
     // The store has already freed the permit, so these calls must not free another one.
     release(&lost).await;
-    one.withdraw(&request).await.expect("withdraw");
+    one.withdraw(&request).or_fail("withdraw").await;
     let held = [acquire_now(&one, &permit(&context, 2)).await, acquire_now(&two, &permit(&context, 2)).await];
     expect_held(&two, &permit(&context, 2)).await;
     for lease in &held {

@@ -3,7 +3,7 @@
 use super::row::{Row, read, store, swap_until_not_throttled};
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
-use crate::context::CaseContext;
+use crate::context::{CaseContext, OrFail};
 use crate::unchecked::ignore;
 use dlock_core::record::{Change, HandOver, Record, SwapOutcome};
 use futures_util::future::join_all;
@@ -46,8 +46,7 @@ async fn one_of_many_batches_succeeds(context: CaseContext) {
             change.key = context.key(&format!("new{round}"));
         }
         let written = compete(&stores, &change, async |_, store, change| {
-            let outcomes = store.swap_many(std::slice::from_ref(change)).await;
-            let outcomes = outcomes.unwrap_or_else(|error| panic!("swap_many failed: {}", error.chain()));
+            let outcomes = store.swap_many(std::slice::from_ref(change)).or_fail("swap_many").await;
             matches!(outcomes[..], [SwapOutcome::Written { .. }])
         });
         // A batch may report a conflict for a record that another one is writing, so all of them may fail.
@@ -92,7 +91,7 @@ async fn one_of_many_hand_overs_and_swaps_succeeds(context: CaseContext) {
 }
 
 /// The beginning of a record's text, with its tokens.
-fn front(record: &Record) -> String {
+pub(super) fn front(record: &Record) -> String {
     let text = record.encode();
     text[..text.find(r#""holders""#).expect("the record has a holder")].to_owned()
 }

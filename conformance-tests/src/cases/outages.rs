@@ -3,11 +3,13 @@
 use super::inject::{SOON, for_each_request, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time, joined,
-    now, release, sleep, wait_for, wait_through_faults, within,
+    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time,
+    joined, now, release, sleep, wait_for, wait_through_faults, within,
 };
+use crate::delay::DELAY;
 use crate::proxy::{Action, Direction, Proxy, Requests};
 use crate::stopwatch::Stopwatch;
+use crate::unchecked::{not_checked, testing};
 use dlock_core::{Attempt, Clock, Effect, ErrorKind, Lifetime, LocksBuilder, LostCause, Release, Result};
 use futures_util::TryStreamExt;
 use std::sync::Arc;
@@ -51,10 +53,13 @@ impl Outage {
 }
 
 async fn fails<T>(what: &str, call: impl Future<Output = Result<T>>) {
-    match in_time(OP_TIMEOUT + NOTICED, what, call).await {
-        Ok(_) => panic!("{what} succeeded without the store"),
-        Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable, "{what}: {}", error.chain()),
-    }
+    testing(|| Some(what.to_owned()), async {
+        match in_time(OP_TIMEOUT + NOTICED, what, call).await {
+            Ok(_) => panic!("{what} succeeded without the store"),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable, "{what}: {}", error.chain()),
+        }
+    })
+    .await;
 }
 
 async fn calls_fail_in_time(context: &CaseContext, outage: Outage) {
@@ -114,7 +119,7 @@ async fn lock_is_lost_in_time(context: &CaseContext, outage: Outage) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     let locks = context.locks_through(&proxy).await;
-    let guard = locks.lock(context.name("a")).ttl(context.short_ttl()).acquire().await.expect("acquire");
+    let guard = locks.lock(context.name("a")).ttl(context.short_ttl()).acquire().or_fail("acquire").await;
     let waiting = wait_for(&direct, &context.request("a"));
     let lost = tokio::spawn({
         let held = guard.held();
@@ -260,7 +265,7 @@ async fn clients_survive_a_restart_of_the_server(context: CaseContext) {
             return;
         }
     }
-    panic!("this machine is too busy for this case: each restart took about as long as the lease lasts");
+    panic!("{DELAY}each restart took about as long as the lease lasts");
 }
 
 /// Returns `false` if a slow restart made the holder lose the lock or the waiter give up.
@@ -269,14 +274,14 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
     let two = context.locks().await;
     let name = context.name(part);
     let other = context.name(&format!("{part}other"));
-    let guard = one.lock(&name).ttl(ttl).acquire().await.expect("acquire");
+    let guard = one.lock(&name).ttl(ttl).acquire().or_fail("acquire").await;
     let waiting = tokio::spawn(two.lock(&name).ttl(ttl).acquire());
     context.queued(two.backend(), part, 1).await;
     let start = now();
     context.harness.restart().await.expect("the harness restarts the server");
     retry("inspect by the same client", async || two.inspect(&other).await).await;
     let next = retry("try_acquire by the same client", async || two.lock(&other).try_acquire().await).await;
-    next.expect("the lock is free, but was reported as held").release().await.expect("release");
+    next.expect("the lock is free, but was reported as held").release().or_fail("release").await;
     let restart = now().since(start);
     if context.capabilities.leases_survive_restart {
         // Wait until the lease is renewed after the restart.
@@ -302,7 +307,7 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
                 Err(error) => panic!("a restart of {restart:.1?} made a waiter fail: {}", error.chain()),
             }
         }
-        guard.release().await.expect("release");
+        guard.release().or_fail("release").await;
     } else {
         // The next renewal detects that the store has lost the lock.
         let cause =
@@ -311,7 +316,7 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
         assert!(is_plausible, "the holder lost its lock in a restart, but the guard reported another cause: {cause}");
     }
     let next = joined(within(PATIENCE, "the waiter gets the lock after a restart", waiting).await);
-    next.expect("acquire").release().await.expect("release");
+    next.expect("acquire").release().or_fail("release").await;
     true
 }
 
@@ -345,6 +350,7 @@ async fn request_that_a_restart_interrupts_is_in_doubt(context: CaseContext) {
     sleep(NOTICED).await;
     context.harness.restart().await.expect("the harness restarts the server");
     is_over.store(true, Ordering::SeqCst);
+    let mut was_interrupted = false;
     while let Some(sender) = within(PATIENCE, "try_acquire answers after a restart", senders.join_next()).await {
         let Some((request, error)) = joined(sender) else { continue };
         assert!(error.is_retryable(), "a restart must make a call fail as Unavailable, but it failed with {error:?}");
@@ -354,6 +360,10 @@ async fn request_that_a_restart_interrupts_is_in_doubt(context: CaseContext) {
             !has_lock || error.effect() == Effect::Unknown,
             "a request took the lock, but its error says that the store was not changed: {error:?}"
         );
+        was_interrupted |= error.effect() == Effect::Unknown;
+    }
+    if !was_interrupted {
+        not_checked("the restart left no request in doubt; Fault::Proxy checks the same with lost replies");
     }
 }
 

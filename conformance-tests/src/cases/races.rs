@@ -5,8 +5,8 @@ use super::parking::parks_behind;
 use super::variants::{CROWDED, key_of, modes, permit, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, acquire_now, expect_holders, in_time, inspect, now, release, renew,
-    wait_for, wait_through_faults, with_retries,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, acquire_now, expect_holders, in_time, inspect, now, release,
+    renew, wait_for, wait_through_faults, with_retries,
 };
 use crate::proxy::{Action, Direction, Proxy};
 use dlock_core::{Attempt, Lifetime, LocksBuilder, Mode};
@@ -75,6 +75,20 @@ enum Call {
     Adopt,
 }
 
+impl Call {
+    fn name(self) -> &'static str {
+        match self {
+            Call::Renew => "renew",
+            Call::Release => "release",
+            Call::Withdraw => "withdraw",
+            Call::BreakLock => "break_lock",
+            Call::Park => "park",
+            Call::Prolong => "prolong",
+            Call::Adopt => "adopt",
+        }
+    }
+}
+
 const PARKED_CALLS: [Call; 3] = [Call::Park, Call::Prolong, Call::Adopt];
 
 async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
@@ -90,10 +104,11 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
             continue;
         }
         for_first_requests(&context, &proxy, &key_of((call, mode)), Action::Hold, 3, async |round| {
+            round.begin(call.name());
             let request = context.request(round.part()).with_mode(mode);
             let old = acquire_now(&client, &request).await;
             let parked = match call {
-                Call::Prolong | Call::Adopt => old.park(&context.request(round.part())).await.expect("park"),
+                Call::Prolong | Call::Adopt => old.park(&context.request(round.part())).or_fail("park").await,
                 _ => None,
             };
             let answer_by = now() + LocksBuilder::OP_TIMEOUT;
@@ -110,11 +125,11 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
                 }
             };
             let take_over = async {
-                direct.break_lock(&round.key(), &old.holder()).await.expect("break_lock");
+                direct.break_lock(&round.key(), &old.holder()).or_fail("break_lock").await;
                 if PARKED_CALLS.contains(&call) {
                     // These calls give the holder another id.
                     for holder in inspect(&direct, &round.key()).await.holders {
-                        direct.break_lock(&round.key(), &holder.id).await.expect("break_lock");
+                        direct.break_lock(&round.key(), &holder.id).or_fail("break_lock").await;
                     }
                 }
                 acquire_now(&direct, &context.request(round.part()).with_mode(rival(mode))).await

@@ -7,7 +7,7 @@ use super::variants::CROWDED;
 use crate::Fault;
 use crate::any_store::AnyVersion;
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, acquire_now, in_time, joined, now, release, sleep};
+use crate::context::{CaseContext, NOTICED, OrFail, acquire_now, in_time, joined, now, release, sleep};
 use dlock_core::HolderId;
 use dlock_core::record::{Change, Entry, Record, SwapOutcome, Waiter};
 use futures_util::TryStreamExt;
@@ -222,7 +222,7 @@ async fn conflict_returns_the_current_record(context: CaseContext) {
     let old = row.change().await;
     let other = store(&context).await;
     for expected in [Some(&old), None] {
-        let outcome = other.swap(&row.next_change(expected)).await.expect("swap");
+        let outcome = other.swap(&row.next_change(expected)).or_fail("swap").await;
         assert!(!matches!(outcome, SwapOutcome::Written { .. }), "a swap with the wrong version succeeded");
         if let SwapOutcome::Conflict(Some(shown)) = outcome {
             assert_eq!(shown.version.as_ref(), Some(&row.version), "a conflict returned the wrong version (left)");
@@ -238,7 +238,7 @@ async fn scan_returns_all_large_records(context: CaseContext) {
         row.record.holders = vec![row.record.holders[0].clone(); 400];
         row.change().await;
     }
-    let found: Vec<_> = rows[0].store.scan(context.prefix()).try_collect().await.expect("scan");
+    let found: Vec<_> = rows[0].store.scan(context.prefix()).try_collect().or_fail("scan").await;
     assert_eq!(found.len(), rows.len(), "scan found the wrong number (left) of large records");
     for row in &mut rows {
         let is_found = found.iter().any(|(key, found)| *key == row.key && found.record == row.record);
@@ -257,7 +257,7 @@ async fn records_of_any_size_are_kept(context: CaseContext) {
         row.change().await;
         row.check_unchanged(&format!("writing a record with {holders} holders")).await;
     }
-    let found: Vec<_> = row.store.scan(context.prefix()).try_collect().await.expect("scan");
+    let found: Vec<_> = row.store.scan(context.prefix()).try_collect().or_fail("scan").await;
     assert_eq!(found.len(), 1, "one record has this prefix, and scan found {}", found.len());
     assert_eq!(found[0].0, row.key, "scan found another key");
     assert_eq!(found[0].1.record, row.record, "scan found another record (left)");
@@ -296,7 +296,7 @@ async fn waiter_is_woken_by_a_grant_at_any_time(context: CaseContext) {
             let what = format!("waking a waiter that got the lock {when} its call to wait_for_change");
             in_time(context.hand_over_limit() + CROWDED, &what, is_woken).await;
         }
-        client.break_lock(&key, &id).await.expect("break_lock");
+        client.break_lock(&key, &id).or_fail("break_lock").await;
     }
 }
 

@@ -6,9 +6,10 @@ use super::variants::{Origin, expect_stored, key_of, modes, permit, rival};
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time,
-    inspect, is_unused, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders,
+    in_time, inspect, is_unused, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
 };
+use crate::delay::DELAY;
 use crate::proxy::{Action, Direction};
 use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, LocksBuilder, Mode};
@@ -118,7 +119,7 @@ async fn waiters_are_notified_after_each_outage(context: CaseContext) {
     }
     assert!(
         late.len() < 2,
-        "a lock was released while the client reconnected, and its hand-over was too slow after each of two outages: {late:.1?}"
+        "{DELAY}a lock was released while the client reconnected, and its hand-over was too slow after each of two outages: {late:.1?}"
     );
 }
 
@@ -133,6 +134,7 @@ async fn failed_call_that_changed_the_store_is_in_doubt(context: CaseContext) {
                 continue;
             }
             for_first_requests(&context, &proxy, &key_of(call), action, 3, async |round| {
+                round.begin(call);
                 let request = round.request();
                 // The previous round may have left a broken connection behind.
                 let earlier = round.request();
@@ -241,8 +243,8 @@ async fn every_change_survives_a_restart(context: CaseContext) {
         let lease = acquire_now(&one, &request).await;
         match call {
             "release" => drop(release(&lease).await),
-            "withdraw" => one.withdraw(&request).await.expect("withdraw"),
-            _ => drop(two.break_lock(request.key(), &lease.holder()).await.expect("break_lock")),
+            "withdraw" => one.withdraw(&request).or_fail("withdraw").await,
+            _ => drop(two.break_lock(request.key(), &lease.holder()).or_fail("break_lock").await),
         }
     }
     if context.capabilities.lifetime == Lifetime::Lease {
@@ -251,7 +253,7 @@ async fn every_change_survives_a_restart(context: CaseContext) {
     }
     let renewed = now();
     for (_, _, lease) in &held {
-        renew(lease).await.expect("a renewal");
+        renew(lease).or_fail("a renewal").await;
     }
     context.harness.restart().await.expect("the harness restarts the server");
     let three = context.client().await;
@@ -323,7 +325,7 @@ async fn waiter_whose_entry_vanished_in_an_outage_queues_again(context: CaseCont
         locks.push((cause, lease, request.holder(), waiting));
     }
     proxy.cut().await;
-    direct.break_lock(&context.key("removed"), &locks[0].2).await.expect("break_lock");
+    direct.break_lock(&context.key("removed"), &locks[0].2).or_fail("break_lock").await;
     context.queued(&direct, "expired", 0).await;
     proxy.heal().await;
     for (cause, lease, old_id, waiting) in locks {

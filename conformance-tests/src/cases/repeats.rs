@@ -3,8 +3,8 @@
 use super::inject::{SOON, for_each_request, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time, inspect,
-    is_unused, now, only_holder, release, renew, sleep, within,
+    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time,
+    inspect, is_unused, now, only_holder, release, renew, sleep, within,
 };
 use crate::proxy::Action;
 use dlock_core::{Attempt, ErrorKind, Lease, Release};
@@ -42,7 +42,7 @@ async fn repeated_call_changes_nothing(context: CaseContext) {
     let ids = |lease: &Arc<dyn Lease>| (lease.holder(), lease.token());
     assert_eq!(ids(&first), ids(&again), "a request that was sent twice got two leases");
     for _ in 0..2 {
-        renew(&first).await.expect("a renewal");
+        renew(&first).or_fail("a renewal").await;
     }
     expect_held(&two, &context.request("a")).await;
     assert_eq!(release(&first).await, Release::Released);
@@ -51,13 +51,13 @@ async fn repeated_call_changes_nothing(context: CaseContext) {
     release(&again).await;
     expect_holders(&two, &context.key("a"), &[&next]).await;
     for is_first in [true, false] {
-        let broken = one.break_lock(&context.key("a"), &next.holder()).await.expect("break_lock");
+        let broken = one.break_lock(&context.key("a"), &next.holder()).or_fail("break_lock").await;
         assert_eq!(broken, is_first, "break_lock answers whether the holder was there");
     }
     let withdrawn = context.request("a");
     let _held = acquire_now(&one, &withdrawn).await;
     for _ in 0..2 {
-        one.withdraw(&withdrawn).await.expect("withdraw");
+        one.withdraw(&withdrawn).or_fail("withdraw").await;
     }
     release(&acquire_now(&two, &context.request("a")).await).await;
 }
@@ -74,7 +74,7 @@ async fn request_delivered_twice_changes_nothing(context: CaseContext) {
         let token = only_holder(&direct, &round.key()).await.token;
         assert_eq!(token.unwrap_or(lease.token()), lease.token(), "the store has another token (left) than the lease");
         let rule = round.arm();
-        renew(&lease).await.expect("a renewal");
+        renew(&lease).or_fail("a renewal").await;
         rule.end();
         round.expect_holder(&direct, &lease).await;
         let rule = round.arm();
@@ -142,7 +142,7 @@ async fn overtaken_by_its_withdrawal(context: &CaseContext, scenario: &LateAcqui
         if rule.is_triggered() && !late_by.is_zero() {
             // Cancel a second request, which has a short TTL. After that TTL has passed, the store must still remember the first
             // cancellation.
-            direct.withdraw(&context.short_request(round.part())).await.expect("the withdrawal of another request");
+            direct.withdraw(&context.short_request(round.part())).or_fail("the withdrawal of another request").await;
             sleep(late_by).await;
         }
         if used_after && withdrawn.is_ok() {
@@ -187,7 +187,7 @@ async fn acquire_that_arrives_after_a_break_does_not_restore_the_lease(context: 
         let Attempt::Acquired(lease) = attempt else {
             panic!("the lock is free, but was reported as held: {attempt:?}")
         };
-        let broken = direct.break_lock(&round.key(), &lease.holder()).await.expect("break_lock");
+        let broken = direct.break_lock(&round.key(), &lease.holder()).or_fail("break_lock").await;
         assert!(broken, "the holder was not found");
         release(&acquire_now(&direct, &round.request()).await).await;
         rule.resume();

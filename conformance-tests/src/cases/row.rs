@@ -1,7 +1,7 @@
 //! [`Row`], and the other helpers for cases that call a record store directly.
 
 use crate::any_store::{AnyRecordStore, AnyVersion};
-use crate::context::{CaseContext, Client, NOTICED, acquire_now, now, sleep};
+use crate::context::{CaseContext, Client, NOTICED, OrFail, acquire_now, now, sleep};
 use dlock_core::LockKey;
 use dlock_core::record::{Change, Record, SwapOutcome};
 use std::time::Duration;
@@ -76,8 +76,7 @@ pub(super) async fn store(context: &CaseContext) -> AnyRecordStore {
 }
 
 pub(super) async fn read(store: &AnyRecordStore, key: &LockKey) -> Option<(Record, AnyVersion)> {
-    let found = store.read(key, now() + LIMIT).await;
-    let found = found.unwrap_or_else(|error| panic!("read failed: {}", error.chain()));
+    let found = store.read(key, now() + LIMIT).or_fail("read").await;
     found.version.map(|version| (found.record, version))
 }
 
@@ -101,7 +100,7 @@ pub(super) async fn swap_until_not_throttled(
     change: &Change<AnyVersion>,
 ) -> SwapOutcome<AnyVersion> {
     loop {
-        match store.swap(change).await.unwrap_or_else(|error| panic!("swap failed: {}", error.chain())) {
+        match store.swap(change).or_fail("swap").await {
             SwapOutcome::Throttled(_) => sleep(NOTICED).await,
             outcome => return outcome,
         }

@@ -1,7 +1,7 @@
 //! Cases in which a healthy store must grant the lock with any legal settings, and in which a failed wait must name its true cause.
 
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, PATIENCE, acquire_now, joined, release, sleep, within};
+use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, joined, release, sleep, within};
 use crate::proxy::Direction;
 use crate::stopwatch::Stopwatch;
 use dlock_core::{ErrorKind, Locks};
@@ -31,7 +31,7 @@ async fn waiter_with_a_large_margin_gets_the_lock(context: CaseContext) {
     let guard = joined(within(PATIENCE, "a waiter with a margin gets the lock", waiting).await).expect("acquire");
     assert!(guard.is_valid(), "a waiter got a lock that its margin had already ended");
     assert!(entries.iter().all(|entry| *entry == guard.holder()), "a waiter with a margin had to queue a second time");
-    guard.release().await.expect("release");
+    guard.release().or_fail("release").await;
 }
 
 async fn wait_of_zero_is_one_attempt_on_a_slow_connection(context: CaseContext) {
@@ -39,13 +39,13 @@ async fn wait_of_zero_is_one_attempt_on_a_slow_connection(context: CaseContext) 
     let builder = Locks::builder(context.client_with_timeout(&proxy, PATIENCE / 2).await);
     let locks = builder.ttl(context.ttl(60_000)).op_timeout(PATIENCE / 2).build().expect("a client");
     let lock = locks.lock(context.name("a")).wait_at_most(Duration::ZERO);
-    locks.lock(context.name("once")).run(async |_| ()).await.expect("acquire");
+    locks.lock(context.name("once")).run(async |_| ()).or_fail("acquire").await;
     proxy.delay(Direction::Down, NOTICED + NOTICED / 5);
     let guard = lock.acquire().await.expect("a wait of zero gets a free lock");
     proxy.heal().await;
     let error = lock.acquire().await.expect_err("a lock that is held was granted again");
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
-    guard.release().await.expect("release");
+    guard.release().or_fail("release").await;
 }
 
 async fn tries_that_are_not_polled_do_not_block_other_keys(context: CaseContext) {
@@ -62,7 +62,7 @@ async fn tries_that_are_not_polled_do_not_block_other_keys(context: CaseContext)
     for (call, _) in tries.into_iter().zip(ended).filter(|(_, has_ended)| !has_ended) {
         drop(call.await);
     }
-    locks.close().await.expect("close");
+    locks.close().or_fail("close").await;
 }
 
 async fn silent_store_is_not_reported_as_contention(context: CaseContext) {
@@ -70,13 +70,13 @@ async fn silent_store_is_not_reported_as_contention(context: CaseContext) {
     let builder = Locks::builder(context.client_with_timeout(&proxy, PATIENCE / 2).await);
     let locks = builder.ttl(context.ttl(60_000)).op_timeout(PATIENCE / 2).build().expect("a client");
     let reader = locks.lock(context.name("a")).shared();
-    let guard = reader.acquire().await.expect("acquire");
+    let guard = reader.acquire().or_fail("acquire").await;
     proxy.freeze_both();
     let error = reader.wait_at_most(2 * NOTICED).acquire().await.expect_err("a silent store granted a lock");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "nobody is in the way of a second reader: {}", error.chain());
     proxy.heal().await;
-    guard.release().await.expect("release");
-    locks.close().await.expect("close");
+    guard.release().or_fail("release").await;
+    locks.close().or_fail("close").await;
 }
 
 async fn contention_is_not_reported_as_an_outage(context: CaseContext) {
@@ -95,6 +95,6 @@ async fn contention_is_not_reported_as_an_outage(context: CaseContext) {
         let error = result.expect_err("a reader got a lock that a writer holds");
         assert!(error.kind() == ErrorKind::TimedOut || stopwatch.excuses_a_failure(), "{}", error.chain());
     }
-    locks.close().await.expect("close");
+    locks.close().or_fail("close").await;
     release(&lease).await;
 }

@@ -2,7 +2,9 @@
 
 use super::row::{read, store};
 use crate::case::declare;
-use crate::context::{CaseContext, PATIENCE, acquire_now, expect_held, expect_holders, now, release, with_retries};
+use crate::context::{
+    CaseContext, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, now, release, with_retries,
+};
 use dlock_core::record::{Change, Record, SwapOutcome};
 use dlock_core::{HolderId, Request};
 use std::collections::HashMap;
@@ -37,12 +39,12 @@ async fn holder_ids_are_compared_exactly(context: CaseContext) {
         let key = first.key();
         let lease = acquire_now(&one, &first).await;
         expect_held(&two, &second).await;
-        with_retries(|| two.withdraw(&second)).await.expect("withdraw");
+        with_retries(|| two.withdraw(&second)).or_fail("withdraw").await;
         let id = lease.holder();
         let id = id.as_str();
         for other in [second.holder().as_str(), &id[..id.len() - 1], &id[1..], &format!("{id}0")] {
             let other = HolderId::from_store(other);
-            let broken = with_retries(|| two.break_lock(key, &other)).await.expect("break_lock");
+            let broken = with_retries(|| two.break_lock(key, &other)).or_fail("break_lock").await;
             assert!(!broken, "break_lock took the id {other} for that of the holder, {id}");
         }
         expect_holders(&two, key, &[&lease]).await;
@@ -70,7 +72,9 @@ async fn versions_are_compared_exactly(context: CaseContext) {
         assert!(!is_written, "a swap expected the version {:?}, and succeeded at {version:?}", change.expected);
     }
     if version.similar().is_empty() {
-        crate::unchecked::ignore("the versions are neither integers nor plain text");
+        crate::unchecked::not_checked(
+            "the suite can't make similar versions; use u64, i64 or a String without a colon",
+        );
     }
     release(&lease).await;
 }

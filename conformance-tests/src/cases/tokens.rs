@@ -4,8 +4,8 @@ use super::inject::MOST_REQUESTS;
 use super::variants::permit;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, OP_TIMEOUT, PATIENCE, acquire_now, expect_held, expect_holders, joined, now, only_holder,
-    release, renew, sleep, wait_for, within,
+    CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, joined, now,
+    only_holder, release, renew, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Requests};
 use dlock_core::fence::Gate;
@@ -149,7 +149,7 @@ async fn grow_after_a_break(context: CaseContext) {
     for _ in 0..3 {
         let lease = acquire_now(&one, &context.request("a")).await;
         order.next(&lease, "a break");
-        let broken = two.break_lock(&context.key("a"), &lease.holder()).await.expect("break_lock");
+        let broken = two.break_lock(&context.key("a"), &lease.holder()).or_fail("break_lock").await;
         assert!(broken, "break_lock did not find the holder");
     }
     order.next_of(&two, &context, "a break").await;
@@ -160,7 +160,7 @@ async fn grow_across_clients(context: CaseContext) {
     for _ in 0..4 {
         let client = context.client().await;
         order.next_of(&client, &context, "a release by another client").await;
-        client.close().await.expect("close");
+        client.close().or_fail("close").await;
     }
     let [one, two] = context.clients().await;
     let first = acquire_now(&one, &context.request("a")).await;
@@ -246,7 +246,7 @@ async fn grow_after_a_purge(context: CaseContext) {
         let lease = acquire_now(&two, &context.request("a")).await;
         order.next(&lease, "a purge");
         for _ in 0..4 {
-            renew(&lease).await.expect("a renewal");
+            renew(&lease).or_fail("a renewal").await;
             expect_held(&one, &context.request("a")).await;
         }
         release(&lease).await;
@@ -280,7 +280,7 @@ async fn grow_past_the_whole_range_of_a_lease(context: CaseContext) {
         release(&lease).await;
         let next = waiting.granted("the waiter gets the lock").await;
         order.next(&next.lease, "the hand-over of a lease with a range of tokens");
-        renew(&next.lease).await.expect("a renewal");
+        renew(&next.lease).or_fail("a renewal").await;
         release(&next.lease).await;
     }
     if context.capabilities.shared {
@@ -346,7 +346,7 @@ async fn renewal_keeps_the_token(context: CaseContext) {
     let client = context.client().await;
     let lease = acquire_now(&client, &context.request("a")).await;
     let token = lease.token();
-    renew(&lease).await.expect("a renewal");
+    renew(&lease).or_fail("a renewal").await;
     assert_eq!(lease.token(), token, "a renewal changed the token of the lease");
     let seen = only_holder(&client, &context.key("a")).await.token;
     assert_eq!(seen, Some(token), "a renewal changed the token in the store");

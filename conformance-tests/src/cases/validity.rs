@@ -5,8 +5,8 @@ use super::parking::parks_behind;
 use super::variants::key_of;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, Granted, NOTICED, PATIENCE, acquire_now, eventually, expect_held, joined, now, only_holder,
-    release, renew, sleep, wait_for,
+    CaseContext, Client, Granted, NOTICED, OrFail, PATIENCE, acquire_now, eventually, expect_held, joined, now,
+    only_holder, release, renew, sleep, wait_for,
 };
 use crate::proxy::Direction;
 use crate::stopwatch::Stopwatch;
@@ -38,7 +38,7 @@ fn check_validity(old: &Arc<dyn Lease>, next: &Granted) {
 async fn try_until_free(context: &CaseContext, client: &Client) -> Granted {
     let mut granted = None;
     eventually(PATIENCE, "try_acquire returns the lock after its lease has expired", async || {
-        let attempt = client.try_acquire(&context.short_request("a")).await.expect("try_acquire");
+        let attempt = client.try_acquire(&context.short_request("a")).or_fail("try_acquire").await;
         let at = now();
         granted = if let Attempt::Acquired(lease) = attempt { Some(Granted { lease, at }) } else { None };
         granted.is_some()
@@ -52,7 +52,7 @@ async fn validity_ends_before_the_next_grant(context: CaseContext) {
     for (is_renewed, waits) in [(false, true), (true, true), (false, false)] {
         let old = acquire_now(&one, &context.short_request("a")).await;
         if is_renewed {
-            renew(&old).await.expect("a renewal in time");
+            renew(&old).or_fail("a renewal in time").await;
         }
         let next = match waits {
             true => wait_for(&two, &context.short_request("a")).granted("the lease expires").await,
@@ -213,7 +213,7 @@ async fn handed_over_lease_gets_its_whole_ttl(context: CaseContext) {
             in_client <= in_store + context.capabilities.lateness,
             "after {step}, the holder trusts its lease for {in_client:.1?}, but the store keeps it for only {in_store:.1?}"
         );
-        renew(&lease).await.expect("a renewal");
+        renew(&lease).or_fail("a renewal").await;
     }
     let left = lease.deadline().at().since(now());
     assert!(left > lease.ttl() / 2, "a lease with a TTL of {:?} has only {left:.1?} left after a renewal", lease.ttl());

@@ -1,6 +1,8 @@
 //! The modes of a lease, and the ways to get one. A backend often has separate code for each variant, so many cases try them all.
 
-use crate::context::{CaseContext, Client, NOTICED, acquire_now, inspect, now, release, sleep, wait_for};
+use crate::context::{
+    CaseContext, Client, NOTICED, OrFail, acquire_now, inspect, now, release, sleep, wait_for, with_retries,
+};
 use dlock_core::{Lease, Lifetime, LockKey, Mode, Request};
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -90,7 +92,9 @@ impl Origin {
                     context.queued(other, part, 1).await;
                     sleep(NOTICED).await;
                     if self == Origin::AfterBreak {
-                        other.break_lock(request.key(), &previous.holder()).await.expect("break_lock");
+                        // On a busy machine, the call can lose against the refreshes of a waiter with a short TTL.
+                        let holder = previous.holder();
+                        with_retries(|| other.break_lock(request.key(), &holder)).or_fail("break_lock").await;
                     } else {
                         release(&previous).await;
                     }

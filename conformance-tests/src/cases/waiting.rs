@@ -3,8 +3,8 @@
 use super::inject::SOON;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, Waiting, acquire_now, eventually, expect_held, expect_holders,
-    in_time, joined, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, Waiting, acquire_now, eventually, expect_held,
+    expect_holders, in_time, joined, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
 };
 use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, ErrorKind, Lease, LockKey, Locks, Mode, Request};
@@ -65,7 +65,7 @@ async fn broken_lock_goes_to_the_waiter_in_time(context: CaseContext) {
     context.queued(&one, "a", 1).await;
     let broken = Stopwatch::start();
     assert!(
-        three.break_lock(&context.key("a"), &lease.holder()).await.expect("break_lock"),
+        three.break_lock(&context.key("a"), &lease.holder()).or_fail("break_lock").await,
         "the holder was not found"
     );
     let next = waiting.granted("the waiter gets the broken lock").await;
@@ -112,9 +112,9 @@ async fn limited_wait_ends_in_time_and_leaves_nothing(context: CaseContext) {
     let one = context.locks().await;
     let two = context.locks().await;
     let name = context.name("a");
-    let guard = one.lock(&name).label("the holder").acquire().await.expect("acquire");
+    let guard = one.lock(&name).label("the holder").acquire().or_fail("acquire").await;
     // Acquire another lock first, because a client's first call may also have to open a session.
-    two.lock(context.name("other")).acquire().await.expect("acquire").release().await.expect("release");
+    two.lock(context.name("other")).acquire().or_fail("acquire").await.release().or_fail("release").await;
     for limit in [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(300)] {
         // On a busy machine, the time limit may pass before the store replies. The error is then `Unavailable`, so try again.
         for tries_left in (0..5).rev() {
@@ -135,9 +135,9 @@ async fn limited_wait_ends_in_time_and_leaves_nothing(context: CaseContext) {
     let is_gone = async || waiters(one.backend(), &context.key("a")).await.is_empty();
     eventually(PATIENCE, "a waiter that gave up is gone from the queue", is_gone).await;
     ended.check_now(NOTICED, "the removal of a waiter that gave up");
-    guard.release().await.expect("release");
-    let next = one.lock(&name).try_acquire().await.expect("try_acquire");
-    next.expect("the lock went to a waiter that had given up").release().await.expect("release");
+    guard.release().or_fail("release").await;
+    let next = one.lock(&name).try_acquire().or_fail("try_acquire").await;
+    next.expect("the lock went to a waiter that had given up").release().or_fail("release").await;
 }
 
 /// A group of waiters. Records the order in which they get the lock.
@@ -224,7 +224,7 @@ async fn waiter_gets_the_lock_after_a_long_wait(context: CaseContext) {
     let waiting = wait_for(&two, &context.request("a"));
     context.queued(&one, "a", 1).await;
     // Neither a renewal nor a request with a short TTL may shorten the holder's lease.
-    renew(&lease).await.expect("a renewal");
+    renew(&lease).or_fail("a renewal").await;
     expect_held(&three, &context.short_request("a")).await;
     let behind = context.capabilities.fifo.then(|| wait_for(&three, &context.request("a")));
     // Wait longer than the queue entry's lifetime. This also exceeds the read timeouts of most clients and servers.
@@ -258,7 +258,7 @@ async fn brief_failures_do_not_end_a_long_wait(context: CaseContext) {
     let next = joined(in_time(limit, "the waiter gets the lock after brief failures", waiting).await);
     let next =
         next.unwrap_or_else(|error| panic!("a connection broke only briefly, but it ended a wait: {}", error.chain()));
-    next.release().await.expect("release");
+    next.release().or_fail("release").await;
 }
 
 async fn wait_continues_after_an_outage(context: CaseContext) {
@@ -280,7 +280,7 @@ async fn wait_continues_after_an_outage(context: CaseContext) {
     let next = joined(within(PATIENCE / 2, "the first waiter gets the lock after an outage", waiting).await);
     let next = next.unwrap_or_else(|error| panic!("an outage of 3 s ended a wait: {}", error.chain()));
     let token = next.token();
-    next.release().await.expect("release");
+    next.release().or_fail("release").await;
     if let Some(behind) = behind {
         let second = behind.granted("the second waiter gets the lock").await.lease;
         // Nobody renews the second waiter's lease, so the first one gets the lock in the end even if it has lost its place.
@@ -297,7 +297,7 @@ async fn cancel_one_of_two(context: &CaseContext, [cancels, stays]: [&Client; 2]
     let first = tokio::spawn({
         let client = cancels.clone();
         let request = cancelled.clone();
-        async move { client.acquire(&request).await.expect("acquire") }
+        async move { client.acquire(&request).or_fail("acquire").await }
     });
     context.queued(&holder, "a", 1).await;
     let second = wait_for(stays, &context.request("a"));

@@ -73,13 +73,16 @@ impl Drop for Forwarder {
 
 impl Forwarder {
     /// Forwards a client's connection until one side closes it or `Proxy::cut` is called.
-    pub(super) async fn carry(link: Arc<Link>, framing: Framing, mut client: TcpStream, upstream: Arc<str>) {
+    pub(super) async fn carry(link: Arc<Link>, framing: Option<Framing>, mut client: TcpStream, upstream: Arc<str>) {
         let ended = async {
             let mut server = TcpStream::connect(&*upstream).await?;
             server.set_nodelay(true)?;
             client.set_nodelay(true)?;
-            let state =
-                Mutex::new(ConnectionState { parser: framing.parser(), awaited: HashMap::new(), is_over: false });
+            let state = Mutex::new(ConnectionState {
+                parser: Framing::parser(framing),
+                awaited: HashMap::new(),
+                is_over: false,
+            });
             let forwarder = Forwarder { link: link.clone(), state, stalled: watch::Sender::new(false) };
             let (from_client, to_client) = client.split();
             let (from_server, to_server) = server.split();
@@ -97,7 +100,7 @@ impl Forwarder {
             _ = link.until(|state| state.cut) => true,
             ended = ended => ended.is_err(),
         };
-        if reset {
+        if reset && !link.until(|_| true).await.closes_normally {
             // Without a reset, the client would see the connection close normally.
             let _ = client.set_zero_linger();
         }

@@ -27,6 +27,8 @@ pub(super) struct Link {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct State {
     pub(super) cut: bool,
+    /// Whether a fault closes its connection normally, instead of resetting it.
+    pub(super) closes_normally: bool,
     up: Flow,
     down: Flow,
 }

@@ -14,6 +14,7 @@ pub use rule::{Action, Requests, Rule};
 #[doc(hidden)]
 pub use link::Direction as Way;
 
+use crate::unchecked::stop;
 use forwarder::Forwarder;
 use link::Link;
 use std::fmt;
@@ -27,16 +28,19 @@ use tokio::task::{AbortHandle, JoinSet};
 /// A proxy between clients and their server that can lose, delay, hold back and repeat requests and replies. All connections
 /// close when the last clone of the proxy is dropped.
 ///
-/// [`Proxy::tcp`] forwards connections to a server. [`Proxy::in_process`] is for stores without a server, and for protocols that
-/// [`Framing`] does not support. A wrapper around such a store makes each call through [`Proxy::carry`].
+/// [`Proxy::any_protocol`] and [`Proxy::tcp`] forward connections to a server. [`Proxy::in_process`] is for stores without TCP. A wrapper
+/// around such a store makes each call through [`Proxy::carry`].
 #[derive(Clone)]
 pub struct Proxy {
     link: Arc<Link>,
     tcp: Option<Arc<Tcp>>,
+    /// Whether the suite has found that no request shows its key.
+    pub(crate) misses_keys: bool,
 }
 
 struct Tcp {
     address: SocketAddr,
+    framing: Option<Framing>,
     /// Keeps the port reserved while the proxy refuses connections.
     _port: TcpSocket,
     serving: AbortHandle,
@@ -49,7 +53,20 @@ impl Drop for Tcp {
 }
 
 impl Proxy {
-    /// Starts a proxy for the server at `upstream` (`host:port`). `framing` selects the protocol that the server uses.
+    /// Starts a proxy for the server at `upstream` (`host:port`), whatever its protocol is. The proxy takes the bytes that a client sends
+    /// at once for a request, and the next bytes from the server for its reply. It does not support [`Action::Twice`].
+    ///
+    /// # Errors
+    /// Fails if no port is free.
+    ///
+    /// # Panics
+    /// Panics if called outside a tokio runtime.
+    pub async fn any_protocol(upstream: impl Into<String>) -> io::Result<Self> {
+        Self::listen(None, upstream.into()).await
+    }
+
+    /// Like [`Proxy::any_protocol`], for a protocol that the proxy can parse. A fault then hits the right reply, even if a connection
+    /// carries several requests at a time.
     ///
     /// # Errors
     /// Fails if no port is free.
@@ -57,18 +74,30 @@ impl Proxy {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     pub async fn tcp(framing: Framing, upstream: impl Into<String>) -> io::Result<Self> {
+        Self::listen(Some(framing), upstream.into()).await
+    }
+
+    async fn listen(framing: Option<Framing>, upstream: String) -> io::Result<Self> {
         let port = bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
         let address = port.local_addr()?;
         let link = Arc::new(Link::default());
-        let serving = tokio::spawn(serve(link.clone(), address, framing, upstream.into())).abort_handle();
+        let serving = tokio::spawn(serve(link.clone(), address, framing, upstream)).abort_handle();
         link.applied(false).await;
-        Ok(Self { link, tcp: Some(Arc::new(Tcp { address, _port: port, serving })) })
+        Ok(Self { link, tcp: Some(Arc::new(Tcp { address, framing, _port: port, serving })), misses_keys: false })
     }
 
     /// Creates a proxy that does not listen on a port. Use [`Proxy::carry`] to make calls through it.
     pub fn in_process() -> Self {
         let link = Arc::new(Link::default());
-        Self { link, tcp: None }
+        Self { link, tcp: None, misses_keys: false }
+    }
+
+    pub(crate) fn is_tcp(&self) -> bool {
+        self.tcp.is_some()
+    }
+
+    pub(crate) fn has_unknown_protocol(&self) -> bool {
+        self.tcp.as_ref().is_some_and(|tcp| tcp.framing.is_none())
     }
 
     /// The address that clients connect to.
@@ -81,6 +110,11 @@ impl Proxy {
 
     /// Applies `action` to the `nth` upcoming request that matches. `nth` starts at 0.
     pub fn on(&self, requests: Requests, nth: usize, action: Action) -> Rule {
+        if self.misses_keys && requests.needs_text() {
+            stop(
+                "no request shows its key to the proxy; let Harness::proxied_client send keys as text or hex digits, without TLS",
+            );
+        }
         self.link.add(Rule::new(requests, nth, action))
     }
 
@@ -113,6 +147,11 @@ impl Proxy {
         self.link.change(|state| state.of(way).delay = by);
     }
 
+    /// Until [`Proxy::heal`] is called, faults close their connections normally, as a gateway or a server that shuts down does.
+    pub(crate) fn close_normally(&self) {
+        self.link.change(|state| state.closes_normally = true);
+    }
+
     /// Undoes [`Proxy::cut`], [`Proxy::freeze`] and [`Proxy::delay`], and waits until clients can connect again.
     pub async fn heal(&self) {
         self.link.change(|state| *state = link::State::default());
@@ -141,7 +180,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-async fn serve(link: Arc<Link>, address: SocketAddr, framing: Framing, upstream: String) {
+async fn serve(link: Arc<Link>, address: SocketAddr, framing: Option<Framing>, upstream: String) {
     let upstream: Arc<str> = upstream.into();
     loop {
         link.until(|state| !state.cut).await;

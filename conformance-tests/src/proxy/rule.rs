@@ -33,28 +33,40 @@ pub enum Action {
 
 /// Selects the requests to which a rule applies.
 #[derive(Clone)]
-pub struct Requests(Arc<Matches>);
+pub struct Requests {
+    matches: Arc<Matches>,
+    needs_text: bool,
+}
 
 type Matches = dyn Fn(&[u8]) -> bool + Send + Sync;
 
 impl Requests {
     /// Selects the requests for which `matches` returns `true`.
     pub fn that(matches: impl Fn(&[u8]) -> bool + Send + Sync + 'static) -> Self {
-        Self(Arc::new(matches))
+        Self { matches: Arc::new(matches), needs_text: false }
     }
 
     /// Selects the requests that contain this string, such as a key or a holder's id.
     ///
-    /// The string also matches if everything but its letters and digits is percent-encoded, as in the URLs of Google Cloud Storage.
+    /// The string also matches if everything but its letters and digits is percent-encoded, as in the URLs of Google Cloud Storage,
+    /// or if all its bytes are written as lower-case hex digits.
     pub fn with(text: &str) -> Self {
         let encode = |byte: u8| match byte {
             _ if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
             _ => format!("%{byte:02X}"),
         };
-        let forms: [String; 2] = [text.to_owned(), text.bytes().map(encode).collect()];
-        Self::that(move |request| {
-            forms.iter().any(|form| request.windows(form.len()).any(|part| part == form.as_bytes()))
-        })
+        let hex = text.bytes().map(|byte| format!("{byte:02x}")).collect();
+        let forms: [String; 3] = [text.to_owned(), text.bytes().map(encode).collect(), hex];
+        let matches = move |request: &[u8]| {
+            // The standard library searches text much faster than a loop does in a debug build.
+            let request = String::from_utf8_lossy(request);
+            forms.iter().any(|form| request.contains(form))
+        };
+        Self { needs_text: true, ..Self::that(matches) }
+    }
+
+    pub(super) fn needs_text(&self) -> bool {
+        self.needs_text
     }
 
     /// Selects all requests.
@@ -105,7 +117,7 @@ impl Rule {
 
     /// Counts the request if it matches the rule's filter. Returns whether the rule injects its fault into this request.
     pub(super) fn applies_to(&self, request: &[u8]) -> bool {
-        if !(self.0.requests.0)(request) {
+        if !(self.0.requests.matches)(request) {
             return false;
         }
         self.0.seen.fetch_add(1, Ordering::SeqCst) == self.0.nth && !self.0.over.load(Ordering::SeqCst)

@@ -156,6 +156,12 @@ impl Backend {
             (Some(Flaw::DisagreementIgnored), Mode::Permit { .. }) => {
                 Mode::Permit { limit: NonZeroU32::new(9).unwrap() }
             }
+            (Some(Flaw::PermitLimitCutTo16Bits), Mode::Permit { limit }) => {
+                Mode::Permit { limit: limit.min(NonZeroU32::new(u16::MAX.into()).unwrap()) }
+            }
+            (Some(Flaw::AtMost32Permits), Mode::Permit { limit }) => {
+                Mode::Permit { limit: limit.min(NonZeroU32::new(32).unwrap()) }
+            }
             (_, mode) => mode,
         }
     }
@@ -752,7 +758,16 @@ impl LockBackend for Backend {
         if self.has(Flaw::RepeatedAdoptionFails) {
             request.restart_with_new_id();
         }
-        let adopted = self.inner.adopt(request, &parked).await?;
+        let is_certain = self.has(Flaw::AdoptionNeverInDoubt);
+        let adopted = self.inner.adopt(request, &parked).await;
+        let mut adopted =
+            adopted.map_err(|error| if is_certain { error.with_effect(Effect::NotApplied) } else { error })?;
+        if adopted.is_none()
+            && self.has(Flaw::AdoptsAFreeLock)
+            && let Attempt::Acquired(lease) = self.inner.try_acquire(request).await?
+        {
+            adopted = Some(lease);
+        }
         if let Some(inner) = adopted.as_ref().filter(|_| self.has(Flaw::AdoptionValidFromReply)) {
             let now = self.clock().now();
             inner.deadline().extend(now, dlock_core::valid_until(now, inner.ttl()));
@@ -767,7 +782,9 @@ impl LockBackend for Backend {
                 self.inner.break_lock(request.key(), &other.id).await?;
             }
         }
-        Ok(self.has(Flaw::ProlongNotStored) || self.inner.prolong(request, parked).await?)
+        Ok(self.has(Flaw::ProlongNotStored)
+            || self.inner.prolong(request, parked).await?
+            || self.has(Flaw::ProlongAlwaysSucceeds))
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {

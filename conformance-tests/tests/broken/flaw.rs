@@ -21,7 +21,7 @@ flaws! {
     // Granting of locks.
     RaceLost, OwnLocksDoNotCount, ExpiredLockForAllWaiters, ExclusiveIsShared, SharedIsExclusive, OnePermitTooMany,
     DisagreementIgnored, ReadersOvertake, HandOverSkipsBlockedWaiters, EachProcessForItself, PermitFreedTwice, PermitTakenTwice, ExpiredHoldersDisagree,
-    ExpiredWaitersDisagree,
+    ExpiredWaitersDisagree, PermitLimitCutTo16Bits, AtMost32Permits, PermitWakeUpsAreMerged,
     // Keys.
     LowerCase, CutKey, SwallowedSlash, NestedKeys, EmojiAreEqual, KeysByChecksum, EscapedKeyCut, ListCutsLongKeys,
     QueueNamedLikeALock,
@@ -38,7 +38,8 @@ flaws! {
     ReleaseForgotten, ReleaseOfAnother, BrokenLockIsReleased, SecondReleaseOfAnother, ReleaseChecksThenDeletes,
     RenewalEndsAReleasedLease, ReleaseWaitsForRenewals, CloseFailsTwice, ExpiredLeaseNotReleased,
     // Parked locks.
-    ParkReleases, ParkKeepsTheTtl, AdoptsAnyHolder, ProlongNotStored, RepeatedAdoptionFails,
+    ParkReleases, ParkKeepsTheTtl, AdoptsAnyHolder, ProlongNotStored, RepeatedAdoptionFails, ProlongAlwaysSucceeds,
+    AdoptsAFreeLock, ParksAFreeLock, AdoptionNeverInDoubt,
     // Fencing tokens.
     TokenConstant, TokenResetByExpiry, TokenResetByBreak, TokensOnlyCount, TokensInMilliseconds, TokenOfEachClient,
     TokenOfEachMode, TokenOfEachCall, TokenShared, TokenRenewed, TokenInSecondTrip, RangeNotReserved, RangeOfAnySize, FloorIsOwnToken,
@@ -80,6 +81,12 @@ flaws! {
     NewSessionValidFromReply, KeepAliveValidFromReply, NewLeaseOutlivesItsSession, SessionEndNotNoticed, HeldEntryNotWatched, CancelledWaitEndsTheWatch,
     GrantDetachesTheEntry, EndedWaiterHolds, EndedWaiterFails, SessionTtlCapped, ErrorEndsTheWatch, RestartEndsWatches,
     NoCleanUp, CleanUpOfOtherSessions, EndedSessionIsUnexpected,
+    // The store on a TCP server. These come last.
+    NoTimeLimits, NeverInDoubt, ConnectionKeptAfterATimeout, SwapIsResent, BrokenConnectionKept, ClosedConnectionIsNoRecord,
+    WaitForTheConnectionHasNoLimit, BrokenConnectionIsAConflict, FailedReadUsesTheLastCopy, FailedScanIsEmpty, ValuesCutAt16K,
+    KeysLoseTrailingSpaces, VersionOfTheText, VersionsComparedWithoutCase, WaitReturnsAtOnce, BatchNeverInDoubt,
+    BatchWithoutCondition, BatchOverwritesInsteadOfCreating, BatchAnsweredInKeyOrder, BulkReadMovesMissingRecordsToTheEnd, BulkReadsFromAReplica,
+    ScanUsedNeedsOneHolder, HandOverKeepsTheVersion, HandOverNeverInDoubt,
 }
 
 impl Flaw {
@@ -90,6 +97,11 @@ impl Flaw {
             self,
             IdleRecordReadsThenWrites | TakesIdleLockInTwoSteps | TakesExpiredLockInTwoSteps | JoinsReadersInTwoSteps
         )
+    }
+
+    /// Whether this bug belongs to the store on a TCP server.
+    pub(crate) fn is_remote(self) -> bool {
+        self as usize >= Flaw::NoTimeLimits as usize
     }
 
     /// Whether this bug applies only to backends with sessions.

@@ -178,6 +178,12 @@ impl Lease for Broken {
             self.inner.release(self.backend.clock().now() + request.op_timeout()).await?;
             return Ok(Some(Parked::new(request.holder(), self.token())));
         }
+        if self.has(Flaw::ParksAFreeLock)
+            && !self.backend.inspect(request.key()).await?.is_held()
+            && let Attempt::Acquired(lease) = self.backend.try_acquire(request).await?
+        {
+            return Ok(Some(Parked::new(lease.holder(), lease.token())));
+        }
         let ttl = if self.has(Flaw::ParkKeepsTheTtl) { self.request.ttl() } else { request.ttl() };
         self.inner.park(&request.clone().with_ttl(ttl)).await
     }

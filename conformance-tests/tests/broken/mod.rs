@@ -3,10 +3,12 @@
 mod backend;
 mod flaw;
 mod lease;
+mod remote;
 mod session;
 mod store;
 
 pub(crate) use flaw::Flaw;
+pub(crate) use remote::{Remote, WithoutProxy};
 use store::Store;
 
 use async_trait::async_trait;

@@ -18,7 +18,8 @@ impl Harness for FolderHarness {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        &[Fault::Purge, Fault::RecordStore, Fault::LateRequests]
+        // A store on a server also needs `Fault::Proxy`: see docs/BACKENDS.md.
+        &[Fault::Purge, Fault::RecordStore]
     }
 
     async fn record_store(&self) -> Result<AnyRecordStore> {

@@ -6,6 +6,7 @@ mod mysql;
 mod nats;
 mod postgres;
 mod resp;
+mod unknown;
 mod zookeeper;
 
 /// The protocol that a proxy parses to find requests and replies.
@@ -45,8 +46,9 @@ impl Framing {
         matches!(self, Framing::Resp | Framing::Postgres | Framing::Http1 | Framing::Nats)
     }
 
-    pub(super) fn parser(self) -> Box<dyn ProtocolParser> {
-        match self {
+    pub(super) fn parser(framing: Option<Self>) -> Box<dyn ProtocolParser> {
+        let Some(framing) = framing else { return Box::new(unknown::Unknown) };
+        match framing {
             Framing::Resp => Box::new(resp::Resp::default()),
             Framing::Postgres => Box::new(postgres::Postgres::default()),
             Framing::MySql => Box::new(mysql::MySql::default()),

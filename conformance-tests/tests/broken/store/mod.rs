@@ -52,6 +52,8 @@ struct StoreState {
     unlisted: Mutex<HashSet<String>>,
     /// How many permits were added by [`Flaw::PermitFreedTwice`].
     added_permits: AtomicU32,
+    /// When a permit was last released, for [`Flaw::PermitWakeUpsAreMerged`].
+    last_freed: Mutex<Option<Moment>>,
     /// The record of each version, for the bugs that act on an earlier read.
     past: Mutex<HashMap<u64, Record>>,
 }
@@ -100,6 +102,7 @@ impl Store {
             removed_label: Mutex::default(),
             unlisted: Mutex::default(),
             added_permits: AtomicU32::new(0),
+            last_freed: Mutex::default(),
             past: Mutex::default(),
         };
         Self { flaw, shared: Arc::new(shared), notifier: WaiterNotifier::default(), lag: Duration::ZERO }
@@ -342,7 +345,18 @@ impl Store {
     fn notify(&self, key: &LockKey, before: &Record, next: &Record) {
         let is_held = |holder: &Holder| next.holders.iter().any(|other| other.entry.id == holder.entry.id);
         let was_released = !before.holders.iter().all(is_held);
+        let now = self.clock().now();
+        let is_merged = self.has(Flaw::PermitWakeUpsAreMerged)
+            && was_released
+            && self
+                .shared
+                .last_freed
+                .lock()
+                .unwrap()
+                .replace(now)
+                .is_some_and(|last| now.since(last) < POLL_INTERVAL * 4);
         let is_quiet = self.shared.is_quiet.load(Ordering::SeqCst)
+            || is_merged
             || (self.has(Flaw::OnlyReleasesNotify) && !was_released)
             || (self.has(Flaw::LongKeysWakeNobody) && key.as_str().len() > 200);
         if is_quiet {

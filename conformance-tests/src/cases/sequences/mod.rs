@@ -1,14 +1,19 @@
 //! Makes a fixed pseudo-random sequence of calls, and compares the results with a simple model of a lock.
 
+mod parking;
+
 use super::inject::SOON;
 use super::variants::{CROWDED, modes, permit};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, PATIENCE, eventually, inspect, joined, list, now, release, renew, sleep, with_retries,
 };
+use crate::delay::mark;
 use crate::stopwatch::Stopwatch;
+use crate::unchecked::blame;
+use dlock_core::backend::Parked;
 use dlock_core::{
-    Attempt, ErrorKind, FencingToken, Lease, Lifetime, LockInfo, LockKey, Mode, Release, Request, Result,
+    Attempt, ErrorKind, FencingToken, Lease, Lifetime, LockInfo, LockKey, Mode, Moment, Release, Request, Result,
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -61,9 +66,13 @@ async fn play(context: &CaseContext, focus: Focus) {
             holders: Vec::new(),
             queue: Vec::new(),
             ended: Vec::new(),
+            parked: None,
+            used_tickets: Vec::new(),
+            were_parked: Vec::new(),
             last_token: FencingToken(0),
             last_exclusive: FencingToken(0),
             steps: Vec::new(),
+            step_began: now(),
         };
         for _ in (0..STEPS_PER_LOCK).take_while(|_| now() < end) {
             lock.step().await;
@@ -76,6 +85,7 @@ async fn play(context: &CaseContext, focus: Focus) {
         for holder in &lock.holders {
             release(&holder.lease).await;
         }
+        lock.break_parked().await;
     }
 }
 
@@ -85,6 +95,8 @@ struct Entry {
     request: Request,
     /// Whether the client calls `acquire` instead of `try_acquire`.
     may_wait: bool,
+    /// Whether the client has called `adopt` instead.
+    has_adopted: bool,
 }
 
 struct Holder {
@@ -108,15 +120,21 @@ struct Model<'a> {
     queue: Vec<Waiter>,
     /// Leases that were released, withdrawn or broken.
     ended: Vec<Holder>,
+    parked: Option<Parked>,
+    /// Parked locks that were adopted or broken.
+    used_tickets: Vec<Parked>,
+    were_parked: Vec<Holder>,
     last_token: FencingToken,
     last_exclusive: FencingToken,
     steps: Vec<String>,
+    step_began: Moment,
 }
 
 impl Model<'_> {
     fn fail(&self, mistake: &str) -> ! {
         let steps = &self.steps[self.steps.len().saturating_sub(12)..];
         let last = steps.last().map_or("", String::as_str);
+        blame(last);
         panic!("{mistake}. Last step: {last}\nthe steps so far:\n  {}", steps.join("\n  "));
     }
 
@@ -127,7 +145,10 @@ impl Model<'_> {
     }
 
     fn succeeded<T>(&self, result: Result<T>) -> T {
-        result.unwrap_or_else(|error| self.fail(&format!("a call failed with no injected fault: {}", error.chain())))
+        result.unwrap_or_else(|error| {
+            let mark = mark(&error, self.step_began);
+            self.fail(&format!("{mark}a call failed with no injected fault: {}", error.chain()))
+        })
     }
 
     fn note(&mut self, action: &str, entry: &Entry) {
@@ -143,8 +164,15 @@ impl Model<'_> {
         self.clients[self.random.random_range(0..self.clients.len())].clone()
     }
 
+    /// The mode of the holders, or of the parked lock.
+    fn mode_in_use(&self) -> Option<Mode> {
+        let parked = self.parked.as_ref().map(|_| Mode::Exclusive);
+        parked.or(self.holders.first().map(|holder| holder.entry.request.mode()))
+    }
+
     fn has_room_for(&self, mode: Mode) -> bool {
         match mode {
+            _ if self.parked.is_some() => false,
             Mode::Permit { limit } => self.holders.len() < limit.get() as usize,
             _ => self.holders.iter().all(|holder| holder.entry.request.mode().is_compatible_with(mode)),
         }
@@ -171,16 +199,21 @@ impl Model<'_> {
     }
 
     async fn step(&mut self) {
+        self.step_began = now();
         // A lease from a hand-over may last only as long as the waiter's queue entry (rule E6).
         for holder in self.holders.iter().filter(|holder| holder.lease.deadline().at() < now() + 2 * SOON) {
             self.succeeded(renew(&holder.lease).await);
         }
         let started = Stopwatch::start();
-        match self.random.random_range(0..20) {
+        match self.random.random_range(0..if self.clients[0].can_park() { 26 } else { 20 }) {
             0..5 if !self.holders.is_empty() => self.end_a_lease().await,
             5..7 if !self.queue.is_empty() => self.end_a_wait().await,
             7..9 if !self.holders.is_empty() => self.extend_a_lease().await,
             9..11 if !self.ended.is_empty() => self.use_an_ended_lease().await,
+            0..5 | 20..22 if self.parked.is_some() => self.use_the_parked_lock().await,
+            20..24 if self.parked.is_none() && self.mode_in_use() == Some(Mode::Exclusive) => self.park().await,
+            24 if !self.used_tickets.is_empty() => self.use_an_old_ticket().await,
+            25 if !self.were_parked.is_empty() => self.use_a_parked_lease().await,
             _ => self.request().await,
         }
         self.hand_over(started).await;
@@ -190,14 +223,14 @@ impl Model<'_> {
             let client = self.any_client();
             self.check_shown("inspect", &inspect(&client, &self.key()).await);
             let listed = list(&client, self.key().as_str()).await;
-            let count = usize::from(!self.holders.is_empty());
+            let count = usize::from(self.mode_in_use().is_some());
             self.check(listed.len() == count, &format!("list must show {count} locks, but shows {listed:?}"));
             listed.iter().for_each(|info| self.check_shown("list", info));
         }
     }
 
     fn new_entry(&mut self) -> Entry {
-        let in_use = self.holders.first().map(|holder| holder.entry.request.mode());
+        let in_use = self.mode_in_use();
         let mut modes = modes(self.context, 2);
         modes.extend(self.context.capabilities.permits.then(|| permit(3)));
         // Most requests agree with the mode of the holders.
@@ -216,13 +249,14 @@ impl Model<'_> {
             client: self.random.random_range(0..self.clients.len()),
             request,
             may_wait: self.random.random_bool(0.7),
+            has_adopted: false,
         }
     }
 
     async fn request(&mut self) {
         let mut entry = self.new_entry();
         let mode = entry.request.mode();
-        let agrees = self.holders.iter().all(|holder| mode.agrees_with(holder.entry.request.mode()));
+        let agrees = self.mode_in_use().is_none_or(|in_use| mode.agrees_with(in_use));
         let is_blocked = agrees && !(self.queue.is_empty() && self.has_room_for(mode));
         // Without `fifo`, the model can't tell which waiter gets the lock.
         entry.may_wait &= !is_blocked || self.context.capabilities.fifo && self.queue.len() < 4;
@@ -256,7 +290,7 @@ impl Model<'_> {
                 let broken = self.any_client().break_lock(&self.key(), &lease.holder()).await;
                 self.check(self.succeeded(broken), "break_lock did not find a holder");
             }
-            1 => {
+            1 if !entry.has_adopted => {
                 self.note("withdraw of the holder", entry);
                 self.succeeded(with_retries(|| self.clients[entry.client].withdraw(&entry.request)).await);
             }
@@ -307,7 +341,7 @@ impl Model<'_> {
         let index = self.random.random_range(0..self.holders.len());
         let mut holder = self.holders.remove(index);
         let before = tokens(&holder.lease);
-        if self.random.random() {
+        if self.random.random() || holder.entry.has_adopted {
             self.note("renew of", &holder.entry);
             self.succeeded(renew(&holder.lease).await);
         } else {
@@ -386,7 +420,11 @@ impl Model<'_> {
         let mut by_token: Vec<_> = granted.iter().collect();
         by_token.sort_by_key(|holder| holder.lease.token());
         for holder @ Holder { entry, lease } in by_token {
-            self.check(lease.holder() == entry.request.holder(), "the lease and its request have different holder ids");
+            // In a store with sessions, an entry keeps its name when it is adopted (rule P2).
+            self.check(
+                entry.has_adopted || lease.holder() == entry.request.holder(),
+                "the lease and its request have different holder ids",
+            );
             let (first, last) = tokens(lease);
             if self.focus == Focus::Tokens {
                 let earlier = self.last_token;
@@ -419,7 +457,8 @@ impl Model<'_> {
         let capabilities = self.context.capabilities;
         let wrong = |what: &str| format!("{call} shows the wrong {what}: {info:?}");
         self.check(info.key == self.key(), &wrong("key"));
-        self.check(info.holders.len() == self.holders.len(), &wrong("number of holders"));
+        self.check(info.holders.len() == self.holders.len() + self.parked.iter().len(), &wrong("number of holders"));
+        self.check(self.parked.iter().all(|parked| info.holders[0].id == parked.holder), &wrong("parked lock"));
         for Holder { entry: Entry { request, .. }, lease } in &self.holders {
             let shown = info.holders.iter().find(|shown| shown.id == lease.holder());
             let shown = shown.unwrap_or_else(|| self.fail(&wrong("holder ids")));

@@ -1,0 +1,207 @@
+//! Makes a client combine its requests, and gives the combined requests the checks and faults of single ones.
+
+use super::inject::{Round, SOON, for_first_requests, release_after_fault, retry};
+use super::variants::expect_stored;
+use crate::case::declare;
+use crate::context::{
+    CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_holders, list, now, release,
+    wait_for, waiters, within,
+};
+use crate::proxy::Action;
+use dlock_core::{AllGuard, Attempt, Effect, Lease, Locks, Release};
+use futures_util::future::join_all;
+use std::sync::Arc;
+
+declare! {
+    batches:
+    many_locks_in_any_state_are_held_or_none [];
+    unanswered_request_for_many_locks_leaves_nothing [Can(Proxy)];
+    unanswered_renewals_keep_their_leases [Can(Proxy), OwnTtl];
+    unanswered_release_hands_the_lock_over_once [Can(Proxy), Fifo, Waiters];
+}
+
+/// A client combines the requests for more than eight locks.
+const MANY: usize = 12;
+
+fn names(prefix: &str) -> impl Iterator<Item = String> {
+    (0..MANY).map(move |number| format!("{prefix}{number:02}"))
+}
+
+/// Checks that another client sees the holder and the token of each lock.
+async fn expect_all_held(direct: &Client, prefix: &str, guard: &AllGuard) {
+    let listed = list(direct, prefix).await;
+    for name in names(prefix) {
+        let held = guard.get(&name).expect("the lock of a key");
+        let shown = listed.iter().filter(|info| info.key.as_str() == name).flat_map(|info| &info.holders);
+        let shown: Vec<_> = shown.map(|holder| (holder.id.clone(), holder.token.unwrap_or(held.token()))).collect();
+        assert_eq!(shown, [(held.holder(), held.token())], "another client sees the wrong holders (left) of {name}");
+    }
+}
+
+async fn many_locks_in_any_state_are_held_or_none(context: CaseContext) {
+    let other = context.client().await;
+    let locks = context.locks().await;
+    let request = |number: usize| context.request(&format!("{number:02}"));
+    // The locks are new, used by this client, used by the other one, or used by both.
+    let mut last_tokens = Vec::new();
+    for number in 0..MANY {
+        let mut last = None;
+        for (client, has_used) in [(locks.backend(), number % 2 == 1), (&other, number % 4 >= 2)] {
+            if has_used {
+                let lease = acquire_now(client, &request(number)).await;
+                release(&lease).await;
+                last = Some(lease.last_token());
+            }
+        }
+        last_tokens.push(last);
+    }
+    let all = locks.all(names(context.prefix())).ttl(context.ttl(60_000));
+    for number in [MANY - 4, MANY - 3] {
+        let lease = acquire_now(&other, &request(number)).await;
+        let tried = all.try_acquire().or_fail("try_acquire of many locks").await;
+        assert!(tried.is_none(), "{MANY} locks were granted, although another client holds one of them");
+        expect_holders(&other, request(number).key(), &[&lease]).await;
+        release(&lease).await;
+        last_tokens[number] = Some(lease.last_token());
+        let is_empty = async || list(&other, context.prefix()).await.is_empty();
+        eventually(SOON, "a refused request for many locks leaves none", is_empty).await;
+    }
+    let tried = all.try_acquire().or_fail("try_acquire of many locks").await;
+    let guard = tried.expect("all locks are free, but one was reported as held");
+    expect_all_held(&other, context.prefix(), &guard).await;
+    for (name, last) in names(context.prefix()).zip(last_tokens) {
+        let token = guard.get(&name).expect("the lock of a key").token();
+        assert!(Some(token) > last, "{name} got the token {token}, but an earlier lease had {last:?}");
+    }
+    guard.release().or_fail("the release of many locks").await;
+    let left = list(&other, context.prefix()).await;
+    assert!(left.is_empty(), "the release of many locks left these: {left:?}");
+}
+
+async fn unanswered_request_for_many_locks_leaves_nothing(context: CaseContext) {
+    let direct = context.client().await;
+    let proxy = context.proxy().await;
+    let locks = context.locks_through(&proxy).await;
+    for action in [Action::LoseReply, Action::Stall] {
+        // If the client combines its requests, it sends one to read and one to write.
+        for_first_requests(&context, &proxy, "", action, 2, async |round| {
+            let name = round.name();
+            let rule = round.arm();
+            // The client tries the first lock alone. The fault leaves that one out.
+            let all = locks.all(names(&name).chain([context.name(&format!("0{}", round.part()))]));
+            let mut tried = std::pin::pin!(within(PATIENCE, "try_acquire of many locks answers", all.try_acquire()));
+            let tried = tokio::select! {
+                tried = &mut tried => tried,
+                // Without the outage, the client's next attempt would find its leases.
+                () = rule.triggered(), if action == Action::LoseReply => {
+                    proxy.cut().await;
+                    tried.await
+                }
+            };
+            rule.end();
+            proxy.heal().await;
+            match tried {
+                Ok(guard) => expect_all_held(&direct, &name, &guard.expect("a free lock was reported as held")).await,
+                Err(error) => round.check_error(&error),
+            }
+            let what = format!("a request for many locks leaves none after {}", round.fault());
+            eventually(2 * SOON, &what, async || list(&direct, &name).await.is_empty()).await;
+        })
+        .await;
+    }
+    takes_many_locks(&context, &locks, &direct).await;
+}
+
+async fn takes_many_locks(context: &CaseContext, locks: &Locks, direct: &Client) {
+    let prefix = context.name("after");
+    // A slow store may need more than the short time limit of the faulty rounds.
+    let all = locks.all(names(&prefix)).wait_at_most(PATIENCE);
+    let guard = retry("acquire of many locks after the faults", async || all.acquire().await).await;
+    expect_all_held(direct, &prefix, &guard).await;
+}
+
+async fn lease_through(client: &Client, context: &CaseContext, part: &str) -> Arc<dyn Lease> {
+    let request = context.request(part).with_op_timeout(OP_TIMEOUT);
+    // The previous round may have left a broken connection behind.
+    let attempt = retry("try_acquire", async || client.try_acquire(&request).await).await;
+    let Attempt::Acquired(lease) = attempt else { panic!("the lock is free, but was reported as held") };
+    lease
+}
+
+async fn unanswered_renewals_keep_their_leases(context: CaseContext) {
+    let direct = context.client().await;
+    let proxy = context.proxy().await;
+    let client = context.client_through(&proxy).await;
+    for action in [Action::LoseRequest, Action::LoseReply, Action::Stall] {
+        for_first_requests(&context, &proxy, "", action, 1, async |round| {
+            renew_together(&context, round, [&client, &direct]).await;
+        })
+        .await;
+    }
+}
+
+async fn renew_together(context: &CaseContext, round: &Round<'_>, [client, direct]: [&Client; 2]) {
+    let parts = ["c", "a", "broken", "d"].map(|part| format!("{}{part}", round.part()));
+    let mut leases = Vec::new();
+    for part in &parts {
+        leases.push((context.key(part), lease_through(client, context, part).await));
+    }
+    let (key, broken) = &leases[2];
+    direct.break_lock(key, &broken.holder()).or_fail("break_lock").await;
+    let next = acquire_now(direct, &context.request(&parts[2])).await;
+    let rule = round.arm();
+    let renewals = join_all(leases.iter().map(|(_, lease)| lease.renew(now() + OP_TIMEOUT)));
+    let renewed = within(SOON, "several renewals answer", renewals).await;
+    rule.end();
+    for ((key, lease), renewed) in leases.iter().zip(renewed) {
+        if Arc::ptr_eq(lease, broken) {
+            assert!(renewed.is_err(), "after {}, a broken lease was renewed together with others", round.fault());
+            expect_holders(direct, key, &[&next]).await;
+            continue;
+        }
+        if let Err(error) = renewed {
+            round.check_error(&error);
+        }
+        expect_stored(context, direct, key, lease, &round.fault()).await;
+        assert_eq!(release_after_fault(lease).await, Release::Released, "a lease was lost after {}", round.fault());
+    }
+    release(&next).await;
+}
+
+/// With two waiters, a record store may get `hand_over` instead of `swap`.
+async fn unanswered_release_hands_the_lock_over_once(context: CaseContext) {
+    let direct = context.client().await;
+    let proxy = context.proxy().await;
+    let client = context.client_through(&proxy).await;
+    for action in [Action::LoseRequest, Action::LoseReply, Action::Stall] {
+        for_first_requests(&context, &proxy, "", action, 1, async |round| {
+            let lease = lease_through(&client, &context, round.part()).await;
+            let requests = [(); 2].map(|()| context.request(round.part()));
+            let first = wait_for(&direct, &requests[0]);
+            first.queued(&requests[0]).await;
+            let second = wait_for(&direct, &requests[1]);
+            second.queued(&requests[1]).await;
+            // The renewal shows the queue to the holder's client.
+            retry("renew", async || lease.renew(now() + OP_TIMEOUT).await).await;
+            let rule = round.arm();
+            let released = within(SOON, "release answers", lease.release(now() + OP_TIMEOUT)).await;
+            rule.end();
+            if let Err(error) = released {
+                round.check_error(&error);
+                let is_queued = waiters(&direct, &round.key()).await.len() == 2;
+                let fault = round.fault();
+                assert!(
+                    is_queued || error.effect() == Effect::Unknown,
+                    "release handed the lock over, but its error after {fault} has Effect::NotApplied"
+                );
+            }
+            assert_eq!(release_after_fault(&lease).await, Release::Released, "a repeated release");
+            let next = first.granted("the first waiter gets the lock").await.lease;
+            round.expect_holder(&direct, &next).await;
+            assert!(!second.is_finished(), "one release has ended two waits after {}", round.fault());
+            release(&next).await;
+            release(&second.granted("the second waiter gets the lock").await.lease).await;
+        })
+        .await;
+    }
+}

@@ -1,0 +1,78 @@
+//! A record store on a TCP server, with a protocol that the suite does not know, and the harness that the guide recommends.
+
+mod client;
+mod server;
+
+use super::Flaw;
+use async_trait::async_trait;
+use client::Client;
+use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store};
+use dlock_core::record::RecordBackend;
+use dlock_core::{LockBackend, LocksBuilder, Result};
+use server::Server;
+use std::sync::Arc;
+use std::time::Duration;
+
+#[derive(Debug)]
+pub(crate) struct Remote {
+    server: Server,
+    flaw: Option<Flaw>,
+    hides_keys: bool,
+}
+
+impl Remote {
+    pub(crate) fn new(flaw: Option<Flaw>) -> Self {
+        Self { server: Server::start(flaw), flaw, hides_keys: false }
+    }
+
+    /// Returns a correct store whose requests contain their keys backwards.
+    pub(crate) fn with_hidden_keys() -> Self {
+        Self { hides_keys: true, ..Self::new(None) }
+    }
+
+    async fn connect(&self, address: &str, op_timeout: Duration) -> Result<Client> {
+        Client::connect(address, op_timeout, self.flaw, self.hides_keys).await
+    }
+}
+
+#[async_trait]
+impl Harness for Remote {
+    async fn client(&self) -> Result<Arc<dyn LockBackend>> {
+        Ok(Arc::new(RecordBackend::with_store(self.connect(&self.server.address, LocksBuilder::OP_TIMEOUT).await?)))
+    }
+
+    fn faults(&self) -> &'static [Fault] {
+        &[Fault::RecordStore, Fault::Proxy]
+    }
+
+    async fn record_store(&self) -> Result<AnyRecordStore> {
+        Ok(any_store(self.connect(&self.server.address, LocksBuilder::OP_TIMEOUT).await?))
+    }
+
+    async fn proxy(&self) -> Result<Proxy> {
+        Ok(Proxy::any_protocol(&self.server.address).await.unwrap())
+    }
+
+    async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
+        Ok(Arc::new(RecordBackend::with_store(self.connect(&proxy.address().to_string(), op_timeout).await?)))
+    }
+}
+
+/// A harness that leaves the faults to the suite, so that they never reach a connection.
+#[derive(Debug)]
+pub(crate) struct WithoutProxy(pub(crate) Remote);
+
+#[async_trait]
+impl Harness for WithoutProxy {
+    async fn client(&self) -> Result<Arc<dyn LockBackend>> {
+        self.0.client().await
+    }
+
+    fn faults(&self) -> &'static [Fault] {
+        &[Fault::RecordStore, Fault::LateRequests]
+    }
+
+    async fn record_store(&self) -> Result<AnyRecordStore> {
+        self.0.record_store().await
+    }
+}

@@ -1,0 +1,127 @@
+//! The server. Each request and each reply is a line of fields, separated by tabs. A reply begins with the server's time.
+
+use super::Flaw;
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::SystemTime;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Runtime;
+use tokio::task::{AbortHandle, JoinSet};
+
+/// The runtime of a case ends with the case.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
+
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) address: String,
+    task: AbortHandle,
+}
+
+impl Server {
+    pub(super) fn start(flaw: Option<Flaw>) -> Self {
+        let _runtime = RUNTIME.enter();
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(1024).unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        Self { address, task: RUNTIME.spawn(accept(listener, flaw)).abort_handle() }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+async fn accept(listener: TcpListener, flaw: Option<Flaw>) {
+    let table = Arc::new(Mutex::new(Table { flaw, rows: BTreeMap::new(), replica: BTreeMap::new() }));
+    let mut connections = JoinSet::new();
+    while let Ok((stream, _)) = listener.accept().await {
+        while connections.try_join_next().is_some() {}
+        connections.spawn(serve(stream, table.clone()));
+    }
+}
+
+async fn serve(stream: TcpStream, table: Arc<Mutex<Table>>) -> std::io::Result<()> {
+    stream.set_nodelay(true)?;
+    let mut stream = BufReader::new(stream);
+    loop {
+        let mut line = String::new();
+        stream.read_line(&mut line).await?;
+        let Some(line) = line.strip_suffix('\n') else { return Ok(()) };
+        let reply = table.lock().unwrap().answer(&line.split('\t').collect::<Vec<_>>());
+        stream.write_all(format!("{}\n", reply.join("\t")).as_bytes()).await?;
+    }
+}
+
+/// A version and a record. Both are empty if the key has no record.
+type Row = [String; 2];
+
+struct Table {
+    flaw: Option<Flaw>,
+    rows: BTreeMap<String, Row>,
+    /// The rows before their last writes.
+    replica: BTreeMap<String, Row>,
+}
+
+impl Table {
+    fn has(&self, flaw: Flaw) -> bool {
+        self.flaw == Some(flaw)
+    }
+
+    fn name<'a>(&self, key: &'a str) -> &'a str {
+        if self.has(Flaw::KeysLoseTrailingSpaces) { key.trim_end() } else { key }
+    }
+
+    fn get(&self, key: &str) -> Row {
+        self.rows.get(self.name(key)).cloned().unwrap_or_default()
+    }
+
+    fn put(&mut self, key: &str, version: &str, record: &str) {
+        let key = self.name(key).to_owned();
+        let end = if self.has(Flaw::ValuesCutAt16K) { 1 << 14 } else { usize::MAX };
+        let record = String::from_utf8_lossy(&record.as_bytes()[..end.min(record.len())]).into_owned();
+        let old = self.rows.insert(key.clone(), [version.to_owned(), record]);
+        self.replica.insert(key, old.unwrap_or_default());
+    }
+
+    fn swap(&mut self, is_batch: bool, change: &[&str]) -> String {
+        let &[key, expected, version, record] = change else { panic!("a change has four fields") };
+        let [present, _] = self.get(key);
+        let is_expected = present == expected
+            || self.has(Flaw::VersionsComparedWithoutCase) && present.eq_ignore_ascii_case(expected)
+            || self.has(Flaw::BatchWithoutCondition) && is_batch
+            || self.has(Flaw::BatchOverwritesInsteadOfCreating) && is_batch && expected.is_empty();
+        if is_expected {
+            self.put(key, version, record);
+        }
+        is_expected.to_string()
+    }
+
+    fn answer(&mut self, request: &[&str]) -> Vec<String> {
+        let fields: Vec<String> = match *request {
+            ["get-many", ref keys @ ..] if self.has(Flaw::BulkReadsFromAReplica) => {
+                keys.iter().flat_map(|key| self.replica.get(*key).cloned().unwrap_or_default()).collect()
+            }
+            ["get" | "get-many", ref keys @ ..] => keys.iter().flat_map(|key| self.get(key)).collect(),
+            [name @ ("swap" | "swap-many"), ref changes @ ..] => {
+                changes.chunks(4).map(|change| self.swap(name == "swap-many", change)).collect()
+            }
+            ["front", key, before, after, version] => {
+                let [old_version, record] = self.get(key);
+                let version = if self.has(Flaw::HandOverKeepsTheVersion) { &old_version } else { version };
+                let rest = record.strip_prefix(before);
+                rest.inspect(|rest| self.put(key, version, &format!("{after}{rest}")));
+                rest.into_iter().flat_map(|_| self.get(key)).collect()
+            }
+            ["scan", prefix] => {
+                let rows = self.rows.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
+                rows.flat_map(|(key, [version, record])| [key, version, record]).cloned().collect()
+            }
+            _ => Vec::new(),
+        };
+        [SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros().to_string()].into_iter().chain(fields).collect()
+    }
+}
