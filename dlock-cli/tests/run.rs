@@ -184,26 +184,35 @@ fn lock_is_kept_while_a_command_of_another_user_runs() {
     std::fs::set_permissions(store.folder.path(), open(0o755)).unwrap();
     let su = store.path("become-root");
     let program = store.path("dlock");
-    std::fs::copy("/usr/bin/setpriv", &su).unwrap();
-    std::fs::set_permissions(&su, open(0o4755)).unwrap();
-    std::fs::copy(env!("CARGO_BIN_EXE_dlock"), &program).unwrap();
-    let command = "echo first starts >> $J; sleep 1.5; echo first ends >> $J; exit 7";
+    // If this process wrote the programs, the child of another test could inherit the open file, and running them would fail.
+    let install =
+        |mode, from, to| assert!(store.command("install").args(["-m", mode, from]).arg(to).status().unwrap().success());
+    install("4755", "/usr/bin/setpriv", &su);
+    install("755", env!("CARGO_BIN_EXE_dlock"), &program);
+    let command =
+        "echo first starts >> $J; while [ -e $J -a ! -e $J.end ]; do sleep 0.05; done; echo first ends >> $J; exit 7";
+    let messages = || std::fs::read_to_string(store.path("messages")).unwrap();
     let child = store
         .command("setpriv")
         .args(["--reuid", "65534", "--clear-groups", "--"])
         .arg(&program)
-        .args(["run", "--ttl", "900ms", "k", "--"])
+        .args(["run", "--ttl", "4s", "k", "--"])
         .arg(&su)
         .args(["--reuid", "0", "--", "sh", "-c", command])
-        .stderr(Stdio::piped())
+        .stderr(std::fs::File::create(store.path("messages")).unwrap())
         .spawn()
         .unwrap();
     store.wait_for("first starts", SOON);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
-    assert_eq!(store.output(&["run", "k", "--", "sh", "-c", &short_script("second")]).status.code(), Some(0));
-    let (code, messages) = wait_for_exit(child, SOON);
-    assert_eq!(code, Some(7), "{messages}");
-    assert!(messages.contains("another user"), "{messages}");
+    let signalled = Instant::now();
+    wait_until("dlock says that it can't signal the command", SOON, || messages().contains("another user"));
+    let second = store.dlock(&["run", "k", "--", "sh", "-c", &short_script("second")]).spawn().unwrap();
+    store.wait_for_waiter("k");
+    // Without renewals, the lease would have expired by then.
+    wait_until("the TTL has passed", SOON, || signalled.elapsed() > Duration::from_millis(4_700));
+    std::fs::write(store.path("journal.end"), "").unwrap();
+    assert_eq!(wait_for_exit(child, SOON).0, Some(7), "{}", messages());
+    assert_eq!(wait_for_exit(second, SOON).0, Some(0));
     assert!(store.journal().contains("first ends"));
     assert_no_overlap(&store.journal(), "first", "second");
 }
@@ -256,7 +265,7 @@ fn at_least_does_not_apply_to_commands_that_did_not_start_or_were_signalled() {
     assert_eq!(store.output(&["run", "--try", "k", "--", "true"]).status.code(), Some(75));
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!(wait_for_exit(child, SOON).0, Some(127));
-    assert!(started.elapsed() < Duration::from_secs(60));
+    assert!(started.elapsed() < Duration::from_secs(60), "[delay] dlock ended late");
 }
 
 #[test]

@@ -1,7 +1,17 @@
 //! Counts the round trips of a client.
 
 use dlock_fixtures::{Relay, Store};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// Returns the result of a call and its round trips, without those that only the passing of time causes: a SQL client gives its
+/// connection back to the pool every 100 ms, and the pool then pings the server.
+fn round_trips_of<T>(relay: &Relay, call: impl FnOnce() -> T) -> (T, usize) {
+    relay.take_round_trips();
+    let began = Instant::now();
+    let result = call();
+    let pings = usize::try_from(began.elapsed().as_millis() / 100).unwrap();
+    (result, relay.round_trips().saturating_sub(pings))
+}
 
 #[test]
 fn thousand_free_keys_take_a_few_round_trips() {
@@ -13,12 +23,9 @@ fn thousand_free_keys_take_a_few_round_trips() {
         let first = dlocks::blocking::connect(&through).unwrap();
         for locks in [&first, &first, &dlocks::blocking::connect(&through).unwrap()] {
             let all = locks.all((0..1_000).map(|key| format!("item/{key}"))).ttl(Duration::from_secs(600));
-            relay.take_round_trips();
-            let guard = all.acquire().unwrap();
-            let to_acquire = relay.take_round_trips();
+            let (guard, to_acquire) = round_trips_of(&relay, || all.acquire().unwrap());
             assert_eq!(dlocks::blocking::connect(&url).unwrap().list("item/").count(), 1_000);
-            guard.release().unwrap();
-            let to_release = relay.round_trips();
+            let ((), to_release) = round_trips_of(&relay, || guard.release().unwrap());
             println!("{name}: {to_acquire} round trips to acquire, {to_release} to release");
             assert!(to_acquire <= 30 && to_release <= 30, "{name}: {to_acquire} and {to_release}");
         }

@@ -3,8 +3,7 @@
 
 pub mod turns;
 
-use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockKey, Locks, LostCause, Request};
-use std::sync::Arc;
+use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, LostCause, Request};
 use std::time::Duration;
 
 /// Waits until `done` returns `true`, for at most ten seconds.
@@ -50,7 +49,7 @@ pub async fn dropped_acquires_leave_a_free_lock(one: &Locks, two: &Locks) {
     }
     println!("{dropped} of {rounds} acquires were dropped; the lock was free after {longest:?} at most");
     assert!(dropped > rounds * 3 / 10, "only {dropped} acquires were dropped");
-    assert!(longest < Duration::from_millis(500), "{longest:?}");
+    assert!(longest < Duration::from_millis(500), "[delay] {longest:?}");
 }
 
 /// A session that is still alive must not keep a lock after its `max_hold`.
@@ -63,7 +62,7 @@ pub async fn lock_is_free_within_a_ttl_after_max_hold(locks: &Locks, other: &Loc
     assert_eq!(guard.lost().await, LostCause::MaxHold);
     let lost = clock.now();
     let next = other.lock("k").wait_at_most(Duration::from_secs(10)).acquire().await.unwrap();
-    assert!(clock.now().since(lost) < ttl + Duration::from_millis(250), "{:?}", clock.now().since(lost));
+    assert!(clock.now().since(lost) < ttl + Duration::from_millis(250), "[delay] {:?}", clock.now().since(lost));
     assert!(other_guard.is_valid() && !guard.is_valid() && next.is_valid());
     assert_eq!(guard.release().await.unwrap_err().lost_cause(), Some(LostCause::MaxHold));
     assert!(next.is_valid(), "a late release took the lock from its next holder");
@@ -103,30 +102,51 @@ pub async fn newer_format_is_refused(locks: &Locks) {
     eventually("the refused calls leave no entry", is_alone).await;
 }
 
-/// Returns the median number of messages for a hand-over, because some take more on a busy machine. `messages` reads the server's counter.
+/// Returns the median number of messages for a hand-over. `messages` reads the server's counter.
+///
+/// A holder begins to watch its own entry after 100 ms (rule V5). So no lock is held while the counter is read, and a round that a busy
+/// machine has made too slow does not count.
+#[allow(clippy::future_not_send, reason = "a test awaits it")]
 pub async fn messages_per_hand_over(clients: [impl LockBackend + Clone; 2], messages: impl Fn() -> u64) -> u64 {
     let clock = Clock::system();
-    let mut held: Option<Arc<dyn Lease>> = None;
-    let mut costs = Vec::new();
-    for client in clients.iter().cycle().take(41) {
+    let request = || Request::new(LockKey::new("a").unwrap());
+    let release = async |attempt| {
+        let Attempt::Acquired(lease) = attempt else { panic!("the request was not cancelled") };
+        lease.release(clock.now() + Duration::from_secs(5)).await.unwrap();
+    };
+    let cost_of_a_round = async |has_waiter: bool| {
         let before = messages();
-        let request = Request::new(LockKey::new("a").unwrap());
-        let waiting = tokio::spawn({
-            let client = client.clone();
-            let request = request.clone();
-            async move { client.acquire(&request).await.unwrap() }
-        });
-        if let Some(lease) = held.take() {
-            while !request.was_queued() {
-                clock.sleep(Duration::from_millis(1)).await;
-            }
-            lease.release(clock.now() + Duration::from_secs(5)).await.unwrap();
+        let began = clock.now();
+        let held = clients[0].acquire(&request()).await.unwrap();
+        if has_waiter {
+            let waiter = request();
+            let (next, ()) = tokio::join!(clients[1].acquire(&waiter), async {
+                while !waiter.was_queued() {
+                    clock.sleep(Duration::from_millis(1)).await;
+                }
+                // Let the waiter start its watch.
+                clock.sleep(Duration::from_millis(5)).await;
+                release(held).await;
+            });
+            release(next.unwrap()).await;
+        } else {
+            release(held).await;
         }
-        let Attempt::Acquired(lease) = waiting.await.unwrap() else { panic!("the request was not cancelled") };
-        held = Some(lease);
-        costs.push(messages() - before);
+        let is_quick = clock.now().since(began) < Duration::from_millis(100);
+        is_quick.then_some(messages() - before)
+    };
+    let end = clock.now() + Duration::from_secs(60);
+    let mut medians = Vec::new();
+    for has_waiter in [false, true] {
+        let mut costs = Vec::new();
+        while costs.len() < 21 {
+            assert!(clock.now() < end, "[delay] only {} rounds took less than 100 ms", costs.len());
+            costs.extend(cost_of_a_round(has_waiter).await);
+        }
+        costs.sort_unstable();
+        println!("messages per round, with a waiter: {has_waiter}: {costs:?}");
+        medians.push(costs[costs.len() / 2]);
     }
-    costs.sort_unstable();
-    println!("messages per hand-over: {costs:?}");
-    costs[costs.len() / 2]
+    // The round with a waiter has one more release than a hand-over, and the first acquire. Those make up the other round.
+    medians[1] - medians[0]
 }
