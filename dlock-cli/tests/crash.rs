@@ -37,7 +37,7 @@ fn killed_run(store: TestStore) {
     };
     let took = killed(&store, ttl);
     println!("{}: the next holder ran {took:?} after the kill, with a TTL of {ttl}", store.name);
-    assert!(took < limit, "after {took:?}");
+    assert!(took < limit, "[delay] after {took:?}");
 }
 
 on_every!(store, killed_run_frees_its_lock, killed_run);
@@ -85,7 +85,7 @@ fn killed_server(mut store: TestStore) {
     // The deadline is at most one TTL after the server's last answer. `dlock` then tries for up to half a second to release the
     // lock.
     let took = killed.elapsed();
-    assert!(took < Duration::from_millis(3_500), "{took:?} after the kill");
+    assert!(took < Duration::from_millis(3_500), "[delay] {took:?} after the kill");
     assert!(started.elapsed() > Duration::from_secs(1));
     assert_command_has_stopped(&store);
 }
@@ -106,7 +106,7 @@ fn ignores_sigterm(mut store: TestStore) {
     let killed = Instant::now();
     assert_eq!(wait_for_exit(first, SOON).0, Some(76));
     let took = killed.elapsed();
-    assert!(took < Duration::from_millis(3_000), "{took:?} after the kill, with a TTL of 2s");
+    assert!(took < Duration::from_millis(3_000), "[delay] {took:?} after the kill, with a TTL of 2s");
     assert_command_has_stopped(&store);
 }
 

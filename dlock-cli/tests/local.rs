@@ -83,7 +83,7 @@ fn command_keeps_the_lock_when_dlock_and_its_supervisor_are_killed() {
     kill_process_group(command, Signal::KILL).unwrap();
     let killed = Instant::now();
     store.wait_for("second starts", SOON);
-    assert!(killed.elapsed() < START_TIME, "free {:?} after the command's end", killed.elapsed());
+    assert!(killed.elapsed() < START_TIME, "[delay] free {:?} after the command's end", killed.elapsed());
     assert_eq!(wait_for_exit(second, SOON).0, Some(0));
     assert_no_overlap(&store.journal(), "first", "second");
 }

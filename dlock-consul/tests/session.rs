@@ -43,7 +43,7 @@ async fn holder_learns_within_a_third_of_the_ttl_that_its_entry_was_deleted() {
         server.api("DELETE", "/v1/kv/dlock/k/?recurse", "");
         let began = Instant::now();
         assert_eq!(guard.lost().await, LostCause::Revoked);
-        assert!(began.elapsed() < Duration::from_millis(1_800), "{:?}", began.elapsed());
+        assert!(began.elapsed() < Duration::from_millis(1_800), "[delay] {:?}", began.elapsed());
     }
 }
 
@@ -60,7 +60,10 @@ async fn ended_session_is_reported_and_replaced() {
     eventually("another client waits", async || server.keys("dlock/a/").len() == 2).await;
     server.api("PUT", &format!("/v1/session/destroy/{}", sessions[0]), "");
     for guard in &guards {
-        assert_eq!(tokio::time::timeout(ttl, guard.lost()).await.unwrap(), LostCause::SessionEnded);
+        assert_eq!(
+            tokio::time::timeout(ttl, guard.lost()).await.expect("[delay] the loss is noticed within a TTL"),
+            LostCause::SessionEnded
+        );
     }
     let next = tokio::time::timeout(LIMIT, waiting).await.unwrap().unwrap().unwrap();
     next.release().await.unwrap();

@@ -74,7 +74,7 @@ async fn an_outage_is_reported_to_all_tasks_at_once() {
         assert_eq!(task.await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     }
     // If the tasks failed one by one, the test would take about a second.
-    assert!(start.elapsed() < SECOND / 2, "after {:?}", start.elapsed());
+    assert!(start.elapsed() < SECOND / 2, "[delay] after {:?}", start.elapsed());
 }
 
 #[tokio::test]

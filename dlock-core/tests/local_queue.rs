@@ -176,7 +176,8 @@ async fn a_task_that_is_not_polled_delays_others_by_at_most_a_second() {
     })
     .await;
     let took = clock.now().since(start);
-    assert!((SECOND..5 * SECOND).contains(&took), "after {took:?}");
+    assert!(took >= SECOND, "after {took:?}");
+    assert!(took < 5 * SECOND, "[delay] after {took:?}");
     let other = other.await.unwrap().unwrap();
     // `unpolled` has lost the lock, and now waits for a new lease.
     assert!(poll_once(&mut unpolled).await.is_none());
@@ -212,7 +213,7 @@ async fn another_client_waits_for_one_window_and_one_hold() {
     }
     is_over.store(true, Ordering::SeqCst);
     tasks.join_all().await;
-    assert!(longest < SECOND / 2, "another client waited for {longest:?}");
+    assert!(longest < SECOND / 2, "[delay] another client waited for {longest:?}");
 }
 
 #[tokio::test]
@@ -360,7 +361,7 @@ async fn closing_a_client_does_not_wait_for_a_task_that_is_not_polled() {
     assert!(poll_once(&mut unpolled).await.is_none());
     let start = Instant::now();
     one.close().await.unwrap();
-    assert!(start.elapsed() < 2 * SECOND, "closing took {:?}", start.elapsed());
+    assert!(start.elapsed() < 2 * SECOND, "[delay] closing took {:?}", start.elapsed());
     assert_eq!(two.inspect("a").await.unwrap().waiters.unwrap().len(), 0);
     assert_eq!(unpolled.await.unwrap_err().kind(), ErrorKind::Closed);
     guard.release().await.unwrap();

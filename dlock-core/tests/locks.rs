@@ -199,7 +199,7 @@ async fn a_closed_client_has_no_locks_and_acquires_none() {
     let start = std::time::Instant::now();
     let (closed, refused) = tokio::join!(locks.close(), waiting);
     closed.unwrap();
-    assert!(start.elapsed() < 2 * SECOND, "closing waited for a call that had ended");
+    assert!(start.elapsed() < 2 * SECOND, "[delay] closing waited for a call that had ended");
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Closed);
     assert!(!guard.is_valid());
     assert_eq!(guard.lost().await, LostCause::Released);

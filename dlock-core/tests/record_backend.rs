@@ -255,7 +255,7 @@ async fn acquisition_that_is_not_polled_does_not_block_others() {
     let start = backend.clock().now();
     assert!(matches!(backend.acquire(&request()).await.unwrap(), Attempt::Acquired(_)));
     let took = backend.clock().now().since(start);
-    assert!(took < Duration::from_secs(3), "{took:?}");
+    assert!(took < Duration::from_secs(3), "[delay] {took:?}");
 }
 
 #[tokio::test]

@@ -60,7 +60,7 @@ async fn permanent_throttling_is_reported_in_time_and_changes_nothing() {
     let error = locks.lock("k").try_acquire().await.unwrap_err();
     assert_eq!((error.kind(), error.effect()), (ErrorKind::Unavailable, Effect::NotApplied), "{}", error.chain());
     assert!(error.to_string().contains("throttles"), "{error}");
-    assert!(clock.now().since(begun) < Duration::from_secs(3));
+    assert!(clock.now().since(begun) < Duration::from_secs(3), "[delay] the call took too long");
     assert_eq!(assert_never_contended(&locks, "throttled").await.kind(), ErrorKind::Unavailable);
     let direct = connect(&server.url()).await.unwrap();
     direct.lock("k").try_acquire().await.unwrap().expect("free").release().await.unwrap();

@@ -64,7 +64,7 @@ async fn permanent_throttling_is_reported_in_time_and_changes_nothing() {
     assert_eq!((error.kind(), error.effect()), (ErrorKind::Unavailable, Effect::NotApplied), "{}", error.chain());
     assert!(error.to_string().contains("throttles"), "{error}");
     let took = clock.now().since(begun);
-    assert!(took < Duration::from_secs(3), "{took:?}");
+    assert!(took < Duration::from_secs(3), "[delay] {took:?}");
     direct.lock("k").try_acquire().await.unwrap().expect("free").release().await.unwrap();
     // The error must mention the throttling, not a timeout.
     let url = proxy.url().parse().unwrap();

@@ -97,7 +97,7 @@ async fn a_closed_port_is_reported_in_time() {
     let url = format!("dynamodb://k:s@locks?op_timeout=1s&endpoint=http://127.0.0.1:{port}");
     let error = connect(&url).await.unwrap_err();
     assert_eq!((error.kind(), error.effect()), (ErrorKind::Unavailable, Effect::NotApplied), "{}", error.chain());
-    assert!(clock.now().since(begun) < Duration::from_millis(1_500));
+    assert!(clock.now().since(begun) < Duration::from_millis(1_500), "[delay] the call took too long");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,12 +111,12 @@ async fn a_hanging_server_and_the_lost_lease_are_reported_in_time() {
     let error = locks.lock("other").try_acquire().await.unwrap_err();
     assert_eq!((error.kind(), error.effect()), (ErrorKind::Unavailable, Effect::Unknown), "{}", error.chain());
     let took = clock.now().since(begun);
-    assert!(took < Duration::from_millis(1_500), "{took:?}");
+    assert!(took < Duration::from_millis(1_500), "[delay] {took:?}");
     let until = guard.valid_until();
     assert_eq!(guard.lost().await, LostCause::Expired);
     assert!(
         clock.now().since(until) < Duration::from_millis(50),
-        "the loss was reported {:?} late",
+        "[delay] the loss was reported {:?} late",
         clock.now().since(until)
     );
     server.resume();

@@ -35,7 +35,7 @@ async fn unneeded_entry_is_deleted_within_a_ttl() {
     let began = clock.now();
     let next = other.lock("unneeded").wait_at_most(Duration::from_secs(10)).acquire().await.unwrap();
     let took = clock.now().since(began);
-    assert!(took < Duration::from_millis(1_600), "deleted only after {took:?}");
+    assert!(took < Duration::from_millis(1_600), "[delay] deleted only after {took:?}");
     clock.sleep(2 * ttl).await;
     assert!(guard.is_valid() && !waiting.is_finished());
     assert_eq!(server.keys("dlock/held/").len() + server.keys("dlock/waited/").len(), 3, "a needed entry was deleted");

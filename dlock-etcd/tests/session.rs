@@ -61,7 +61,7 @@ async fn holder_notices_at_once_that_its_entry_was_deleted() {
         server.ctl(&["del", "--prefix", "dlock/k/"]);
         let began = Instant::now();
         assert_eq!(guard.lost().await, LostCause::Revoked);
-        assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+        assert!(began.elapsed() < Duration::from_millis(500), "[delay] {:?}", began.elapsed());
     }
 }
 
@@ -96,7 +96,7 @@ async fn revoked_session_is_reported_at_once_and_replaced() {
     for guard in &guards {
         assert_eq!(guard.lost().await, LostCause::SessionEnded);
     }
-    assert!(began.elapsed() < Duration::from_millis(300), "reported only after {:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_millis(300), "[delay] reported only after {:?}", began.elapsed());
     let next = tokio::time::timeout(LIMIT, waiting).await.unwrap().unwrap().unwrap();
     next.release().await.unwrap();
     for guard in guards {

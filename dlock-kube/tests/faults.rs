@@ -54,7 +54,7 @@ async fn throttled_requests_are_repeated_and_not_reported_as_contention() {
     let error = connect(&url).await.unwrap_err();
     assert_eq!((error.kind(), error.effect()), (ErrorKind::Unavailable, Effect::NotApplied), "{}", error.chain());
     assert!(error.to_string().contains("throttles"), "{error}");
-    assert!(clock.now().since(begun) < Duration::from_secs(2));
+    assert!(clock.now().since(begun) < Duration::from_secs(2), "[delay] the call took too long");
     direct.lock("k").try_acquire().await.unwrap().expect("the lock is free").release().await.unwrap();
 }
 

@@ -33,8 +33,9 @@ async fn lease_of_another_program_is_respected() {
     assert!(holder.ends_with(guard.holder().as_str()), "{holder}");
 
     take(&server, Duration::ZERO);
-    let lost =
-        tokio::time::timeout(guard.ttl(), guard.lost()).await.expect("the holder notices the loss within one TTL");
+    let lost = tokio::time::timeout(guard.ttl(), guard.lost())
+        .await
+        .expect("[delay] the holder notices the loss within one TTL");
     assert_eq!(lost, LostCause::Revoked);
     let info = other.inspect("k").await.unwrap();
     assert_eq!(info.holders[0].id.as_str(), "elector");
@@ -50,13 +51,14 @@ async fn lease_of_another_program_is_respected() {
     write(&server, r#"{"holderIdentity": ""}"#);
     let released = Instant::now();
     waiting.await.unwrap().unwrap().release().await.unwrap();
-    assert!(released.elapsed() < Duration::from_secs(1), "{:?}", released.elapsed());
+    assert!(released.elapsed() < Duration::from_secs(1), "[delay] {:?}", released.elapsed());
 
     // The other program crashes.
     take(&server, Duration::ZERO);
     let crashed = Instant::now();
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
-    assert!((2..8).contains(&crashed.elapsed().as_secs()), "{:?}", crashed.elapsed());
+    assert!(crashed.elapsed().as_secs() >= 2, "{:?}", crashed.elapsed());
+    assert!(crashed.elapsed().as_secs() < 8, "[delay] {:?}", crashed.elapsed());
     let label = server.kubectl(&["get", "lease", "k", "--output=jsonpath={.metadata.labels.team}"], "");
     assert_eq!(label, "red", "dlock keeps the labels of other programs");
 
@@ -87,7 +89,7 @@ async fn leader_election_and_dlock_exclude_each_other() {
     scheduler.kill();
     let killed = Instant::now();
     waiting.await.unwrap().unwrap().release().await.unwrap();
-    assert!(killed.elapsed() < Duration::from_secs(10), "{:?}", killed.elapsed());
+    assert!(killed.elapsed() < Duration::from_secs(10), "[delay] {:?}", killed.elapsed());
 }
 
 /// Each program requests the lock while the other one holds it, so every turn begins with a hand-over.

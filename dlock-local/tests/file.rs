@@ -124,7 +124,7 @@ async fn cancelled_acquires_leave_the_key_free_and_no_rows() {
     }
     println!("{cut} of 1000 calls were cancelled; the key was free again after {longest:?} at most");
     assert!(cut > 300, "only {cut} calls were cancelled");
-    assert!(longest < Duration::from_millis(260), "{longest:?}");
+    assert!(longest < Duration::from_millis(260), "[delay] {longest:?}");
     let rows = || -> i64 {
         let sql = Connection::open(&path).unwrap();
         sql.query_row("SELECT count(*) FROM locks", [], |row| row.get(0)).unwrap()

@@ -86,7 +86,7 @@ async fn clients_keep_and_take_locks_after_a_failover() {
     stop.store(1, Ordering::SeqCst);
     for task in load {
         let (taken, longest) = task.await.unwrap();
-        assert!(taken > 10 && longest < OP_TIMEOUT, "{taken} taken, the slowest after {longest:?}");
+        assert!(taken > 10 && longest < OP_TIMEOUT, "[delay] {taken} taken, the slowest after {longest:?}");
     }
 }
 

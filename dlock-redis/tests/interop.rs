@@ -77,7 +77,7 @@ async fn a_waiter_notices_the_release_of_another_client_within_a_second() {
     let begun = std::time::Instant::now();
     let () = raw.del("k").unwrap();
     let guard = waiting.await.unwrap().unwrap();
-    assert!(begun.elapsed() < Duration::from_millis(1_300), "{:?}", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_millis(1_300), "[delay] {:?}", begun.elapsed());
     guard.release().await.unwrap();
 }
 

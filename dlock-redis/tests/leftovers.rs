@@ -45,7 +45,7 @@ async fn a_thousand_cancelled_acquires_leave_nothing_behind() {
     }
     println!("{cut} of 1000 calls were cancelled; the key was free again after {longest:?} at most");
     assert!(cut > 300, "only {cut} calls were cancelled");
-    assert!(longest < Duration::from_millis(250), "{longest:?}");
+    assert!(longest < Duration::from_millis(250), "[delay] {longest:?}");
     // The fence expires five seconds after the last release.
     let end = clock.now() + Duration::from_secs(15);
     while !keys(&server).is_empty() {
@@ -101,12 +101,12 @@ async fn a_hanging_server_and_the_lost_lease_are_reported_in_time() {
     let error = locks.lock("other").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     let took = clock.now().since(begun);
-    assert!(took < Duration::from_millis(800), "{took:?}");
+    assert!(took < Duration::from_millis(800), "[delay] {took:?}");
     let until = guard.valid_until();
     assert_eq!(guard.lost().await, LostCause::Expired);
     assert!(
         clock.now().since(until) < Duration::from_millis(50),
-        "the loss was reported {:?} late",
+        "[delay] the loss was reported {:?} late",
         clock.now().since(until)
     );
     server.resume();

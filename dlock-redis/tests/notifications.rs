@@ -31,7 +31,11 @@ async fn a_forged_notification_grants_nothing() {
     assert!(granted.is_err(), "the waiter took a lock that is held: {granted:?}");
 
     held.release().await.unwrap();
-    let next = tokio::time::timeout(Duration::from_secs(2), waiting).await.unwrap().unwrap().unwrap();
+    let next = tokio::time::timeout(Duration::from_secs(2), waiting)
+        .await
+        .expect("[delay] the waiter is notified")
+        .unwrap()
+        .unwrap();
     assert!(next.token().0 < 9_007_199_254_740_000);
     next.release().await.unwrap();
 }

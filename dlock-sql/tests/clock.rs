@@ -74,7 +74,7 @@ async fn large_jumps(server: &Server, server_clock: &FakeClock) {
         renewed_lease_excludes_others(&lease, &two, &what).await;
         let (next, late) = acquire_after_expiry(&lease, &two).await;
         println!("{what}: acquired {late:?} after the deadline");
-        assert!(late < 2 * TTL + Duration::from_secs(1), "{what}: acquired {late:?} after the deadline");
+        assert!(late < 2 * TTL + Duration::from_secs(1), "[delay] {what}: acquired {late:?} after the deadline");
         release(&next).await;
         // A client that connects after the clock change must also get a larger token.
         let fresh = attempt(&connect(&url).await).await.unwrap();

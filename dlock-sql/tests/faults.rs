@@ -94,13 +94,13 @@ async fn a_broken_connection_for_notifications_is_replaced() {
         });
         // Without a notification, the waiter would read the lock again after five seconds.
         let took = hand_over(&one, &two, || {}).await;
-        assert!(took < Duration::from_secs(1), "the hand-over took {took:?}");
+        assert!(took < Duration::from_secs(1), "[delay] the hand-over took {took:?}");
     }
     // The connections break before each release, so the notifications are lost. After reconnecting, the waiter reads the lock
     // again.
     for _ in 0..5 {
         let took = hand_over(&one, &two, || drop(cut())).await;
-        assert!(took < Duration::from_secs(2), "the hand-over took {took:?}");
+        assert!(took < Duration::from_secs(2), "[delay] the hand-over took {took:?}");
     }
 }
 
@@ -117,7 +117,7 @@ async fn a_dead_connection_for_notifications_is_replaced() {
     signal(Signal::STOP);
     wait_until("both clients listen on another connection", SOON, || listeners(&server).len() == 4);
     let took = hand_over(&one, &two, || {}).await;
-    assert!(took < Duration::from_secs(1), "the hand-over took {took:?}");
+    assert!(took < Duration::from_secs(1), "[delay] the hand-over took {took:?}");
     signal(Signal::CONT);
 }
 
@@ -132,7 +132,7 @@ async fn a_pooler_is_detected_and_may_restart() {
     let pooled = backend(pooler.url()).await;
     assert!(matches!(pooled.capabilities().wake, Wake::Poll(_)));
     let took = Clock::system().now().since(begun);
-    assert!(took < Duration::from_secs(3), "the pooler was detected after {took:?}");
+    assert!(took < Duration::from_secs(3), "[delay] the pooler was detected after {took:?}");
     let locks = Locks::new(pooled).unwrap();
     let other = connect(&format!("{}?pooler=true", pooler.url())).await.unwrap();
     // These characters are special in SQL.

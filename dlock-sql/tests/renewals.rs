@@ -181,7 +181,7 @@ async fn a_dead_connection_costs_no_lease() {
     let stopped = Pid::from_raw(pooled.lines().next().unwrap().parse().unwrap()).unwrap();
     kill_process(stopped, Signal::STOP).unwrap();
     for _ in 0..4 {
-        tokio::time::timeout(TTL, all_renewed(&guards)).await.expect("all leases are renewed in time");
+        tokio::time::timeout(TTL, all_renewed(&guards)).await.expect("[delay] all leases are renewed in time");
     }
     kill_process(stopped, Signal::CONT).unwrap();
 }

@@ -39,7 +39,7 @@ async fn dropped_acquires_leave_a_free_lock_and_no_nodes() {
     }
     println!("{dropped} of {rounds} acquires were dropped; the lock was free after {longest:?} at most");
     assert!(dropped > rounds * 3 / 10, "only {dropped} acquires were dropped");
-    assert!(longest < Duration::from_secs(1), "{longest:?}");
+    assert!(longest < Duration::from_secs(1), "[delay] {longest:?}");
     eventually("no node is left", async || nodes(&raw).await.is_empty()).await;
 }
 
@@ -65,7 +65,11 @@ async fn unneeded_node_is_deleted_within_a_ttl() {
     let clock = Clock::system();
     let began = Clock::system().now();
     eventually("only the held lock has a node", async || nodes(&raw).await.len() == 1).await;
-    assert!(clock.now().since(began) < 2 * ttl.get() + Duration::from_millis(500), "{:?}", clock.now().since(began));
+    assert!(
+        clock.now().since(began) < 2 * ttl.get() + Duration::from_millis(500),
+        "[delay] {:?}",
+        clock.now().since(began)
+    );
     assert!(lease.deadline().at() > clock.now());
     assert_eq!(session_ids(&backend).len(), 1);
 }

@@ -46,7 +46,7 @@ async fn holder_notices_at_once_that_its_node_was_deleted() {
     raw.delete(&node, None).await.unwrap();
     let began = Instant::now();
     assert_eq!(guard.lost().await, LostCause::Revoked);
-    assert!(began.elapsed() < Duration::from_millis(250), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_millis(250), "[delay] {:?}", began.elapsed());
     assert!(other.is_valid());
     assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::LeaseLost);
     other.release().await.unwrap();

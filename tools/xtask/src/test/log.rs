@@ -2,6 +2,11 @@
 
 use dlock_fixtures::MISSING;
 
+/// A test begins its panic message with this mark if the only thing wrong is that something took too long.
+const DELAY: &str = "[delay] ";
+/// The name of a failure outside any test.
+pub(super) const MAIN: &str = "main";
+
 /// A test that failed, or a panic of a program's main thread.
 #[derive(Debug)]
 pub(super) struct Failure {
@@ -13,6 +18,10 @@ pub(super) struct Failure {
 pub(super) struct Log {
     pub(super) passed: u64,
     pub(super) ignored: u64,
+    /// How many of the ignored tests run only at a higher level.
+    pub(super) other_level: u64,
+    /// How many of the ignored cases of the conformance suite could not check their requirement.
+    pub(super) not_checked: u64,
     pub(super) failures: Vec<Failure>,
     /// The tests that lack a program, each with the name of this program.
     pub(super) not_run: Vec<(String, String)>,
@@ -20,42 +29,16 @@ pub(super) struct Log {
     pub(super) unfinished: Vec<String>,
     /// Whether the program began to run tests, and never printed their result.
     pub(super) lacks_result: bool,
-    /// How many cases of the conformance suite could not check a time limit.
-    pub(super) too_busy: usize,
+    /// Whether the program runs the conformance suite.
+    pub(super) is_suite: bool,
+    /// The cases of the conformance suite that the machine was too busy for.
+    pub(super) too_busy: Vec<String>,
+    /// Whether any thread has panicked without the mark of a delay. A test may time out because one of its tasks has found a wrong result.
+    has_other_panic: bool,
 }
 
-/// A test whose name contains one of these words checks exclusion or fencing tokens.
-const SAFETY_NAMES: [&str; 8] = ["exclu", "token", "overlap", "violation", "fence", "validity_", "races::", "_alone"];
-/// These messages report two holders, whatever else the test has printed.
-const TWO_HOLDERS: [&str; 6] = [
-    "granted a second time",
-    "two holders",
-    "two clients held",
-    "another client held",
-    "still ran after",
-    "additions were lost",
-];
-/// These messages say that a check came too late, and not that it found a wrong result.
-const DELAYS: [&str; 8] = [
-    "too late:",
-    "did not happen within",
-    "not within",
-    "did not answer",
-    "gave no answer",
-    "too many clients change",
-    "Unavailable",
-    "exited while it started",
-];
-
-impl Failure {
-    /// Whether a check of exclusion or of tokens failed. A second try could only hide such a failure.
-    pub(super) fn is_about_safety(&self) -> bool {
-        // The conformance suite appends an explanation of the case.
-        let message = self.message.split("what the backend must do:").next().unwrap_or_default();
-        let has = |text: &str, words: &[&str]| words.iter().any(|word| text.contains(word));
-        let checks_safety = has(&self.test, &SAFETY_NAMES) || message.contains("fencing token");
-        has(message, &TWO_HOLDERS) || checks_safety && !has(message, &DELAYS)
-    }
+fn is_panic(line: &str) -> bool {
+    line.contains("thread '") && line.contains(" panicked at ")
 }
 
 impl Log {
@@ -64,33 +47,38 @@ impl Log {
         let mut failures: Vec<Failure> = Vec::new();
         let mut is_in_failure = false;
         let mut is_in_report = false;
+        let mut started = 0;
+        let mut ended = 0;
+        let mut previous = "";
         for line in text.lines() {
+            log.has_other_panic |= is_panic(previous) && !line.starts_with(DELAY) && !line.contains(MISSING);
+            previous = line;
             let heading = line.strip_prefix("---- ").and_then(|rest| rest.strip_suffix(" ----"));
-            let is_main = !is_in_report && line.starts_with("thread 'main'") && line.contains(" panicked at ");
-            if heading.is_some() || is_main {
-                let test = heading.unwrap_or("main").trim_end_matches(" stdout").to_owned();
-                failures.push(Failure { test, message: String::new() });
+            if let Some(test) = heading {
+                failures.push(Failure { test: test.trim_end_matches(" stdout").to_owned(), message: String::new() });
                 is_in_failure = true;
-                is_in_report |= heading.is_some();
+                is_in_report = true;
+            } else if !is_in_report && line.starts_with("thread 'main'") && is_panic(line) {
+                failures.push(Failure { test: MAIN.to_owned(), message: format!("{line}\n") });
+                is_in_failure = true;
             } else if let Some(counts) = line.strip_prefix("test result: ") {
                 log.passed += count(counts, " passed");
                 log.ignored += count(counts, " ignored");
+                ended += 1;
                 is_in_failure = false;
                 is_in_report = false;
-            } else if line == "failures:" || line.starts_with("running ") {
+            } else if line.starts_with("running ") && line.trim_end_matches('s').ends_with(" test") {
+                started += 1;
+                is_in_failure = false;
+            } else if line == "failures:" {
                 is_in_failure = false;
             } else if let Some(failure) = failures.last_mut().filter(|_| is_in_failure) {
                 failure.message += &format!("{line}\n");
-            } else if let Some(rest) = line.strip_prefix("test ") {
-                log.too_busy += usize::from(rest.contains("the machine is too busy"));
-                match rest.strip_suffix(" has been running for over 60 seconds") {
-                    Some(test) => log.unfinished.push(test.to_owned()),
-                    None => log.unfinished.retain(|test| !rest.starts_with(&format!("{test} ..."))),
-                }
+            } else {
+                log.read_progress(line);
             }
         }
-        let starts_tests = |line: &str| line.starts_with("running ") && line.trim_end_matches('s').ends_with(" test");
-        log.lacks_result = text.lines().any(starts_tests) && !text.contains("test result: ");
+        log.lacks_result = started > ended;
         for failure in failures {
             match failure.message.split_once(MISSING).and_then(|(_, rest)| rest.split_once(';')) {
                 Some((program, _)) => log.not_run.push((failure.test.clone(), program.to_owned())),
@@ -98,6 +86,28 @@ impl Log {
             }
         }
         log
+    }
+
+    fn read_progress(&mut self, line: &str) {
+        if let Some(counts) = line.strip_prefix("ignored cases: ") {
+            self.is_suite = true;
+            self.other_level += count(counts, " not run at this level");
+            self.not_checked += count(counts, " not checked");
+        } else if let Some((case, _)) = line.strip_prefix("too busy: ").and_then(|rest| rest.split_once(": ")) {
+            self.too_busy.push(case.to_owned());
+        } else if let Some(rest) = line.strip_prefix("test ") {
+            self.other_level += u64::from(rest.contains(" ... ignored, full"));
+            match rest.strip_suffix(" has been running for over 60 seconds") {
+                Some(test) => self.unfinished.push(test.to_owned()),
+                None => self.unfinished.retain(|test| !rest.starts_with(&format!("{test} ..."))),
+            }
+        }
+    }
+
+    /// Whether tests have failed, and each of them has marked its failure as a delay.
+    pub(super) fn has_only_delays(&self) -> bool {
+        let is_marked = |Failure { message, .. }: &Failure| message.starts_with(DELAY) || message.lines().any(is_panic);
+        !self.failures.is_empty() && !self.has_other_panic && !self.lacks_result && self.failures.iter().all(is_marked)
     }
 }
 
@@ -111,24 +121,56 @@ fn count(counts: &str, word: &str) -> u64 {
 mod tests {
     use super::*;
 
+    fn panic(thread: &str, message: &str) -> String {
+        format!("\nthread '{thread}' (7) panicked at a.rs:1:1:\n{message}\n")
+    }
+
     #[test]
     fn failures_are_separated_from_tests_that_lack_a_program() {
         let log = Log::parse(&format!(
             "failures:\n\n---- on_etcd stdout ----\n{MISSING}etcd; install it\n\n---- tokens::grow ----\n3 follows 4\n\n\
-             ---- tokens::late ----\ntoo late: a release\n\n---- list ----\nwrong\nwhat the backend must do: no two holders\n\
-             failures:\n    on_etcd\n\ntest result: FAILED. 12 passed; 4 failed; 3 ignored; 0 measured\n\
-             thread 'main' (7) panicked at a.rs:1:1:\nno port\n"
+             failures:\n    on_etcd\n\ntest result: FAILED. 12 passed; 2 failed; 3 ignored; 0 measured\n{}",
+            panic("main", "no port")
         ));
         assert_eq!((log.passed, log.ignored), (12, 3));
         assert_eq!(log.not_run, [("on_etcd".to_owned(), "etcd".to_owned())]);
-        let failures: Vec<_> = log.failures.iter().map(|one| (one.test.as_str(), one.is_about_safety())).collect();
-        assert_eq!(failures, [("tokens::grow", true), ("tokens::late", false), ("list", false), ("main", false)]);
+        let failures: Vec<_> = log.failures.iter().map(|one| one.test.as_str()).collect();
+        assert_eq!(failures, ["tokens::grow", "main"]);
     }
 
     #[test]
-    fn two_holders_are_about_safety_although_the_test_has_also_printed_a_delay() {
-        let log = Log::parse("---- failover stdout ----\nrenewal: Unavailable\ntwo holders at the same time\n");
-        assert!(log.failures[0].is_about_safety());
+    fn failure_is_a_delay_only_if_every_panic_begins_with_the_mark() {
+        let test = |output: &str| format!("---- a stdout ----\n{output}");
+        let delay = panic("a", "[delay] a release took 3s");
+        let wrong = panic("worker", "4 tasks held one of 3 permits");
+        let case = "---- b ----\n[delay] a hand-over took 2s\n";
+        for log in [test(&delay), format!("{delay}{case}"), panic("main", "[delay] no server")] {
+            assert!(Log::parse(&log).has_only_delays(), "{log}");
+        }
+        for log in [
+            String::new(),
+            test(&wrong),
+            test(&panic("a", "too late: did not happen within 1s: Unavailable")),
+            test(&panic("a", "two holders after [delay] 3s")),
+            test(&format!("[delay] this is only printed\n{wrong}")),
+            test(&format!("{wrong}{delay}")),
+            test("Error: the test has returned an error"),
+            format!("{wrong}{case}"),
+            format!("{case}---- c ----\nthe token is not larger\n"),
+            format!("running 2 tests\n{}", test(&delay)),
+        ] {
+            assert!(!Log::parse(&log).has_only_delays(), "{log}");
+        }
+    }
+
+    #[test]
+    fn ignored_tests_are_counted_by_their_cause() {
+        let log = Log::parse(
+            "test a ... ignored, full: takes a minute\ntest result: ok. 1 passed; 0 failed; 10 ignored\n\
+             too busy: lease::b: it took 2s\nignored cases: 4 not applicable, 3 not run at this level, 2 not checked\n",
+        );
+        assert_eq!((log.ignored, log.other_level, log.not_checked), (10, 4, 2));
+        assert_eq!(log.too_busy, ["lease::b"]);
     }
 
     #[test]

@@ -27,10 +27,10 @@ pub(crate) struct Test {
     /// Also run the long tests, further server versions, and the chaos tests of every store
     #[arg(long)]
     full: bool,
-    /// Never try a failed program a second time
+    /// Don't repeat a test that was too slow
     #[arg(long)]
     strict: bool,
-    /// Stop a program after this many seconds [default: 600, or 2400 with --full]
+    /// Stop a program after this many seconds [default: 900, or 2400 with --full]
     #[arg(long, value_name = "SECONDS")]
     limit: Option<u64>,
 }
@@ -39,13 +39,24 @@ pub(crate) struct Test {
 const EXAMPLE_FOR_EACH_STORE: &str = "config_swap";
 /// How many tests of a program run at the same time. This can exceed the number of CPUs, because most tests spend their time waiting.
 const TEST_THREADS: &str = "4";
-/// The programs that run the whole conformance suite at the short level: one with records, and one with sessions.
-const WHOLE_SUITE: [&str; 2] = ["dlock-core/conformance", "dlock-etcd/conformance"];
-/// The programs that run all but the slow cases at the short level.
-const QUICK_SUITE: [&str; 4] =
-    ["dlock-local/conformance", "dlock-redis/conformance", "dlock-sql/postgres", "dlock-zk/conformance"];
-/// The groups that the other stores run at the short level. The remaining groups mostly test code that the stores share.
-const STORE_GROUPS: &str = "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,outages";
+/// The programs that run the whole conformance suite at the short level.
+const WHOLE_SUITE: [&str; 6] = [
+    "dlock-core/conformance",
+    "dlock-dynamo/conformance",
+    "dlock-etcd/conformance",
+    "dlock-redis/conformance",
+    "dlock-sql/postgres",
+    "dlock-zk/conformance",
+];
+/// The program that runs the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`].
+const QUICK_SUITE: &str = "dlock-local/conformance";
+/// The programs that test no further store, and so leave out [`WHOLE_GROUPS`] at the short level.
+const NO_FURTHER_STORE: [&str; 2] = ["dlock-cli/two_stores", "dlock-sql/pgbouncer"];
+/// The groups whose quick cases the other stores run at the short level. The remaining groups mostly test code that the stores share.
+const QUICK_GROUPS: &str =
+    "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,batches,outages";
+/// The groups that every store runs at the short level, with their slow cases.
+const WHOLE_GROUPS: &str = "waiting,expiry,lost_replies,late_requests";
 /// The stores whose own Go clients run next to dlock at the full level.
 const HAVE_GO_CLIENTS: [&str; 3] = ["consul", "etcd", "kube"];
 /// The package whose tests only compute. They need no timely CPU, so they use the CPU time that the other programs leave.
@@ -53,7 +64,17 @@ const ONLY_COMPUTES: &str = "dlock-model-check";
 /// The test programs that run the conformance suite.
 const SUITES: [&str; 6] = ["two_stores", "broken_backends", "conformance", "postgres", "mariadb", "pgbouncer"];
 /// The test programs that take longest. They start first, so that the run does not end with one of them alone.
-const LONG: [&str; 7] = ["broken_backends", "crash", "conformance", "postgres", "mariadb", "pgbouncer", "costs"];
+const LONG: [&str; 9] = [
+    "object/conformance",
+    "dynamo/conformance",
+    "broken_backends",
+    "crash",
+    "conformance",
+    "postgres",
+    "mariadb",
+    "pgbouncer",
+    "costs",
+];
 
 impl Test {
     fn selects(&self, name: &str) -> bool {
@@ -113,7 +134,7 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     for job in &mut jobs {
         job.command.envs(environment.iter().cloned()).env("DLOCK_TEST_TEMPLATES", templates.path());
     }
-    let limit = Duration::from_secs(options.limit.unwrap_or(if options.full { 2_400 } else { 600 }));
+    let limit = Duration::from_secs(options.limit.unwrap_or(if options.full { 2_400 } else { 900 }));
     let preparation = start.elapsed();
     let runner = Runner { logs: root().join("target/test-logs"), limit, is_strict: options.strict };
     let results = runner.run(jobs)?;
@@ -163,10 +184,14 @@ fn test_command(built: &Built, options: &Test) -> Command {
     let mut command = Command::new(&built.path);
     command.current_dir(&built.folder).env("CARGO_MANIFEST_DIR", &built.folder);
     command.args(options.full.then_some("--include-ignored"));
-    let is_whole = options.full || WHOLE_SUITE.contains(&built.name.as_str());
-    command.env("DLOCK_CONFORMANCE_QUICK", if is_whole { "0" } else { "1" });
-    let has_all_groups = is_whole || QUICK_SUITE.contains(&built.name.as_str());
-    command.env("DLOCK_CONFORMANCE_GROUPS", if has_all_groups { "" } else { STORE_GROUPS });
+    let (is_quick, groups, slow) = match built.name.as_str() {
+        name if options.full || WHOLE_SUITE.contains(&name) => ("0", String::new(), ""),
+        QUICK_SUITE => ("1", String::new(), WHOLE_GROUPS),
+        name if NO_FURTHER_STORE.contains(&name) => ("1", QUICK_GROUPS.to_owned(), ""),
+        _ => ("1", format!("{QUICK_GROUPS},{WHOLE_GROUPS}"), WHOLE_GROUPS),
+    };
+    command.env("DLOCK_CONFORMANCE_QUICK", is_quick).env("DLOCK_CONFORMANCE_GROUPS", groups);
+    command.env("DLOCK_CONFORMANCE_SLOW", slow);
     command
 }
 

@@ -1,21 +1,21 @@
 //! [`Runner`]: runs test programs side by side, each with a time limit and a log.
 
 use super::cpu::{Load, time_of_children};
-use super::log::{Failure, Log};
+use super::log::{Log, MAIN};
 use crate::shell::{TaskResult, at, interrupted};
 use rustix::process::{Pid, Signal, kill_process_group, setpriority_pgrp};
 use std::collections::VecDeque;
 use std::fs::File;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// This many programs always run at the same time. Most tests wait, for example until a lease expires, so more programs start while the
-/// CPUs have time to spare.
+/// This many suites always run at the same time, and one other program. Most tests wait, for example until a lease expires, so more
+/// programs start while the CPUs have time to spare.
 const FEWEST_AT_ONCE: usize = 2;
-const MOST_AT_ONCE: usize = 6;
-const MOST_SUITES_AT_ONCE: usize = 2;
+const MOST_AT_ONCE: usize = 5;
+const MOST_SUITES_AT_ONCE: usize = 3;
 const LOWEST_PRIORITY: i32 = 19;
 
 /// How a program shares the machine with the others.
@@ -41,6 +41,22 @@ impl Job {
     pub(super) fn new(name: &str, command: Command, pace: Pace) -> Self {
         Self { name: name.to_owned(), command, pace }
     }
+
+    /// Makes the program run only the tests that were late or unchecked, one after the other.
+    fn narrow(&mut self, log: &Log) {
+        let failed = log.failures.iter().map(|failure| failure.test.as_str());
+        let tests: Vec<_> = failed.chain(log.too_busy.iter().map(String::as_str)).collect();
+        let failed_to_start = tests.iter().any(|test| [MAIN, "harness::connects"].contains(test));
+        if failed_to_start || Path::new(self.command.get_program()).ends_with("cargo") {
+            return;
+        }
+        self.command.arg("--test-threads=1");
+        if log.is_suite {
+            self.command.env("DLOCK_CONFORMANCE_GROUPS", tests.join(","));
+        } else {
+            self.command.arg("--exact").args(tests);
+        }
+    }
 }
 
 /// One run of a program.
@@ -48,7 +64,8 @@ impl Job {
 pub(super) struct Try {
     /// Why the program failed. A program whose only failed tests lack a server has not failed.
     pub(super) failure: Option<String>,
-    may_be_repeated: bool,
+    /// Whether the program ended by itself, and has failed only with delays.
+    was_only_late: bool,
     pub(super) log: Log,
     pub(super) file: PathBuf,
     pub(super) took: Duration,
@@ -94,8 +111,8 @@ struct Running {
 impl Runner {
     /// Runs all jobs, even if some fail.
     ///
-    /// A test with a time limit can fail when other programs keep the CPUs busy. So a failed program runs a second time, alone, unless
-    /// it hung or a check of exclusion or tokens failed.
+    /// Other programs can keep the CPUs busy. So a test runs a second time, alone, if it has marked its failure as a delay, or if the
+    /// machine was too busy for its check. No other failure has a second try.
     pub(super) fn run(&self, jobs: Vec<Job>) -> TaskResult<Vec<JobResult>> {
         std::fs::create_dir_all(&self.logs).map_err(at(&self.logs))?;
         let (alone, together): (Vec<_>, Vec<_>) = jobs.into_iter().partition(|job| job.pace == Pace::Alone);
@@ -104,11 +121,14 @@ impl Runner {
             tries.extend(self.run_together(vec![job], "log")?);
         }
         let mut results = Vec::new();
-        for (job, first) in tries {
+        for (mut job, first) in tries {
             let name = job.name.clone();
             let mut second = None;
-            if first.may_be_repeated && !self.is_strict {
-                println!("{name} failed, and runs again alone");
+            let is_late = first.was_only_late && !self.is_strict;
+            let is_unchecked = first.failure.is_none() && !first.log.too_busy.is_empty();
+            if (is_late || is_unchecked) && job.pace != Pace::Alone {
+                println!("{name}: the tests that were late or unchecked run again alone");
+                job.narrow(&first.log);
                 second = self.run_together(vec![job], "second.log")?.pop().map(|(_, second)| second);
             }
             results.push(JobResult { name, first, second });
@@ -128,10 +148,15 @@ impl Runner {
             }
             let in_background = running.iter().filter(|one| one.job.pace == Pace::Background).count();
             let count = running.len() - in_background;
-            let has_room = load.found_room() && count < MOST_AT_ONCE || count < FEWEST_AT_ONCE;
+            let has_room = load.found_room() && count < MOST_AT_ONCE;
             let suites = running.iter().filter(|one| one.job.pace == Pace::Suite).count();
-            let next = normal.iter().position(|job| job.pace != Pace::Suite || suites < MOST_SUITES_AT_ONCE);
-            if let Some(job) = next.filter(|_| has_room).and_then(|index| normal.remove(index)) {
+            let may_start = |job: &Job| match job.pace {
+                Pace::Suite => {
+                    suites < FEWEST_AT_ONCE && count < MOST_AT_ONCE || has_room && suites < MOST_SUITES_AT_ONCE
+                }
+                _ => count == suites || count < FEWEST_AT_ONCE || has_room,
+            };
+            if let Some(job) = normal.iter().position(may_start).and_then(|index| normal.remove(index)) {
                 running.push(self.start(job, extension)?);
                 load = Load::measure();
             }
@@ -182,9 +207,8 @@ impl Runner {
             Some(status) if status.code().is_some() && !log.not_run.is_empty() => None,
             Some(status) => Some(status.to_string()),
         };
-        let is_about_safety = log.failures.iter().any(Failure::is_about_safety);
-        let has_hung = status.is_none() || text.contains("the backend hangs");
-        let may_be_repeated = failure.is_some() && !has_hung && !is_about_safety && job.pace != Pace::Alone;
+        let was_only_late =
+            failure.is_some() && status.is_some_and(|status| status.code().is_some()) && log.has_only_delays();
         let took = start.elapsed();
         let mark = match (&failure, log.not_run.len()) {
             (Some(_), _) => "FAILED",
@@ -197,7 +221,7 @@ impl Runner {
         }
         let counts = format!("{:4} passed {:4} ignored", log.passed, log.ignored);
         println!("{mark:7}{:48}{counts} {:5.0} s, CPU {:4.0} s", job.name, took.as_secs_f64(), cpu_time.as_secs_f64());
-        Ok(Some(Try { failure, may_be_repeated, log, file: file.clone(), took, cpu_time }))
+        Ok(Some(Try { failure, was_only_late, log, file: file.clone(), took, cpu_time }))
     }
 }
 
@@ -217,28 +241,58 @@ mod tests {
 
     const LIMIT: Duration = Duration::from_secs(300);
 
-    fn fails_once(test: &str) -> String {
-        format!("test -e tried && echo second || {{ touch tried; echo '---- {test} stdout ----'; exit 1; }}")
+    /// A program that runs `first` at its first try. At its second try, it prints what it was asked to run, and runs `second`.
+    fn two_tries(first: &str, second: &str) -> String {
+        format!(
+            "if test -e tried; then echo \"second $0 $* $DLOCK_CONFORMANCE_GROUPS\"; {second}; else touch tried; {first}; fi"
+        )
+    }
+
+    fn fails(test: &str, message: &str) -> String {
+        format!(
+            "printf '%s\\n' '---- {test} stdout ----' \"thread '{test}' panicked at a.rs:1:1:\" '{message}'; exit 101"
+        )
+    }
+
+    fn second_log(result: &JobResult) -> String {
+        std::fs::read_to_string(&result.second.as_ref().expect("a second try").file).unwrap()
     }
 
     #[test]
-    fn program_that_passes_at_the_second_try_keeps_both_logs() {
-        let (result, _folder) = run(&fails_once("slow"), false, LIMIT);
+    fn test_that_was_late_runs_again_alone_and_both_logs_are_kept() {
+        let (result, _folder) = run(&two_tries(&fails("slow", "[delay] 3s"), "true"), false, LIMIT);
         assert_eq!((result.first.failure.as_deref(), &result.last().failure), (Some("slow"), &None));
         assert!(std::fs::read_to_string(&result.first.file).unwrap().contains("slow"));
-        assert!(std::fs::read_to_string(&result.last().file).unwrap().contains("second"));
+        assert!(second_log(&result).starts_with("second --test-threads=1 --exact slow"));
     }
 
     #[test]
-    fn only_programs_that_fail_twice_have_failed() {
+    fn test_that_is_late_twice_has_failed() {
         assert!(run("echo passed", false, LIMIT).0.last().failure.is_none());
-        assert!(run("exit 1", false, LIMIT).0.second.unwrap().failure.is_some());
+        assert!(run(&fails("slow", "[delay] 3s"), false, LIMIT).0.second.unwrap().failure.is_some());
     }
 
     #[test]
-    fn strict_runs_and_checks_of_exclusion_have_no_second_try() {
-        assert!(run(&fails_once("slow"), true, LIMIT).0.last().failure.is_some());
-        assert!(run(&fails_once("exclusion::one_holder"), false, LIMIT).0.last().failure.is_some());
+    fn any_other_failure_has_no_second_try() {
+        let late = fails("slow", "[delay] 3s");
+        for (first, is_strict) in [
+            (fails("modes::limit", "4 tasks held one of 3 permits"), false),
+            (fails("slow", "did not happen within 1s: Unavailable"), false),
+            (late.replace("exit 101", "kill -9 $$"), false),
+            ("exit 1".to_owned(), false),
+            (late, true),
+        ] {
+            let (result, _folder) = run(&two_tries(&first, "true"), is_strict, LIMIT);
+            assert!(result.second.is_none() && result.last().failure.is_some(), "{first}");
+        }
+    }
+
+    #[test]
+    fn case_that_the_machine_was_too_busy_for_runs_again_alone() {
+        let busy = "echo 'too busy: lease::a: it took 2s'; echo 'ignored cases: 1 not checked'";
+        let (result, _folder) = run(&two_tries(busy, "true"), true, LIMIT);
+        assert!(second_log(&result).contains("--test-threads=1  lease::a") && result.last().log.too_busy.is_empty());
+        assert_eq!(run(&two_tries(busy, busy), true, LIMIT).0.last().log.too_busy, ["lease::a"]);
     }
 
     #[test]

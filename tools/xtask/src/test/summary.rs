@@ -1,5 +1,6 @@
 //! The end of a test run: what passed, what failed, and what did not run.
 
+use super::log::Log;
 use super::run::JobResult;
 use crate::install::advice;
 use crate::shell::{TaskResult, is_ci};
@@ -7,23 +8,24 @@ use dlock_fixtures::Store;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Prints the summary. Fails if a program failed. Under `CI`, also fails if a store or a test did not run.
+/// Prints the summary. Fails if a program failed. Under `CI`, also fails if a store or a test did not run, or if the
+/// machine was twice too busy for a case.
 pub(super) fn print(results: &[JobResult], stores: &[&Store], missing: &[&str], not_run: &[String]) -> TaskResult {
-    let last = || results.iter().map(JobResult::last);
-    let passed: u64 = last().map(|tried| tried.log.passed).sum();
-    let ignored: u64 = last().map(|tried| tried.log.ignored).sum();
-    let cpu_time: Duration = last().map(|tried| tried.cpu_time).sum();
-    println!("{} programs: {passed} tests passed, {ignored} ignored; CPU time {cpu_time:.0?}.", results.len());
+    let sum = |count: fn(&Log) -> u64| results.iter().map(|result| count(&result.first.log)).sum::<u64>();
+    let other_level = sum(|log| log.other_level);
+    let not_checked = sum(|log| log.not_checked);
+    let not_applicable = sum(|log| log.ignored).saturating_sub(other_level + not_checked);
+    let cpu_time: Duration = results.iter().map(|result| result.first.cpu_time).sum();
+    println!("{} programs: {} tests passed; CPU time {cpu_time:.0?}.", results.len(), sum(|log| log.passed));
+    println!(
+        "Ignored: {not_applicable} do not apply to their store, {other_level} are not run at this level, \
+         and {not_checked} lack a fault or were not checked for another reason that their log gives."
+    );
     let mut slowest: Vec<_> = results.iter().collect();
     slowest.sort_by_key(|result| std::cmp::Reverse(result.first.took));
     let slowest: Vec<_> = slowest.iter().take(3).map(|one| format!("{} ({:.0?})", one.name, one.first.took)).collect();
     println!("The slowest: {}.", slowest.join(", "));
 
-    let too_busy = results.iter().filter(|result| result.last().log.too_busy > 0);
-    section(
-        "The machine was too busy to check the time limits of some cases",
-        too_busy.map(|result| format!("{}: {} cases", result.name, result.last().log.too_busy)).collect(),
-    );
     let describe = |result: &JobResult| {
         let tries = std::iter::once(&result.first).chain(&result.second);
         let failures =
@@ -31,8 +33,8 @@ pub(super) fn print(results: &[JobResult], stores: &[&Store], missing: &[&str], 
         format!("{}: {}", result.name, failures.collect::<Vec<_>>().join("; then "))
     };
     let (failed, others): (Vec<_>, Vec<_>) = results.iter().partition(|result| result.last().failure.is_some());
-    let repeated = others.into_iter().filter(|result| result.second.is_some());
-    section("Passed only at the second try", repeated.map(describe).collect());
+    let repeated = others.into_iter().filter(|result| result.first.failure.is_some());
+    section("Late at the first try, and passed alone", repeated.map(describe).collect());
     section("FAILED", failed.iter().copied().map(describe).collect());
 
     let not_run = did_not_run(results, stores, missing, not_run);
@@ -63,7 +65,7 @@ fn did_not_run(results: &[JobResult], stores: &[&Store], missing: &[&str], other
         }
     }
     let mut tests: BTreeMap<&str, usize> = missing.iter().map(|name| (*name, 0)).collect();
-    for (_, program) in results.iter().flat_map(|result| &result.last().log.not_run) {
+    for (_, program) in results.iter().flat_map(|result| &result.first.log.not_run) {
         *tests.entry(program).or_default() += 1;
     }
     tests.retain(|program, _| !named.contains(program));
@@ -71,6 +73,10 @@ fn did_not_run(results: &[JobResult], stores: &[&Store], missing: &[&str], other
         0 => format!("the tests that need {program}"),
         _ => format!("the tests that need {program} ({count})"),
     }));
+    for result in results {
+        let too_busy = result.last().log.too_busy.iter();
+        lines.extend(too_busy.map(|case| format!("{} {case}: the machine was too busy", result.name)));
+    }
     lines.extend_from_slice(others);
     lines
 }
