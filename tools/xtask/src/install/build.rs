@@ -26,9 +26,9 @@ pub(super) const BUILDS: &[Build] = &[
     Build { program: "python", tool: Some("python3"), run: |_| install_python_clients() },
 ];
 
-/// Builds the workspace's programs. The examples give this build the same features as the tests, so cargo reuses the dependencies.
+/// Builds the workspace's programs. The profile and the examples' features are those of the tests, so cargo reuses the dependencies.
 pub(crate) fn build_programs() -> TaskResult {
-    run(&mut cargo(&["build", "--quiet", "--workspace", "--all-features", "--bins", "--examples"]))
+    run(&mut cargo(&["build", "--quiet", "--profile=test", "--workspace", "--all-features", "--bins", "--examples"]))
 }
 
 /// Returns a command that runs a program from [`build_programs`].

@@ -160,7 +160,7 @@ impl Selection {
         if targets.is_empty() {
             return Ok(Vec::new());
         }
-        let mut build = cargo(&["build", "--message-format=json-render-diagnostics"]);
+        let mut build = cargo(&["build", "--profile=test", "--message-format=json-render-diagnostics"]);
         let messages = output(build.args(&self.arguments).args(targets))?;
         let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let mut built: Vec<_> = messages.filter_map(|message| self.built(&message)).collect();
