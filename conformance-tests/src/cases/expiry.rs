@@ -29,29 +29,34 @@ declare! {
     expired_entries_are_not_shown Slow [OwnTtl, Waiters];
 }
 
+/// Limits the load on the store, so that a case does not slow down its own calls, or the cases that run in parallel.
+const AT_ONCE: usize = 10;
+
 async fn every_kind_of_lease_ends_after_its_deadline(context: CaseContext) {
     let [one, two] = context.clients().await;
     let ttl = context.ttl(1_000);
     for is_renewed in [false, true] {
-        join_all(Origin::in_all_modes(&context).into_iter().map(async |(origin, mode)| {
-            let part = key_of((origin, mode, is_renewed));
-            let lease = origin.lease(&context, [&one, &two], &context.request_for(&part, ttl).with_mode(mode)).await;
-            let what = format!("a lease ({mode}, origin: {origin:?}, renewed: {is_renewed})");
-            if is_renewed {
-                sleep(ttl / 4).await;
-                // On a busy machine, the renewal may fail because the lease has expired.
-                let _ = renew(&lease).await;
-            }
-            let extended = Stopwatch::start();
-            let waiting = wait_for(&two, &context.request(&part).with_mode(rival(mode)));
-            let next = waiting.granted(&format!("{what} expires")).await;
-            let overlap = lease.deadline().at().since(next.at);
-            assert!(overlap.is_zero(), "another client got the lock {overlap:.1?} before the deadline of {what}");
-            extended.check(context.expiry_limit(lease.ttl()) + CROWDED, next.at, &format!("the expiry of {what}"));
-            assert!(next.lease.token() > lease.last_token(), "the token did not increase after {what} expired");
-            release(&next.lease).await;
-        }))
-        .await;
+        stream::iter(Origin::in_all_modes(&context))
+            .for_each_concurrent(AT_ONCE, async |(origin, mode)| {
+                let part = key_of((origin, mode, is_renewed));
+                let lease =
+                    origin.lease(&context, [&one, &two], &context.request_for(&part, ttl).with_mode(mode)).await;
+                let what = format!("a lease ({mode}, origin: {origin:?}, renewed: {is_renewed})");
+                if is_renewed {
+                    sleep(ttl / 4).await;
+                    // On a busy machine, the renewal may fail because the lease has expired.
+                    let _ = renew(&lease).await;
+                }
+                let extended = Stopwatch::start();
+                let waiting = wait_for(&two, &context.request(&part).with_mode(rival(mode)));
+                let next = waiting.granted(&format!("{what} expires")).await;
+                let overlap = lease.deadline().at().since(next.at);
+                assert!(overlap.is_zero(), "another client got the lock {overlap:.1?} before the deadline of {what}");
+                extended.check(context.expiry_limit(lease.ttl()) + CROWDED, next.at, &format!("the expiry of {what}"));
+                assert!(next.lease.token() > lease.last_token(), "the token did not increase after {what} expired");
+                release(&next.lease).await;
+            })
+            .await;
     }
 }
 
@@ -398,8 +403,6 @@ async fn data_of_a_lock_lasts_as_long_as_its_entries(context: CaseContext) {
 }
 
 async fn leases_last(context: &CaseContext) {
-    /// Limits the load on the store, so that this case does not slow down the cases that run in parallel.
-    const AT_ONCE: usize = 10;
     let [one, two] = context.clients().await;
     let mut origins = Origin::in_all_modes(context);
     let expires_quickly = context.expiry_limit(context.short_ttl()) < LONG_PAUSE / 8;
