@@ -114,6 +114,8 @@ mod tests {
         /// Whether the store ignores keep-alives and requests to open a session.
         is_silent: bool,
         fails_to_end: bool,
+        /// The entry whose deletion is still on its way to the store.
+        delays_delete_of: Option<HolderId>,
         /// The requests to open, renew and end sessions.
         requests: Vec<&'static str>,
     }
@@ -271,6 +273,9 @@ mod tests {
         }
 
         async fn delete(&self, _: &i64, entry: &QueueEntry) -> Result<bool> {
+            if self.change(|state| state.delays_delete_of.take_if(|id| *id == entry.id)).is_some() {
+                self.wait_until(|state| state.entries.iter().all(|(_, _, other)| other.id == entry.id)).await;
+            }
             Ok(self.change(|state| {
                 let existed = state.has(&entry.name);
                 state.entries.retain(|(_, _, other)| other.name != entry.name);
@@ -326,6 +331,31 @@ mod tests {
         }
         store.wait_until(|state| !state.has(&unneeded.name)).await;
         assert!(backend.inspect(&LockKey::new("held").unwrap()).await.unwrap().is_held());
+    }
+
+    #[tokio::test]
+    async fn clean_up_does_not_overtake_a_release() {
+        let store = FakeStore::new();
+        let clock = Clock::manual();
+        let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
+        let lease = try_acquire(&backend, &request("held")).await;
+        // The release arrives when the clean-up has deleted this entry.
+        store.change(|state| state.add(state.entries[0].0, &request("unneeded")));
+        store.change(|state| state.delays_delete_of = Some(lease.holder()));
+        let pass_time = async {
+            for _ in 0..4 {
+                let before = lease.deadline().at();
+                clock.advance(TTL / 3);
+                lease.deadline().moved(before).await;
+            }
+            std::future::pending().await
+        };
+        let released = tokio::select! {
+            biased;
+            released = lease.release(clock.now() + 10 * TTL) => released,
+            never = pass_time => never,
+        };
+        assert_eq!(released.unwrap(), crate::Release::Released);
     }
 
     #[tokio::test]

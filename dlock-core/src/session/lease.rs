@@ -166,9 +166,11 @@ impl<S: SessionStore> Lease for SessionLease<S> {
         let HeldEntry { entry, own, deadline, release, .. } = &*self.held;
         let session = &entry.session;
         let delete = async {
-            // If the deletion fails, the clean-up repeats it, although the program may keep a handle of this lease for ever (rule R5).
+            let deleted = session.call(answer_by, session.store.delete(&session.handle, own)).await;
+            // If the deletion has failed, the clean-up repeats it, although the program may keep a handle of this lease for ever
+            // (rule R5). A clean-up that came first would make the lease look broken.
             entry.forget();
-            match session.call(answer_by, session.store.delete(&session.handle, own)).await {
+            match deleted {
                 // The store deletes the entries of an ended session.
                 Err(_) if session.has_ended() => Ok(false),
                 deleted => deleted,
