@@ -21,6 +21,8 @@ pub struct Request {
     pub(crate) is_bulk: bool,
     /// When the lock ends, if the request parks a finished job. The TTL is that time rounded up (rule P3).
     pub(crate) job_ends: Option<Moment>,
+    /// Whether a ticket is over as soon as any client could take it for expired (rule M5).
+    pub(crate) refuses_late_ticket: bool,
     cancel: Cancel,
     progress: Arc<Mutex<Progress>>,
 }
@@ -71,6 +73,7 @@ impl Request {
             tokens: 1,
             is_bulk: false,
             job_ends: None,
+            refuses_late_ticket: false,
             cancel: Cancel::new(),
             progress: Arc::new(Mutex::new(progress)),
         }

@@ -49,6 +49,13 @@ impl MovingBackend {
     fn side_of(&self, parked: &Parked) -> &Side {
         if parked.token.0 >= self.0.boundary { &self.0.new } else { &self.0.old }
     }
+
+    /// A ticket that the check before the last step has taken for expired must not come back in the old store (rule M5).
+    fn request_for(&self, parked: &Parked, request: &Request) -> Request {
+        let mut request = request.clone();
+        request.refuses_late_ticket = parked.token.0 < self.0.boundary;
+        request
+    }
 }
 
 pub(super) async fn connect_sides(registry: &Registry, [old, new]: &[StoreUrl; 2]) -> Result<[Side; 2]> {
@@ -141,7 +148,7 @@ impl LockBackend for MovingBackend {
     /// The adopter holds the lock in one store only. In the other, a waiter may already hold it (rule M4).
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
         let side = self.side_of(parked);
-        let adopted = side.call(side.backend.adopt(request, parked)).await?;
+        let adopted = side.call(side.backend.adopt(&self.request_for(parked, request), parked)).await?;
         let half = adopted.map(|lease| Half { side: side.clone(), lease });
         let has_session = self.capabilities().lifetime == Lifetime::Session;
         Ok(half.map(|half| Arc::new(AdoptedLease::new(half, request, has_session)) as _))
@@ -149,7 +156,7 @@ impl LockBackend for MovingBackend {
 
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
         let side = self.side_of(parked);
-        side.call(side.backend.prolong(request, parked)).await
+        side.call(side.backend.prolong(&self.request_for(parked, request), parked)).await
     }
 
     async fn diagnose(&self) -> Result<Diagnosis> {

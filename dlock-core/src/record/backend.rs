@@ -281,7 +281,8 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
         let answer_by = self.0.clock.now() + request.op_timeout();
         let ttl = request.ttl();
         let prolong = |record: &mut super::Record, view: &ExpiryView| {
-            record.prolong(&parked.holder, ttl.as_millis(), self.0.store.parked_origin(), view).is_some()
+            !(request.refuses_late_ticket && record.is_late(&parked.holder, view))
+                && record.prolong(&parked.holder, ttl.as_millis(), self.0.store.parked_origin(), view).is_some()
         };
         Ok(self.0.update(request.key(), Purpose::Renew(ttl.get()), answer_by, prolong).await?.answer)
     }

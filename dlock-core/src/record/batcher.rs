@@ -17,6 +17,8 @@ const GATHER: Duration = Duration::from_millis(1);
 type Outcome<V> = Result<Option<SwapOutcome<V>>>;
 type Reply<V> = oneshot::Sender<Outcome<V>>;
 
+type Write<V> = (Change<V>, Reply<V>);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Batch {
     /// Renewals that are due at the same time. A batch never waits for an earlier one, whose connection may hang (rule K1).
@@ -39,7 +41,7 @@ struct Inner<S: RecordStore> {
 #[derive(Debug)]
 struct Waiting<V> {
     reads: Vec<Read<V>>,
-    writes: Vec<(Change<V>, Reply<V>)>,
+    writes: Vec<Write<V>>,
     has_sender: bool,
 }
 
@@ -142,7 +144,7 @@ impl<S: RecordStore> Inner<S> {
         }
     }
 
-    async fn send(self: Arc<Self>, reads: Vec<Read<S::Version>>, writes: Vec<(Change<S::Version>, Reply<S::Version>)>) {
+    async fn send(self: Arc<Self>, reads: Vec<Read<S::Version>>, writes: Vec<Write<S::Version>>) {
         if !writes.is_empty() {
             let (changes, replies) = writes.into_iter().unzip();
             write(&*self.store, changes, replies).await;

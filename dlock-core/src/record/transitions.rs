@@ -119,6 +119,11 @@ impl Record {
         Some(self.grant(to, expires, view))
     }
 
+    /// Whether the store's clock may have passed the end of this lease, even if this client does not trust that clock.
+    pub(super) fn is_late(&self, id: &HolderId, view: &ExpiryView) -> bool {
+        self.holder(id).is_some_and(|holder| view.now.latest > holder.expires)
+    }
+
     /// Renews a lease with another TTL and origin. `None` if the record has no such holder.
     pub(super) fn prolong(
         &mut self,

@@ -111,6 +111,9 @@ impl<S: RecordStore> RecordUpdater<S> {
         let entry = Entry::of(request, origin);
         let answer_by = self.clock.now() + request.op_timeout();
         let transfer = |record: &mut Record, view: &ExpiryView| {
+            if request.refuses_late_ticket && record.is_late(from, view) {
+                return None;
+            }
             // Nobody renews a finished job, so it needs no shortest TTL (rule P3).
             let left = request.job_ends.and_then(|end| u64::try_from(end.since(self.clock.now()).as_millis() + 1).ok());
             record.transfer(from, Entry { ttl_ms: left.unwrap_or(entry.ttl_ms), ..entry.clone() }, view)
