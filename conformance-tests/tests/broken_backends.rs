@@ -280,6 +280,11 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
     ("parking::late_calls_of_a_parked_lease_change_nothing", &[Flaw::ReleaseOfAnother]),
     ("parking::unanswered_calls_can_be_repeated", &[Flaw::RepeatedAdoptionFails]),
     ("parking::dropped_calls_leave_nothing", &[Flaw::ReleaseForgotten]),
+    ("parking::finished_job_ends_at_its_time", &[Flaw::ParkKeepsTheTtl]),
+    ("parking::finished_job_ends_at_its_time_after_a_restart", &[Flaw::ParkKeepsTheTtl]),
+    ("parking::finished_job_is_kept_after_a_short_outage", &[Flaw::ParkReleases]),
+    ("parking::failed_ticket_leaves_nothing", &[Flaw::ParkingNeverInDoubt]),
+    ("parking::failed_adoption_leaves_nothing", &[Flaw::AdoptionNeverInDoubt]),
     ("processes::one_process_holds_the_lock_at_a_time", &[Flaw::EachProcessForItself]),
     ("processes::paused_holder_notices_the_loss_of_its_lock", &[Flaw::LostByReplyOnly]),
     ("processes::wall_clock_of_a_client_does_not_matter", &[Flaw::ClientWallClock]),
@@ -292,7 +297,7 @@ const CAUGHT: &[(&str, &[Flaw])] = &[
 const AT_ONCE: usize = 32;
 
 /// These cases test only dlock-core, so a bug in a backend can't make them fail.
-const ANSWERED_BY_CORE: [&str; 7] = [
+const ANSWERED_BY_CORE: [&str; 9] = [
     "modes::undeclared_shared_locks_are_refused",
     "modes::undeclared_permits_are_refused",
     "settings::waiter_with_a_large_margin_gets_the_lock",
@@ -300,6 +305,8 @@ const ANSWERED_BY_CORE: [&str; 7] = [
     "settings::tries_that_are_not_polled_do_not_block_other_keys",
     "settings::silent_store_is_not_reported_as_contention",
     "settings::contention_is_not_reported_as_an_outage",
+    "parking::ticket_does_not_drop_at_least",
+    "parking::label_does_not_make_a_holder_parked",
 ];
 
 /// The group `pieces` combines calls whose flaws the other groups find.

@@ -39,7 +39,7 @@ flaws! {
     RenewalEndsAReleasedLease, ReleaseWaitsForRenewals, CloseFailsTwice, ExpiredLeaseNotReleased,
     // Parked locks.
     ParkReleases, ParkKeepsTheTtl, AdoptsAnyHolder, ProlongNotStored, RepeatedAdoptionFails, ProlongAlwaysSucceeds,
-    AdoptsAFreeLock, ParksAFreeLock, AdoptionNeverInDoubt,
+    AdoptsAFreeLock, ParksAFreeLock, AdoptionNeverInDoubt, ParkingNeverInDoubt,
     // Fencing tokens.
     TokenConstant, TokenResetByExpiry, TokenResetByBreak, TokensOnlyCount, TokensInMilliseconds, TokenOfEachClient,
     TokenOfEachMode, TokenOfEachCall, TokenShared, TokenRenewed, TokenInSecondTrip, RangeNotReserved, RangeOfAnySize, FloorIsOwnToken,

@@ -4,8 +4,8 @@ use super::{Flaw, Store};
 use async_trait::async_trait;
 use dlock_core::backend::Parked;
 use dlock_core::{
-    Attempt, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend, LostCause, Moment, Release,
-    Request, Result, valid_until,
+    Attempt, Clock, Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend, LostCause, Moment,
+    Release, Request, Result, valid_until,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -184,8 +184,16 @@ impl Lease for Broken {
         {
             return Ok(Some(Parked::new(lease.holder(), lease.token())));
         }
-        let ttl = if self.has(Flaw::ParkKeepsTheTtl) { self.request.ttl() } else { request.ttl() };
-        self.inner.park(&request.clone().with_ttl(ttl)).await
+        if self.has(Flaw::ParkKeepsTheTtl) {
+            // A clone of the request would still know the exact end of a job.
+            let other = Request::new(request.key().clone()).with_label(request.label()).with_ttl(self.request.ttl());
+            return self.inner.park(&other).await;
+        }
+        let is_certain = self.has(Flaw::ParkingNeverInDoubt);
+        self.inner
+            .park(request)
+            .await
+            .map_err(|error| if is_certain { error.with_effect(Effect::NotApplied) } else { error })
     }
 }
 

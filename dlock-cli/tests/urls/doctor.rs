@@ -110,18 +110,20 @@ fn redis_shard_that_is_out_of_reach_is_named() {
     let announced = free_port().to_string();
     let hidden = &cluster.servers[cluster.primary_of(&key, 0).unwrap()];
     hidden.expect_ok(&["CONFIG", "SET", "cluster-announce-port", &announced]);
-    // A node learns the new port with the next ping, which `MEET` brings forward.
-    let bus_port = reachable.command(&["CONFIG", "GET", "cluster-port"]);
-    hidden.expect_ok(&[
-        "CLUSTER",
-        "MEET",
-        "127.0.0.1",
-        &reachable.port().to_string(),
-        bus_port.lines().last().unwrap(),
-    ]);
-    dlock_fixtures::wait_until("the address is known", never / 10, || {
-        reachable.command(&["EXISTS", &key]).ends_with(&announced)
-    });
+    // A node learns the new port with the next ping, which `MEET` brings forward. The client may ask any node for the map.
+    for other in cluster.servers.iter().filter(|other| other.port() != hidden.port()) {
+        let bus_port = other.command(&["CONFIG", "GET", "cluster-port"]);
+        hidden.expect_ok(&[
+            "CLUSTER",
+            "MEET",
+            "127.0.0.1",
+            &other.port().to_string(),
+            bus_port.lines().last().unwrap(),
+        ]);
+        dlock_fixtures::wait_until("the address is known", never / 10, || {
+            other.command(&["EXISTS", &key]).ends_with(&announced)
+        });
+    }
     let address = format!("127.0.0.1:{announced}");
     let user = User::new();
     expect(
