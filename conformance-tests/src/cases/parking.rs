@@ -245,14 +245,14 @@ async fn finished_job_ends_at_its_time(context: CaseContext) {
         guard.release().await.expect("release");
     }
     let limit = over + job_lateness(&context, least);
-    let next =
-        in_time(limit.since(now()), "a waiter follows a finished job", waiting.granted("the waiter gets the lock"))
-            .await;
     sleep(limit.since(now())).await;
     assert!(is_unused(&other, &context.key("tried")).await, "inspect shows a finished job after its time");
-    for lease in [next.lease, acquire_now(&other, &context.request("tried")).await] {
-        release(&lease).await;
-    }
+    release(&acquire_now(&other, &context.request("tried")).await).await;
+    // Nothing tells a waiter that a lease has become shorter, so it learns that when it next reads the lock.
+    let next_read = Duration::from_secs(if context.capabilities.lifetime == Lifetime::Lease { 5 } else { 0 });
+    let granted = waiting.granted("the waiter gets the lock");
+    release(&in_time(next_read + context.hand_over_limit(), "a waiter follows a finished job", granted).await.lease)
+        .await;
 }
 
 async fn finished_job_ends_at_its_time_after_a_restart(context: CaseContext) {

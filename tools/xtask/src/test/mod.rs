@@ -57,6 +57,8 @@ const QUICK_GROUPS: &str =
     "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,batches,outages";
 /// The groups that every store runs at the short level, with their slow cases.
 const WHOLE_GROUPS: &str = "waiting,expiry,lost_replies,late_requests";
+/// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
+const CROWD: &str = "hundreds_of_waiters_get_the_lock";
 /// The stores whose own Go clients run next to dlock at the full level.
 const HAVE_GO_CLIENTS: [&str; 3] = ["consul", "etcd", "kube"];
 /// The package whose tests only compute. They need no timely CPU, so they use the CPU time that the other programs leave.
@@ -183,7 +185,7 @@ fn is_available(store: &Store, missing: &[&str]) -> bool {
 fn test_command(built: &Built, options: &Test) -> Command {
     let mut command = Command::new(&built.path);
     command.current_dir(&built.folder).env("CARGO_MANIFEST_DIR", &built.folder);
-    command.args(options.full.then_some("--include-ignored"));
+    command.arg(if options.full { "--include-ignored".to_owned() } else { format!("--skip={CROWD}") });
     let (is_quick, groups, slow) = match built.name.as_str() {
         name if options.full || WHOLE_SUITE.contains(&name) => ("0", String::new(), ""),
         QUICK_SUITE => ("1", String::new(), WHOLE_GROUPS),
