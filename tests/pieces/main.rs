@@ -146,8 +146,9 @@ fn long_waits_without_a_cycle_get_no_error() {
         let ends = std::cell::Cell::new(Some(ends));
         let end = || {
             let announced = || locks.list("dlock-waits/").map(|info| info.unwrap().holders.len()).sum::<usize>();
-            dlock_fixtures::wait_until("all waits are announced", Duration::from_secs(60), || {
-                announced() >= 4 * chains.len()
+            // The last scope of a chain waits for a plain holder, so it can't be part of a cycle (rule S2).
+            dlock_fixtures::wait_until("all waits for scopes are announced", Duration::from_secs(60), || {
+                announced() >= 3 * chains.len()
             });
             // Each scope searches at least twice, and goes on searching while the chains unwind.
             std::thread::sleep(Duration::from_millis(1_900));
