@@ -1,5 +1,6 @@
 //! [`Memory`]: locks within one process.
 
+use crate::backend::{Note, NoteStore};
 use crate::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
 use crate::types::mutex::locked;
 use crate::{
@@ -89,6 +90,7 @@ pub type Store = MemoryStore;
 struct Table {
     /// The version and the encoded record of each lock in use.
     records: BTreeMap<LockKey, (u64, Vec<u8>)>,
+    notes: BTreeMap<LockKey, String>,
     last_version: u64,
     /// The largest fencing token of all removed records.
     last_removed: u64,
@@ -158,6 +160,10 @@ impl RecordStore for MemoryStore {
         self.notifier.clone()
     }
 
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
     async fn read(&self, key: &LockKey, _answer_by: Moment) -> Result<Snapshot<u64>> {
         locked(&self.table).snapshot(key)
     }
@@ -192,5 +198,27 @@ impl RecordStore for MemoryStore {
         let keys = table.records.keys().filter(|key| key.as_str().starts_with(prefix));
         let found = keys.map(|key| Ok((key.clone(), table.snapshot(key)?))).collect::<Vec<_>>();
         futures_util::stream::iter(found).boxed()
+    }
+}
+
+#[async_trait]
+impl NoteStore for MemoryStore {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        Ok(locked(&self.table).notes.get(name).map(|text| Note::new(text, "")))
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        let notes = &mut locked(&self.table).notes;
+        let is_expected = notes.get(name) == expected.map(|note| &note.text);
+        if is_expected {
+            notes.insert(name.clone(), text.to_owned());
+        }
+        Ok(is_expected)
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        let mut notes = locked(&self.table).notes.clone();
+        notes.retain(|name, _| name.as_str().starts_with(prefix));
+        futures_util::stream::iter(notes).map(Ok).boxed()
     }
 }

@@ -13,6 +13,7 @@ pub(crate) mod cancel;
 pub(crate) mod capabilities;
 pub(crate) mod fork;
 pub(crate) mod lease;
+pub(crate) mod notes;
 pub(crate) mod notifier;
 pub(crate) mod parked;
 pub(crate) mod release_state;
@@ -31,6 +32,7 @@ pub use cancel::Cancel;
 pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
 pub use fork::{Process, random_id};
 pub use lease::{Deadline, Lease, Release, drift, valid_until};
+pub use notes::{Note, NoteStore};
 pub use notifier::{Subscription, WaiterNotifier};
 pub use parked::Parked;
 pub use release_state::ReleaseState;
@@ -42,6 +44,7 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A store in which dlock keeps locks.
 ///
@@ -164,6 +167,11 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// The longest time for which [`Lease::park`] can keep a lock. dlock never asks for more. The default is the longest TTL.
+    fn longest_parking(&self) -> Duration {
+        self.capabilities().ttl.max
+    }
+
     /// Takes over a parked lock, with the TTL and the label of `request`. Returns `None` if the lock has ended or was adopted.
     ///
     /// - The lock is never free in between, and waiters keep their places.
@@ -191,6 +199,11 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Fails if the store could not be reached.
     async fn prolong(&self, _request: &Request, _parked: &Parked) -> Result<bool> {
         Err(parked::cannot_park())
+    }
+
+    /// The store's notes, which jobs need. `None` if it keeps none.
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        None
     }
 
     /// Reads the store's version, and the settings that can weaken locks, for `dlock doctor`. The call changes nothing. If the user

@@ -1,6 +1,6 @@
 //! [`LazyBackend`]: connects to its store when it is first used.
 
-use crate::backend::Parked;
+use crate::backend::{NoteStore, Parked};
 use crate::types::mutex::locked;
 use crate::{
     Attempt, BoxFuture, Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo,
@@ -13,6 +13,7 @@ use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 type Connected = Result<Arc<dyn LockBackend>>;
 
@@ -101,6 +102,14 @@ impl LockBackend for LazyBackend {
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         self.connected().await?.break_lock(key, holder).await
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        self.0.backend.get()?.notes()
+    }
+
+    fn longest_parking(&self) -> Duration {
+        self.0.backend.get().map_or(Duration::ZERO, |backend| backend.longest_parking())
     }
 
     fn can_park(&self) -> bool {

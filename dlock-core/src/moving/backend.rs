@@ -5,7 +5,7 @@ use super::adopted::AdoptedLease;
 use super::half::Half;
 use super::pair::{OWN_KEYS, Pair, Side, both, both_changed};
 use super::view::merge;
-use crate::backend::{InspectFields, Parked, TokenSurvives, TtlRange, Wake};
+use crate::backend::{InspectFields, NoteStore, Parked, TokenSurvives, TtlRange, Wake};
 use crate::{
     Attempt, Capabilities, Clock, Config, Diagnosis, Error, HolderId, Lease, Lifetime, LockBackend, LockInfo, LockKey,
     Mode, Registry, Request, Result, StoreUrl,
@@ -139,6 +139,14 @@ impl LockBackend for MovingBackend {
         let in_old = old.call(old.backend.break_lock(key, holder));
         let (old, new) = join(in_old, new.call(new.backend.break_lock(key, holder))).await;
         both_changed(old, new).map(|(old, new)| old || new)
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        None
+    }
+
+    fn longest_parking(&self) -> Duration {
+        self.0.old.backend.longest_parking().min(self.0.new.backend.longest_parking())
     }
 
     fn can_park(&self) -> bool {

@@ -1,6 +1,6 @@
 //! [`OffsetBackend`]: adds the URL parameter `token_offset` to every fencing token of a store.
 
-use crate::backend::Parked;
+use crate::backend::{NoteStore, Parked};
 use crate::{
     Attempt, Capabilities, Clock, Deadline, Diagnosis, FencingToken, HolderId, Lease, LockBackend, LockInfo, LockKey,
     Moment, Release, Request, Result,
@@ -112,6 +112,14 @@ impl LockBackend for OffsetBackend {
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         self.inner.break_lock(key, holder).await
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        self.inner.notes()
+    }
+
+    fn longest_parking(&self) -> Duration {
+        self.inner.longest_parking()
     }
 
     fn can_park(&self) -> bool {

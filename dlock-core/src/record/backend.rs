@@ -10,7 +10,7 @@ use super::{
     AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, MAX_ENTRIES, RecordStore, Snapshot, time_to_next_read,
 };
 use crate::Subscription;
-use crate::backend::Parked;
+use crate::backend::{NoteStore, Parked};
 use crate::{
     Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, HolderInfo, Lease, LockBackend,
     LockInfo, LockKey, LocksBuilder, Mode, Moment, ReleaseState, Request, Result, WaiterInfo,
@@ -266,6 +266,15 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         self.remove(key, holder, LocksBuilder::OP_TIMEOUT, Purpose::Remove).await
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        self.store().notes()
+    }
+
+    fn longest_parking(&self) -> Duration {
+        // The expiry time is only a number in the record.
+        Duration::MAX
     }
 
     fn can_park(&self) -> bool {

@@ -1,6 +1,7 @@
 //! [`RecordStore`]: what a store must do to keep lock records.
 
 use super::{ClockReading, HandOver, MAX_QUEUE, Record, WaiterNotifier};
+use crate::backend::NoteStore;
 use crate::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Wake};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -201,6 +202,11 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// Reads all records whose key begins with `prefix`. No character of the prefix is a wildcard. If a record can't be decoded,
     /// return an error in its place, and continue with the next record. Like a read, a scan must see all earlier writes.
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Self::Version>)>>;
+
+    /// See [`LockBackend::notes`](crate::LockBackend::notes).
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        None
+    }
 
     /// See [`LockBackend::diagnose`](crate::LockBackend::diagnose). The backend adds the finding about the clock.
     ///

@@ -6,7 +6,7 @@ use super::open_session::{EntryRef, OpenSession};
 use super::parking::Mover;
 use super::pool::SessionPool;
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
-use crate::backend::{Lease, Parked};
+use crate::backend::{Lease, NoteStore, Parked};
 use crate::{
     Attempt, Capabilities, Clock, Config, Effect, Error, ErrorKind, HolderId, LockBackend, LockInfo, LockKey, Mode,
     Moment, Request, Result, Standing, StoreUrl, backoff,
@@ -317,6 +317,14 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
         let broken = self.0.store.break_lock(session.as_ref().map(|session| &session.handle), key, holder);
         let answer_by = self.0.clock.now() + self.0.op_timeout;
         self.0.clock.timeout_at(answer_by, broken).await.unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        self.0.store.notes()
+    }
+
+    fn longest_parking(&self) -> Duration {
+        self.0.store.longest_parking()
     }
 
     fn can_park(&self) -> bool {

@@ -35,6 +35,7 @@ pub use names::EntryNames;
 pub use parking::EntryMove;
 pub use queue::{EntryMetadata, Queue, QueueEntry};
 
+use crate::backend::NoteStore;
 use crate::{Capabilities, Diagnosis, HolderId, LockInfo, LockKey, Mode, Request, Result, StoreUrl};
 use async_trait::async_trait;
 use futures_core::future::BoxFuture;
@@ -82,6 +83,11 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
 
     /// Ends a session and deletes its entries. Succeeds even if the session has already ended.
     async fn end(&self, session: &Self::Session) -> Result<()>;
+
+    /// See [`LockBackend::notes`](crate::LockBackend::notes).
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        None
+    }
 
     /// See [`LockBackend::diagnose`](crate::LockBackend::diagnose).
     ///
@@ -158,6 +164,11 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// Whether the store implements [`move_entry`](Self::move_entry). Locks can then be [parked](crate::Lease::park).
     fn can_move_entries(&self) -> bool {
         false
+    }
+
+    /// The longest TTL that [`open`](Self::open) accepts for a parked lock. The default is the longest TTL of a lease.
+    fn longest_parking(&self) -> Duration {
+        self.capabilities().ttl.max
     }
 
     /// Gives an entry to another session and replaces its value, in one atomic step. The entry keeps its name, its revision and its
