@@ -53,6 +53,7 @@
 // - update.rs: the compare-and-swap of one update
 // - updater.rs, write_order.rs, joint_renewals.rs, batcher.rs: what the updates of a client share
 // - backend.rs, lease.rs, own_grants.rs: the `LockBackend` and its leases
+// - purge.rs: deletes the records of unused locks
 //
 // The files of the first four lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
 // checker in testing/model-check can run them with every possible order of events. What only it needs is hidden from the docs.
@@ -69,6 +70,7 @@ mod lease;
 mod own_grants;
 mod planner;
 mod polling;
+mod purge;
 mod retry;
 mod store;
 mod store_clock;
@@ -88,6 +90,7 @@ pub use expiry::{ExpiryTracker, ExpiryView};
 pub use hand_over::HandOver;
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};
 pub use polling::{Polling, retry_throttled};
+pub use purge::{Purge, Purger};
 pub use store::{Change, RecordStore, Snapshot, SwapOutcome};
 pub use store_clock::{ClockReading, StoreClock, StoreNow, StoreTime};
 #[doc(hidden)]
