@@ -1,10 +1,8 @@
 //! The settings in a `cosmos:` URL.
 
-use crate::{CosmosBackend, CosmosStore};
-use dlock_core::record::Polling;
-use dlock_core::{Capabilities, Config, Driver, Error, ErrorKind, LockBackend, Result, StoreUrl};
-use futures_util::FutureExt;
-use std::sync::Arc;
+use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
+use dlock_core::record::{Polling, Purger};
+use dlock_core::{Capabilities, Config, Error, ErrorKind, Result, StoreUrl};
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
@@ -18,7 +16,18 @@ pub(crate) struct Settings {
     pub(crate) op_timeout: Duration,
 }
 
-const PARAMETERS: &[&str] = &["endpoint", "create", Polling::PARAMETERS[0], Polling::PARAMETERS[1]];
+pub(crate) static TABLE: StoreTable = StoreTable::new("cosmos", &["cosmos"], PathKind::Folder)
+    .examples(&[("Cosmos DB", "cosmos://account/database/container")])
+    .properties(&[Property::BillsRequests])
+    .parameters(&[
+        Parameter::setting("endpoint", "The URL of another server, such as `http://127.0.0.1:8081`.")
+            .default("the account's")
+            .selects_locks(),
+        Parameter::CREATE,
+        Parameter::POLL.default("`500ms`"),
+        Parameter::CLOCK_MARGIN.default("`2s`, which is the minimum"),
+        Parameter::PURGE_AFTER,
+    ]);
 
 /// How waiters poll by default. Azure bills each poll as a read. The gateway's `Date` header may be a second old.
 pub(crate) const POLLING: Polling = Polling {
@@ -32,6 +41,7 @@ pub const COSMOS_CAPABILITIES: Capabilities = POLLING.capabilities();
 
 impl Settings {
     pub(crate) fn new(url: &StoreUrl) -> Result<Self> {
+        Purger::after_of(url)?;
         let wrong = |message: &str| Err(Error::new(ErrorKind::InvalidConfig, message.to_owned()));
         let [account] = url.hosts() else {
             return wrong("a Cosmos DB URL must name one account; write cosmos://account/database/container");
@@ -69,15 +79,6 @@ impl Settings {
             op_timeout: Config::op_timeout_of(url)?,
         })
     }
-}
-
-/// The driver for `cosmos:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("cosmos", &["cosmos"], PARAMETERS, |url| {
-        async move { Ok(Arc::new(CosmosBackend::with_store(CosmosStore::connect(&url).await?)) as Arc<dyn LockBackend>) }
-            .boxed()
-    })
-    .with_init(|url| async move { CosmosStore::init(&url).await }.boxed())
 }
 
 #[cfg(test)]

@@ -221,6 +221,19 @@ impl Container {
         }
     }
 
+    /// Deletes an item if it still has this ETag. Returns whether it did.
+    pub(crate) async fn delete(&self, id: &str, etag: &str, answer_by: Moment) -> Result<bool> {
+        let path = format!("{}/docs/{id}", self.path);
+        let headers = [(PARTITION_KEY, &*partition(id)), ("if-match", etag)];
+        let reply =
+            self.send(&Call { method: Method::DELETE, path: &path, headers: &headers, body: "" }, answer_by).await?;
+        match Status::of(&reply) {
+            Status::Done => Ok(true),
+            Status::Conflict | Status::Missing => Ok(false),
+            _ => Err(refusal(&reply, &self.settings)),
+        }
+    }
+
     /// Lists the items whose ids begin with `prefix`. Returns one page and the position of the next one. `page` is the position of
     /// the requested page, or `None` for the first page.
     pub(crate) async fn list(

@@ -1,7 +1,7 @@
 //! [`Status`]: what the status of a reply means.
 
 use crate::config::Settings;
-use crate::setup::advice;
+use crate::schema::advice;
 use dlock_core::{Effect, Error, ErrorKind};
 use dlock_http::Reply;
 

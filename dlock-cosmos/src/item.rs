@@ -9,9 +9,9 @@ pub(crate) fn id_of(key: &LockKey) -> String {
     key.to_plain_text("")
 }
 
-/// Returns `None` if the item does not belong to a lock.
-pub(crate) fn key_of(item: &Value) -> Option<LockKey> {
-    LockKey::from_plain_text(item["id"].as_str()?, "")
+/// Returns `None` unless the item's id is `mark` followed by a key.
+pub(crate) fn key_of(mark: &str, item: &Value) -> Option<LockKey> {
+    LockKey::from_plain_text(item["id"].as_str()?.strip_prefix(mark)?, "")
 }
 
 /// Returns the item of a lock as JSON. The record is a string, because Cosmos DB rounds large numbers.

@@ -1,14 +1,19 @@
 #![doc = include_str!("../README.md")]
 
 mod config;
+mod connect;
 mod container;
 mod credentials;
 mod error;
 mod item;
+mod notes;
+mod purge;
+mod schema;
 mod setup;
 mod store;
 
-pub use config::{COSMOS_CAPABILITIES, driver};
+pub use config::COSMOS_CAPABILITIES;
+pub use connect::{driver, driver_with};
 pub use dlock_http::AccessToken;
-pub use setup::container_command;
+pub use schema::container_command;
 pub use store::{CosmosBackend, CosmosStore};

@@ -3,33 +3,18 @@
 use crate::config::Settings;
 use crate::container::{Call, Container, parse, read_clock};
 use crate::error::{Status, refusal, unexpected_reply};
+use crate::schema::{PARTITION_KEY, advice};
 use dlock_core::{Effect, Error, ErrorKind, Moment, Result};
 use dlock_http::Reply;
 use dlock_http::http::Method;
 use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
 
-/// The service distributes the items across its servers by their ids.
-const PARTITION_KEY: &str = "/id";
 /// The id of the test item. It can't collide with a lock's id, because `=00` encodes a control character, and lock names never
 /// contain those.
 const PROBE: &str = "probe=00";
 /// An ETag that no item can have.
-const NO_VERSION: &str = "\"00000000-0000-0000-0000-000000000000\"";
-
-/// Returns the command that creates the container in an existing database.
-pub fn container_command(account: &str, database: &str, container: &str) -> String {
-    format!(
-        "az cosmosdb sql container create --resource-group GROUP --account-name {account} --database-name {database} \
-         --name {container} --partition-key-path {PARTITION_KEY} --partition-key-version 2"
-    )
-}
-
-/// Returns the part of an error message that explains how to create the container.
-pub(crate) fn advice(settings: &Settings) -> String {
-    let command = container_command(&settings.account, &settings.database, &settings.container);
-    format!("run `dlock init` with a key of the account, or: {command}")
-}
+pub(crate) const NO_VERSION: &str = "\"00000000-0000-0000-0000-000000000000\"";
 
 /// Checks that the account and the container can store locks. If `may_create` is `true`, creates a missing container. Returns
 /// whether the container is new.
@@ -65,11 +50,7 @@ pub(crate) async fn prepare(container: &Container, may_create: bool) -> Result<b
     if properties["defaultTtl"].as_u64().is_some() {
         return wrong("the container has a TTL, which would delete fencing tokens; turn off its time to live");
     }
-    match check_once(container, container.default_answer_by()).await {
-        // A client that may only read can list locks. Each of its writes tries the check again.
-        Err(error) if may_create || error.kind() != ErrorKind::Unauthorized => Err(error),
-        _ => Ok(is_new),
-    }
+    Ok(is_new)
 }
 
 /// Sends a request that is safe to repeat, and repeats it while the service is unavailable.

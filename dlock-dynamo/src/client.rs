@@ -78,6 +78,18 @@ pub(crate) async fn client(
     Ok((client, requester))
 }
 
+/// Creates a client like the program's own, but for the URL's region and endpoint.
+pub(crate) fn copy_of(own: &Client, settings: &Settings) -> (Client, Requester) {
+    let mut builder = own.config().to_builder();
+    if let Some(region) = &settings.region {
+        builder = builder.region(Region::new(region.clone()));
+    }
+    if let Some(endpoint) = &settings.endpoint {
+        builder = builder.endpoint_url(endpoint);
+    }
+    for_locks(builder, settings)
+}
+
 /// Creates a client without retries. If a write succeeded but its reply was lost, a retry would fail, and the lock would seem lost.
 pub(crate) fn for_locks(builder: Builder, settings: &Settings) -> (Client, Requester) {
     let signing_clock = SigningClock::default();
@@ -90,7 +102,7 @@ pub(crate) fn for_locks(builder: Builder, settings: &Settings) -> (Client, Reque
     (Client::from_conf(config.build()), Requester::new(signing_clock))
 }
 
-fn credentials_of(url: &StoreUrl) -> Result<Option<SharedCredentialsProvider>> {
+pub(crate) fn credentials_of(url: &StoreUrl) -> Result<Option<SharedCredentialsProvider>> {
     let Some(key) = url.username() else { return Ok(None) };
     let secret = url.password().ok_or_else(|| {
         Error::invalid_config(

@@ -1,10 +1,8 @@
 //! The settings in a `dynamodb:` URL.
 
-use crate::DynamoBackend;
-use dlock_core::record::Polling;
-use dlock_core::{Capabilities, Config, Driver, Error, LockBackend, Result, StoreUrl};
-use futures_util::FutureExt;
-use std::sync::Arc;
+use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
+use dlock_core::record::{Polling, Purger};
+use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
@@ -21,7 +19,24 @@ pub(crate) struct Settings {
     pub(crate) op_timeout: Duration,
 }
 
-const PARAMETERS: &[&str] = &["region", "endpoint", "create", "deletion_protection", "poll", "clock_margin"];
+pub(crate) static TABLE: StoreTable = StoreTable::new("dynamodb", &["dynamodb"], PathKind::Existing)
+    .examples(&[("DynamoDB", "dynamodb://table")])
+    .scheme_aliases(&[("dynamo", "dynamodb")])
+    .properties(&[Property::BillsRequests])
+    .parameters(&[
+        Parameter::setting("region", "The region of the table.")
+            .default("`AWS_REGION` or `AWS_DEFAULT_REGION`")
+            .selects_locks(),
+        Parameter::setting("endpoint", "The URL of a compatible server, such as `http://127.0.0.1:8000`.")
+            .default("`AWS_ENDPOINT_URL`, the profile's, or the region's")
+            .selects_locks(),
+        Parameter::CREATE,
+        Parameter::setting("deletion_protection", "`true` protects a table that dlock creates against deletion.")
+            .default("`false`"),
+        Parameter::POLL.default("`500ms`"),
+        Parameter::CLOCK_MARGIN.default("`2s`, which is the minimum"),
+        Parameter::PURGE_AFTER,
+    ]);
 
 /// How waiters poll by default. AWS bills each poll as a read.
 pub(crate) const POLLING: Polling = Polling {
@@ -32,6 +47,7 @@ pub(crate) const POLLING: Polling = Polling {
 
 impl Settings {
     pub(crate) fn new(url: &StoreUrl) -> Result<Self> {
+        Purger::after_of(url)?;
         let table = table_of(url)?;
         let mut region = url.param("region").map(str::to_owned);
         if let Some(of_table) = region_in_arn(&table)
@@ -103,17 +119,6 @@ fn region_in_arn(table: &str) -> Option<&str> {
 
 /// The capabilities of this backend with the default settings.
 pub const DYNAMO_CAPABILITIES: Capabilities = POLLING.capabilities();
-
-/// The driver for `dynamodb:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("dynamodb", &["dynamodb"], PARAMETERS, |url| {
-        async move {
-            Ok(Arc::new(DynamoBackend::with_store(crate::DynamoStore::connect(&url).await?)) as Arc<dyn LockBackend>)
-        }
-        .boxed()
-    })
-    .with_init(|url| async move { crate::DynamoStore::init(&url).await }.boxed())
-}
 
 #[cfg(test)]
 mod tests {

@@ -1,6 +1,6 @@
 //! Converts the service's errors to [`Error`]s.
 
-use crate::table::advice;
+use crate::schema::{RIGHTS, advice};
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 use dlock_core::{Effect, Error, ErrorKind};
 use dlock_http::causes;
@@ -120,9 +120,10 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
     let message = match (kind, code(&error)) {
         (ErrorKind::Unauthorized, "AccessDeniedException") => {
             format!(
-                "these credentials lack a permission; locks need {} on the table {table}, listing needs dynamodb:Scan, a table with \
-                 a KMS key of your own needs kms:Decrypt, and a policy with dynamodb:LeadingKeys needs its prefix= in the URL",
-                crate::RIGHTS.join(", ")
+                "these credentials lack a permission; locks need {} on the table {table}, listing needs dynamodb:Scan, \
+                 purge_after also dynamodb:DeleteItem, a table with a KMS key of your own needs kms:Decrypt, \
+                 and a policy with dynamodb:LeadingKeys needs its prefix= in the URL",
+                RIGHTS.join(", ")
             )
         }
         (ErrorKind::Unauthorized, code) if is_skewed(code) => {

@@ -1,19 +1,23 @@
 //! Converts between records and DynamoDB items.
 
 use crate::error::corrupt;
+use crate::schema::KEY;
 use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
 use aws_sdk_dynamodb::types::AttributeValue;
 use dlock_core::record::{ClockReading, Record, Snapshot};
-use dlock_core::{LockKey, Result};
+use dlock_core::{Error, ErrorKind, LockKey, Result};
 use std::collections::HashMap;
+use std::time::SystemTime;
 
 pub(crate) type Item = HashMap<String, AttributeValue>;
 
-/// The partition key, which is the name of the lock.
-pub(crate) const KEY: &str = "lock_key";
 /// The version of the record: 64 random bits in hexadecimal, new for each write (rule E2).
 pub(crate) const VERSION: &str = "version";
 pub(crate) const RECORD: &str = "record";
+/// No client has written the item after this time. Each write replaces the whole item, so a client that lacks this attribute removes it.
+pub(crate) const WRITTEN: &str = "written";
+/// The end of a note's key. Unicode reserves U+FDD0 for a program's internal use, so no text contains it.
+pub(crate) const NOTE_MARK: &str = "\u{fdd0}dlock note";
 /// The labels of the holders, for display only.
 const HOLDERS: &str = "holders";
 /// The last token, for display only.
@@ -60,7 +64,7 @@ fn holders(record: &Record) -> String {
     shown
 }
 
-fn text<'a>(item: &'a Item, name: &str) -> Result<&'a str> {
+pub(crate) fn text<'a>(item: &'a Item, name: &str) -> Result<&'a str> {
     match item.get(name) {
         Some(AttributeValue::S(text)) => Ok(text),
         Some(_) => Err(corrupt(&format!("the attribute {name} is not a string"))),
@@ -76,6 +80,30 @@ pub(crate) fn from_item(item: Option<&Item>, reading: Option<ClockReading>) -> R
     let version = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let version = version.ok_or_else(|| corrupt("the version is not 16 hexadecimal digits"))?;
     Snapshot::decode(Some((version, text(item, RECORD)?)), reading)
+}
+
+/// Returns the partition key of a lock.
+pub(crate) fn lock_id(key: &LockKey) -> Result<&str> {
+    if key.as_str().ends_with(NOTE_MARK) {
+        let message = "in DynamoDB, dlock reserves the keys that end in U+FDD0 and \"dlock note\"; use another key";
+        return Err(Error::new(ErrorKind::InvalidKey, message));
+    }
+    Ok(key.as_str())
+}
+
+pub(crate) fn is_note(item: &Item) -> bool {
+    text(item, KEY).is_ok_and(|key| key.ends_with(NOTE_MARK))
+}
+
+/// Sets [`WRITTEN`], as a string, so that DynamoDB's TTL feature ignores it.
+pub(crate) fn dated(mut item: Item, time: SystemTime) -> Item {
+    let time = DateTime::from_secs(DateTime::from(time).secs()).fmt(DateTimeFormat::DateTime);
+    item.extend(time.map(|time| (WRITTEN.to_owned(), AttributeValue::S(time))));
+    item
+}
+
+pub(crate) fn written(item: &Item) -> Option<SystemTime> {
+    DateTime::from_str(text(item, WRITTEN).ok()?, DateTimeFormat::DateTime).ok()?.try_into().ok()
 }
 
 pub(crate) fn key_of(item: &Item) -> Result<LockKey> {

@@ -2,13 +2,18 @@
 
 mod client;
 mod config;
+mod connect;
 mod error;
 pub mod fence;
 mod item;
+mod notes;
+mod purge;
 mod requester;
+mod schema;
 mod store;
 mod table;
 
-pub use config::{DYNAMO_CAPABILITIES, driver};
+pub use config::DYNAMO_CAPABILITIES;
+pub use connect::{driver, driver_with, driver_with_credentials};
+pub use schema::{RIGHTS, table_command};
 pub use store::{DynamoBackend, DynamoStore};
-pub use table::{RIGHTS, table_command};

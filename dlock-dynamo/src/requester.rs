@@ -116,6 +116,11 @@ impl<T, E: ServiceError> Reply<T, E> {
         Ok((output, self.reading))
     }
 
+    /// Returns whether a request with a condition was carried out.
+    pub(crate) fn into_met(self, table: &str) -> Result<bool> {
+        if self.code() == "ConditionalCheckFailedException" { Ok(false) } else { self.into_output(table).map(|_| true) }
+    }
+
     pub(crate) fn code(&self) -> &str {
         self.result.as_ref().err().map_or("", code)
     }
@@ -133,6 +138,11 @@ pub(crate) struct Requester {
 impl Requester {
     pub(crate) fn new(signing_clock: SigningClock) -> Self {
         Self { clock: Clock::system(), signing_clock, pauses: Arc::default(), credentials: None }
+    }
+
+    /// A time that the service's clock has not reached yet.
+    pub(crate) fn latest_time(&self) -> SystemTime {
+        self.signing_clock.now() + Duration::from_secs(2 * SMALLEST_CORRECTION.unsigned_abs())
     }
 
     /// Like [`Requester::send`], but also repeats the request after a server error. Use it only for requests that are safe to repeat.

@@ -1,20 +1,20 @@
 //! [`DynamoStore`].
 
-use crate::client::{client, for_locks};
 use crate::config::Settings;
-use crate::item::{Item, KEY, RECORD, VERSION, from_item, key_of, to_item, version_value};
-use crate::requester::Requester;
-use crate::table::prepare;
+use crate::item::{Item, VERSION, dated, from_item, is_note, key_of, lock_id, to_item, version_value};
+use crate::requester::{Reply, Requester};
+use crate::schema::KEY;
 use async_trait::async_trait;
 use aws_sdk_dynamodb::Client;
-use aws_sdk_dynamodb::config::{ProvideCredentials, SharedCredentialsProvider};
 use aws_sdk_dynamodb::error::SdkError;
-use aws_sdk_dynamodb::operation::put_item::PutItemError;
+use aws_sdk_dynamodb::operation::put_item::{PutItemError, PutItemOutput};
 use aws_sdk_dynamodb::types::{AttributeValue, ReturnValuesOnConditionCheckFailure};
-use dlock_core::record::{Change, ClockReading, Connect, RecordBackend, RecordStore, Snapshot, SwapOutcome};
-use dlock_core::{Capabilities, Clock, HolderId, LockKey, Moment, Result, StoreUrl};
+use dlock_core::backend::{NoteStore, random_id};
+use dlock_core::record::{Change, ClockReading, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome};
+use dlock_core::{Capabilities, Clock, Error, HolderId, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,104 +23,69 @@ pub type DynamoBackend = RecordBackend<DynamoStore>;
 
 /// Stores lock records in a DynamoDB table. Clones share their connections.
 #[derive(Clone, Debug)]
-pub struct DynamoStore(Arc<StoreInner>);
+pub struct DynamoStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 
 #[derive(Debug)]
-struct StoreInner {
-    client: Client,
-    requester: Requester,
-    settings: Settings,
+pub(crate) struct StoreInner {
+    pub(crate) client: Client,
+    pub(crate) requester: Requester,
+    pub(crate) settings: Settings,
 }
 
 impl DynamoStore {
-    /// Connects to the table named in a `dynamodb://` URL.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe. If the future is dropped, the service may still create the table.
-    ///
-    /// # Errors
-    /// Fails if the URL is invalid or the table does not exist. Also fails if the service rejects the credentials or does not reply within
-    /// `op_timeout`. With `create=true`, `connect` creates the table if it is missing, and waits up to a minute for it to become ready.
-    pub async fn connect(url: &StoreUrl) -> Result<Self> {
-        let settings = Settings::new(url)?;
-        Ok(Self::open(client(url, &settings, None).await?, settings).await?.0)
-    }
-
-    /// Like [`DynamoStore::connect`], but with the program's own credentials. A background task asks `provider` five minutes before they
-    /// expire, and after the service has rejected them.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe. If the future is dropped, the service may still create the table.
-    ///
-    /// # Errors
-    /// The same errors as [`DynamoStore::connect`].
-    pub async fn connect_with_credentials(url: &StoreUrl, provider: impl ProvideCredentials + 'static) -> Result<Self> {
-        let settings = Settings::new(url)?;
-        let client = client(url, &settings, Some(SharedCredentialsProvider::new(provider))).await?;
-        Ok(Self::open(client, settings).await?.0)
-    }
-
-    /// Like [`DynamoStore::connect`], but with the configuration of the program's own client, except for its retries and time limits. The URL's
-    /// `region` and `endpoint` override the client's.
-    ///
-    /// The SDK fetches such a client's credentials inside a request. If they expire, prefer [`DynamoStore::connect_with_credentials`], because a
-    /// slow fetch can cost a holder its lock.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe. If the future is dropped, the service may still create the table.
-    ///
-    /// # Errors
-    /// The same errors as [`DynamoStore::connect`].
-    pub async fn connect_with_client(url: &StoreUrl, client: &Client) -> Result<Self> {
-        let settings = Settings::new(url)?;
-        let mut builder = client.config().to_builder();
-        if let Some(region) = &settings.region {
-            builder = builder.region(aws_sdk_dynamodb::config::Region::new(region.clone()));
-        }
-        if let Some(endpoint) = &settings.endpoint {
-            builder = builder.endpoint_url(endpoint);
-        }
-        Ok(Self::open(for_locks(builder, &settings), settings).await?.0)
-    }
-
-    /// Creates the table named in a `dynamodb://` URL, unless it already exists. Returns the message that `dlock init`
-    /// prints.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe. If the future is dropped, the service may still create the table.
-    ///
-    /// # Errors
-    /// The same errors as [`DynamoStore::connect`] with `create=true`.
-    pub async fn init(url: &StoreUrl) -> Result<String> {
-        let settings = Settings { create: true, ..Settings::new(url)? };
-        let (store, is_new) = Self::open(client(url, &settings, None).await?, settings).await?;
-        let done = if is_new { "created" } else { "found" };
-        Ok(format!("{done} the table {}; it is ready", store.0.settings.table))
-    }
-
-    /// Returns the store, and whether the table is new.
-    async fn open((client, requester): (Client, Requester), settings: Settings) -> Result<(Self, bool)> {
-        let is_new = prepare(&client, &requester, &settings).await?;
-        Ok((Self(Arc::new(StoreInner { client, requester, settings })), is_new))
-    }
-
-    fn default_answer_by(&self) -> Moment {
+    pub(crate) fn default_answer_by(&self) -> Moment {
         self.0.requester.clock.now() + self.0.settings.op_timeout
+    }
+
+    pub(crate) async fn get(&self, id: &str, answer_by: Moment) -> Result<(Option<Item>, Option<ClockReading>)> {
+        let this = &*self.0;
+        let get = this.client.get_item().table_name(&this.settings.table).key(KEY, AttributeValue::S(id.to_owned()));
+        let send = |timing| get.clone().consistent_read(true).customize().interceptor(timing).send();
+        let (output, reading) = this.requester.send(answer_by, send).await?.into_output(&this.settings.table)?;
+        Ok((output.item, reading))
+    }
+
+    /// Writes an item if it has the version `expected`, or else if it does not exist.
+    pub(crate) async fn put(
+        &self,
+        item: impl Fn() -> Item + Send + Sync,
+        expected: Option<AttributeValue>,
+        answer_by: Moment,
+    ) -> Result<Reply<PutItemOutput, PutItemError>> {
+        let put = self.0.client.put_item().table_name(&self.0.settings.table);
+        let put = put.return_values_on_condition_check_failure(ReturnValuesOnConditionCheckFailure::AllOld);
+        let put = match expected {
+            None => put.condition_expression("attribute_not_exists(#k)").expression_attribute_names("#k", KEY),
+            Some(expected) => put
+                .condition_expression("#v = :v")
+                .expression_attribute_names("#v", VERSION)
+                .expression_attribute_values(":v", expected),
+        };
+        let send = |timing| put.clone().set_item(Some(item())).customize().interceptor(timing).send();
+        self.0.requester.send(answer_by, send).await
+    }
+
+    /// The items whose keys begin with `prefix`.
+    pub(crate) fn items(&self, prefix: &str) -> BoxStream<'static, Result<(Item, Option<ClockReading>)>> {
+        let this = self.clone();
+        let prefix = prefix.to_owned();
+        let pages = stream::try_unfold(Some(None), move |next: Option<Option<Item>>| {
+            let this = this.clone();
+            let prefix = prefix.clone();
+            async move {
+                let Some(start) = next else { return Ok::<_, Error>(None) };
+                let (items, reading, last) = this.page(&prefix, start).await?;
+                Ok(Some((stream::iter(items).map(move |item| Ok((item, reading))), last.map(Some))))
+            }
+        });
+        pages.try_flatten().boxed()
     }
 
     /// Returns one page of items whose keys begin with `prefix`. Also returns the cursor for the next page.
     async fn page(&self, prefix: &str, start: Option<Item>) -> Result<(Vec<Item>, Option<ClockReading>, Option<Item>)> {
         let this = &*self.0;
-        let mut scan = this
-            .client
-            .scan()
-            .table_name(&this.settings.table)
-            .consistent_read(true)
-            .set_exclusive_start_key(start)
-            .projection_expression("#k, #v, #r")
-            .expression_attribute_names("#k", KEY)
-            .expression_attribute_names("#v", VERSION)
-            .expression_attribute_names("#r", RECORD);
+        let mut scan =
+            this.client.scan().table_name(&this.settings.table).consistent_read(true).set_exclusive_start_key(start);
         if !prefix.is_empty() {
             let prefix = AttributeValue::S(prefix.to_owned());
             scan = scan.filter_expression("begins_with(#k, :p)").expression_attribute_values(":p", prefix);
@@ -133,19 +98,6 @@ impl DynamoStore {
 }
 
 impl dlock_core::record::HasNew for DynamoStore {}
-
-fn key_value(key: &LockKey) -> AttributeValue {
-    AttributeValue::S(key.as_str().to_owned())
-}
-
-#[async_trait]
-impl Connect for DynamoStore {
-    const CAPABILITIES: Capabilities = crate::DYNAMO_CAPABILITIES;
-
-    async fn connect(url: &StoreUrl) -> Result<Self> {
-        Self::connect(url).await
-    }
-}
 
 #[async_trait]
 impl RecordStore for DynamoStore {
@@ -168,35 +120,16 @@ impl RecordStore for DynamoStore {
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
-        let this = &*self.0;
-        let get =
-            this.client.get_item().table_name(&this.settings.table).key(KEY, key_value(key)).consistent_read(true);
-        let send = |timing| get.clone().customize().interceptor(timing).send();
-        let reply = this.requester.send(answer_by.min(self.default_answer_by()), send).await?;
-        let (output, reading) = reply.into_output(&this.settings.table)?;
-        from_item(output.item.as_ref(), reading)
+        let (item, reading) = self.get(lock_id(key)?, answer_by.min(self.default_answer_by())).await?;
+        from_item(item.as_ref(), reading)
     }
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         let this = &*self.0;
-        let version = dlock_core::backend::random_id();
-        let send = |timing| {
-            let put = this
-                .client
-                .put_item()
-                .table_name(&this.settings.table)
-                .set_item(Some(to_item(&change.key, version, &change.next)))
-                .return_values_on_condition_check_failure(ReturnValuesOnConditionCheckFailure::AllOld);
-            let put = match change.expected {
-                None => put.condition_expression("attribute_not_exists(#k)").expression_attribute_names("#k", KEY),
-                Some(expected) => put
-                    .condition_expression("#v = :v")
-                    .expression_attribute_names("#v", VERSION)
-                    .expression_attribute_values(":v", version_value(expected)),
-            };
-            put.customize().interceptor(timing).send()
-        };
-        let reply = this.requester.send(change.answer_by, send).await?;
+        lock_id(&change.key)?;
+        let version = random_id();
+        let item = || dated(to_item(&change.key, version, &change.next), this.requester.latest_time());
+        let reply = self.put(item, change.expected.map(version_value), change.answer_by).await?;
         if let Err(SdkError::ServiceError(error)) = &reply.result
             && let PutItemError::ConditionalCheckFailedException(failed) = error.err()
         {
@@ -225,23 +158,24 @@ impl RecordStore for DynamoStore {
         Ok(())
     }
 
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.1.stop();
+        Ok(())
+    }
+
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
-        let this = self.clone();
-        let prefix = prefix.to_owned();
-        let pages = futures_util::stream::try_unfold(Some(None), move |next: Option<Option<Item>>| {
-            let this = this.clone();
-            let prefix = prefix.clone();
-            async move {
-                let Some(start) = next else { return Ok::<_, dlock_core::Error>(None) };
-                let (items, reading, last) = this.page(&prefix, start).await?;
-                let records = items.into_iter().map(move |item| {
-                    let key = key_of(&item)?;
-                    let snapshot = from_item(Some(&item), reading);
-                    snapshot.map_err(|error| error.during("list", Some(&key))).map(|snapshot| (key, snapshot))
-                });
-                Ok(Some((futures_util::stream::iter(records), last.map(Some))))
-            }
+        let locks = self.items(prefix).try_filter(|(item, _)| ready(!is_note(item)));
+        let records = locks.map(|found| {
+            let (item, reading) = found?;
+            let key = key_of(&item)?;
+            from_item(Some(&item), reading)
+                .map_err(|error| error.during("list", Some(&key)))
+                .map(|snapshot| (key, snapshot))
         });
-        pages.try_flatten().boxed()
+        records.boxed()
     }
 }

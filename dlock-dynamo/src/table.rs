@@ -1,8 +1,8 @@
 //! Validates the table, and creates it if requested.
 
 use crate::config::Settings;
-use crate::item::KEY;
 use crate::requester::{Reply, Requester};
+use crate::schema::{KEY, table_command};
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::error::BuildError;
 use aws_sdk_dynamodb::operation::get_item::{GetItemError, GetItemOutput};
@@ -13,31 +13,9 @@ use aws_sdk_dynamodb::types::{
 use dlock_core::{Error, ErrorKind, Moment, Result, backoff};
 use std::time::Duration;
 
-/// The table permissions that locks require. Listing locks also requires `dynamodb:Scan`, and `create=true` requires
-/// `dynamodb:CreateTable`.
-pub const RIGHTS: &[&str] = &["dynamodb:GetItem", "dynamodb:PutItem"];
-
 /// A key that can't belong to a lock, because lock names can't contain control characters.
 const NO_LOCK: &str = "\u{1}";
 const CREATION_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns the command that creates the table.
-pub fn table_command(table: &str) -> String {
-    format!(
-        "aws dynamodb create-table --table-name {table} --billing-mode PAY_PER_REQUEST \
-         --attribute-definitions AttributeName={KEY},AttributeType=S --key-schema AttributeName={KEY},KeyType=HASH"
-    )
-}
-
-/// Returns instructions for creating the table, for use in error messages.
-pub(crate) fn advice(table: &str) -> String {
-    format!(
-        "the table {table:?} needs the string {KEY} as partition key, and no sort key; add create=true to the URL, or run: {}; \
-         locks also need the permissions {}",
-        table_command(table),
-        RIGHTS.join(", ")
-    )
-}
 
 /// Checks the table. With `create=true`, creates the table if it is missing. Returns `true` if the table has just been created.
 pub(crate) async fn prepare(client: &Client, requester: &Requester, settings: &Settings) -> Result<bool> {

@@ -1,11 +1,9 @@
 //! The settings in a `firestore:` URL.
 
-use crate::{FirestoreBackend, FirestoreStore};
-use dlock_core::record::Polling;
-use dlock_core::{Capabilities, Config, Driver, Error, LockBackend, Result, StoreUrl};
+use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
+use dlock_core::record::{Polling, Purger};
+use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
 use dlock_credentials::google::{CredentialsFile, METADATA_HOST};
-use futures_util::FutureExt;
-use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
@@ -24,8 +22,23 @@ pub(crate) struct Settings {
     pub(crate) op_timeout: Duration,
 }
 
-const PARAMETERS: &[&str] =
-    &["database", "endpoint", "credentials", "slow_writes", Polling::PARAMETERS[0], Polling::PARAMETERS[1]];
+pub(crate) static TABLE: StoreTable = StoreTable::new("firestore", &["firestore"], PathKind::Folder)
+    .examples(&[("Firestore", "firestore://project/collection")])
+    .properties(&[Property::BillsRequests])
+    .parameters(&[
+        Parameter::setting("database", "The database of the project.").default("`(default)`").selects_locks(),
+        Parameter::file("credentials", "A file with credentials, such as the key of a service account.")
+            .default("as Google's tools find them"),
+        Parameter::setting("slow_writes", "`false` lifts the limits for one write per second.")
+            .default("`true`, except on an emulator"),
+        Parameter::setting("endpoint", "The URL of another server, such as an emulator.")
+            .default("the service, or `FIRESTORE_EMULATOR_HOST`")
+            .selects_locks(),
+        Parameter::POLL.default("`500ms`"),
+        Parameter::CLOCK_MARGIN.default("`200ms`, which is the minimum"),
+        Parameter::PURGE_AFTER,
+    ]);
+
 const DATABASE: &str = "(default)";
 const ENDPOINT: &str = "https://firestore.googleapis.com";
 
@@ -49,6 +62,7 @@ impl Settings {
     }
 
     pub(crate) fn with_environment(url: &StoreUrl, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
+        Purger::after_of(url)?;
         let form = "write firestore://project/collection";
         let [project] = url.hosts() else {
             return Err(Error::invalid_config(format!("a Firestore URL names one project; {form}")));
@@ -95,17 +109,6 @@ impl Settings {
     pub(crate) fn root(&self) -> String {
         format!("projects/{}/databases/{}/documents", self.project, self.database)
     }
-}
-
-/// The driver for `firestore:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("firestore", &["firestore"], PARAMETERS, |url| {
-        async move {
-            Ok(Arc::new(FirestoreBackend::with_store(FirestoreStore::connect(&url).await?)) as Arc<dyn LockBackend>)
-        }
-        .boxed()
-    })
-    .with_init(|url| async move { FirestoreStore::init(&url).await }.boxed())
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! The documents that store locks, and the JSON bodies of requests and replies.
 
-use dlock_core::record::{ClockReading, Record, Snapshot};
+use dlock_core::record::{ClockReading, Snapshot};
 use dlock_core::{Error, ErrorKind, LockKey, Result};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-const RECORD: &str = "record";
+pub(crate) const RECORD: &str = "record";
 /// A field with 64 random bits, new for each write. The document's update time serves as the record's version. Without this field,
 /// rewriting the same content would not change that time.
 const WRITE_ID: &str = "write_id";
@@ -43,6 +43,13 @@ pub(crate) struct WriteResult {
     pub(crate) update_time: String,
 }
 
+/// The reply to any `commit`, also to a deletion.
+#[derive(Debug, Deserialize)]
+pub(crate) struct CommitTime {
+    #[serde(rename = "commitTime")]
+    _time: String,
+}
+
 /// One result in the reply to a `runQuery` request.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -52,7 +59,11 @@ pub(crate) struct Listed {
 }
 
 impl Document {
-    fn text(&self, field: &str) -> Option<&str> {
+    pub(crate) fn id(&self) -> &str {
+        self.name.rsplit('/').next().unwrap_or_default()
+    }
+
+    pub(crate) fn text(&self, field: &str) -> Option<&str> {
         self.fields.get(field)?.get("stringValue")?.as_str()
     }
 
@@ -75,14 +86,14 @@ fn write_id(id: u64) -> String {
     format!("{id:016x}")
 }
 
-/// Returns the body of a `commit` that writes a record. `expected` is the document's current update time, or `None` if the
+/// Returns the body of a `commit` that writes a text into a field. `expected` is the document's current update time, or `None` if the
 /// document must not exist yet.
-pub(crate) fn commit(name: &str, expected: Option<&str>, id: u64, record: &Record) -> Value {
+pub(crate) fn commit(name: &str, expected: Option<&str>, id: u64, field: &str, text: &str) -> Value {
     let condition = match expected {
         None => json!({ "exists": false }),
         Some(update_time) => json!({ "updateTime": update_time }),
     };
-    let fields = json!({ RECORD: { "stringValue": record.encode() }, WRITE_ID: { "stringValue": write_id(id) } });
+    let fields = json!({ field: { "stringValue": text }, WRITE_ID: { "stringValue": write_id(id) } });
     json!({ "writes": [{ "update": { "name": name, "fields": fields }, "currentDocument": condition }] })
 }
 

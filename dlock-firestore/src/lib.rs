@@ -2,11 +2,15 @@
 
 mod call;
 mod config;
+mod connect;
 mod credentials;
 mod document;
 mod error;
+mod notes;
+mod purge;
 mod store;
 
-pub use config::{FIRESTORE_CAPABILITIES, driver};
+pub use config::FIRESTORE_CAPABILITIES;
+pub use connect::{driver, driver_with};
 pub use dlock_http::AccessToken;
 pub use store::{FirestoreBackend, FirestoreStore};

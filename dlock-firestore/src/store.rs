@@ -2,17 +2,20 @@
 
 use crate::call::{Answer, Service, clock_reading};
 use crate::config::{READ_AGE, Settings};
-use crate::document::{BatchGetResult, Committed, Document, Listed, PROBE, commit, first_id, id_of, key_of};
+use crate::document::{
+    BatchGetResult, CommitTime, Committed, Document, Listed, PROBE, RECORD, commit, first_id, id_of, key_of,
+};
 use crate::error::Refusal;
 use async_trait::async_trait;
+use dlock_core::backend::NoteStore;
 use dlock_core::record::{
-    Change, ClockReading, Connect, MAX_QUEUE, Polling, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
+    Change, ClockReading, MAX_QUEUE, Polling, Purger, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
 };
-use dlock_core::{Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result, StoreUrl};
-use dlock_http::{AccessToken, CredentialCache};
+use dlock_core::{Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
-use serde_json::json;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use serde_json::{Value, json};
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,14 +25,14 @@ pub type FirestoreBackend = RecordBackend<FirestoreStore>;
 
 /// Stores lock records in a Firestore collection. Clones share their connections.
 #[derive(Clone, Debug)]
-pub struct FirestoreStore(Arc<StoreInner>);
+pub struct FirestoreStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 
 #[derive(Debug)]
-struct StoreInner {
-    service: Service,
-    settings: Settings,
+pub(crate) struct StoreInner {
+    pub(crate) service: Service,
+    pub(crate) settings: Settings,
     /// Whether the service has shown that it checks the conditions of writes.
-    is_checked: AtomicBool,
+    pub(crate) is_checked: AtomicBool,
 }
 
 const PAGE: usize = 300;
@@ -38,70 +41,12 @@ const PAGE: usize = 300;
 const NO_VERSION: &str = "2001-01-01T00:00:00Z";
 
 impl FirestoreStore {
-    /// Connects to the collection named in a `firestore://` URL, and checks that the service supports conditional writes.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// Fails if the URL is invalid or the database does not exist. Also fails if the service rejects the credentials or does not reply
-    /// within `op_timeout`.
-    pub async fn connect(url: &StoreUrl) -> Result<Self> {
-        Self::open(url, None).await
-    }
-
-    /// Like [`FirestoreStore::connect`], but with the program's own OAuth 2.0 access tokens. A background task calls `fetch` before the last
-    /// token expires, and after the service has rejected it. `fetch` must not block, and reports a failure that may pass as
-    /// [`ErrorKind::Unavailable`].
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// The errors of [`FirestoreStore::connect`] and of `fetch`.
-    pub async fn connect_with_tokens<F>(url: &StoreUrl, fetch: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
-    where
-        F: Future<Output = Result<AccessToken>> + Send + 'static,
-    {
-        Self::open(url, Some(CredentialCache::new(Clock::system(), move |_| fetch().ok_into()))).await
-    }
-
-    async fn open(url: &StoreUrl, tokens: Option<CredentialCache<String>>) -> Result<Self> {
-        let settings = Settings::new(url)?;
-        let service = Service::new(&settings, tokens)?;
-        let store = Self(Arc::new(StoreInner { service, settings, is_checked: AtomicBool::new(false) }));
-        store.0.service.tokens.get(store.default_answer_by()).await?;
-        let answer_by = store.default_answer_by();
-        // This read fails if the database is missing. Writes return the same error for a missing database and a missing document.
-        let name = store.probe_name();
-        store.0.service.pauses.repeat(answer_by, || store.get(&name, answer_by)).await?;
-        match store.check_once(answer_by).await {
-            // A client that may only read can list locks. Each of its writes tries the check again.
-            Err(error) if error.kind() != ErrorKind::Unauthorized => Err(error),
-            _ => Ok(store),
-        }
-    }
-
-    /// Checks that the collection named in a `firestore://` URL can store locks. Returns a message for `dlock init`.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// The errors of [`FirestoreStore::connect`].
-    pub async fn init(url: &StoreUrl) -> Result<String> {
-        let store = Self::connect(url).await?;
-        store.check_once(store.default_answer_by()).await?;
-        let Settings { collection, project, .. } = &store.0.settings;
-        Ok(format!("the collection {collection} of the project {project} is ready"))
-    }
-
     /// Each client writes to one of 256 documents, chosen at random, because many clients may start at the same time.
-    fn probe_name(&self) -> String {
+    pub(crate) fn probe_name(&self) -> String {
         self.name(&format!("{PROBE} {:02x}", dlock_core::backend::random_id() % 256))
     }
 
-    async fn check_once(&self, answer_by: Moment) -> Result<()> {
+    pub(crate) async fn check_once(&self, answer_by: Moment) -> Result<()> {
         if !self.0.is_checked.load(Ordering::Relaxed) {
             let checked = self.0.service.pauses.repeat(answer_by, || self.check_conditions(answer_by)).await;
             checked.map_err(|error| error.with_effect(Effect::NotApplied))?;
@@ -123,31 +68,66 @@ impl FirestoreStore {
         Ok(())
     }
 
-    /// Returns `false` if the service refused the write because its condition was not met.
     async fn accepts_write(&self, name: &str, expected: Option<&str>, answer_by: Moment) -> Result<bool> {
-        let body = commit(name, expected, 0, &Record::default());
-        match self.0.service.call::<Committed>("commit", &body, answer_by).await? {
+        self.try_commit(&commit(name, expected, 0, RECORD, &Record::default().encode()), answer_by).await
+    }
+
+    /// Returns `false` if the service refused the write because its condition was not met.
+    pub(crate) async fn try_commit(&self, body: &Value, answer_by: Moment) -> Result<bool> {
+        match self.0.service.call::<CommitTime>("commit", body, answer_by).await? {
             Ok(_) => Ok(true),
             Err(refusal) if refusal.is_conflict() => Ok(false),
             Err(refusal) => Err(refusal.into_error()),
         }
     }
 
-    fn default_answer_by(&self) -> Moment {
+    pub(crate) fn default_answer_by(&self) -> Moment {
         self.0.service.clock.now() + self.0.settings.op_timeout
     }
 
-    fn name(&self, id: &str) -> String {
+    pub(crate) fn name(&self, id: &str) -> String {
         format!("{}/{}/{id}", self.0.settings.root(), self.0.settings.collection)
     }
 
-    async fn get(&self, name: &str, answer_by: Moment) -> Result<(Option<Document>, Option<ClockReading>)> {
+    pub(crate) async fn get(&self, name: &str, answer_by: Moment) -> Result<(Option<Document>, Option<ClockReading>)> {
         let body = json!({ "documents": [name] });
         let answer = self.0.service.call::<[BatchGetResult; 1]>("batchGet", &body, answer_by).await?;
         let answer = answer.map_err(Refusal::into_error)?;
         let reading = answer.read_clock(&answer.value[0].read_time, READ_AGE);
         let [got] = answer.value;
         Ok((got.found, reading))
+    }
+
+    /// The documents of the locks whose keys begin with `prefix`.
+    pub(crate) fn locks(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Document, Option<ClockReading>)>> {
+        let prefix = prefix.to_owned();
+        let locks = self.documents(first_id(&prefix)).try_filter_map(move |(document, reading)| {
+            let key = key_of(document.id()).filter(|key| key.as_str().starts_with(&prefix));
+            ready(Ok(key.map(|key| (key, document, reading))))
+        });
+        locks.boxed()
+    }
+
+    /// The documents whose ids begin with `first`, and the rest of their last page.
+    pub(crate) fn documents(&self, first: String) -> BoxStream<'static, Result<(Document, Option<ClockReading>)>> {
+        let this = self.clone();
+        let pages = stream::try_unfold(Some((first.clone(), true)), move |start| {
+            let this = this.clone();
+            let first = first.clone();
+            async move {
+                let Some((id, is_included)) = start else { return Ok::<_, Error>(None) };
+                let mut answer = this.page((&id, is_included)).await?;
+                let mut found = Vec::new();
+                for Listed { document, read_time } in std::mem::take(&mut answer.value) {
+                    found.extend(document.map(|document| (document, answer.read_clock(&read_time, READ_AGE))));
+                }
+                let last = found.last().map(|(document, _)| document.id());
+                let next =
+                    last.filter(|id| found.len() == PAGE && id.starts_with(&first)).map(|id| (id.to_owned(), false));
+                Ok(Some((stream::iter(found).map(Ok), next)))
+            }
+        });
+        pages.try_flatten().boxed()
     }
 
     /// Returns one page of documents in the order of their ids. The page starts at `id`, or after `id` if `is_included` is
@@ -168,15 +148,6 @@ impl FirestoreStore {
         }
         let body = json!({ "structuredQuery": query });
         self.0.service.call("runQuery", &body, self.default_answer_by()).await?.map_err(Refusal::into_error)
-    }
-}
-
-#[async_trait]
-impl Connect for FirestoreStore {
-    const CAPABILITIES: Capabilities = crate::FIRESTORE_CAPABILITIES;
-
-    async fn connect(url: &StoreUrl) -> Result<Self> {
-        Self::connect(url).await
     }
 }
 
@@ -222,7 +193,7 @@ impl RecordStore for FirestoreStore {
         let name = self.name(&id_of(&change.key));
         let id = dlock_core::backend::random_id();
         let sent = self.0.service.clock.now();
-        let body = commit(&name, change.expected.as_deref(), id, &change.next);
+        let body = commit(&name, change.expected.as_deref(), id, RECORD, &change.next.encode());
         let refusal = match self.0.service.call_once::<Committed>("commit", &body, change.answer_by).await? {
             Ok(answer) => {
                 let reading = answer.read_clock(&answer.value.commit_time, Duration::ZERO);
@@ -262,37 +233,23 @@ impl RecordStore for FirestoreStore {
         Ok(())
     }
 
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.1.stop();
+        Ok(())
+    }
+
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<String>)>> {
-        let first = first_id(prefix);
-        let pages = stream::try_unfold(Some((first.clone(), true)), {
-            let this = self.clone();
-            move |start| {
-                let this = this.clone();
-                let first = first.clone();
-                async move {
-                    let Some((id, is_included)) = start else { return Ok::<_, Error>(None) };
-                    let answer = this.page((&id, is_included)).await?;
-                    let mut records = Vec::new();
-                    for Listed { document, read_time } in &answer.value {
-                        records.extend(document.iter().map(|document| {
-                            let id = document.name.rsplit('/').next().unwrap_or_default().to_owned();
-                            (id, document.to_snapshot(answer.read_clock(read_time, READ_AGE)))
-                        }));
-                    }
-                    let last = records.last().filter(|(id, _)| records.len() == PAGE && id.starts_with(&first));
-                    let next = last.map(|(id, _)| (id.clone(), false));
-                    Ok(Some((stream::iter(records.into_iter().map(Ok)), next)))
-                }
-            }
+        let records = self.locks(prefix).map(|found| {
+            let (key, document, reading) = found?;
+            document
+                .to_snapshot(reading)
+                .map_err(|error| error.during("list", Some(&key)))
+                .map(|snapshot| (key, snapshot))
         });
-        let prefix = prefix.to_owned();
-        let locks = pages.try_flatten().try_filter_map(move |(id, snapshot)| {
-            let key = key_of(&id).filter(|key| key.as_str().starts_with(&prefix));
-            std::future::ready(key.map_or(Ok(None), |key| match snapshot {
-                Ok(snapshot) => Ok(Some((key, snapshot))),
-                Err(error) => Err(error.during("list", Some(&key))),
-            }))
-        });
-        locks.boxed()
+        records.boxed()
     }
 }

@@ -1,8 +1,8 @@
 //! [`Api`]: reads and writes the Leases in a namespace.
 
 use crate::cluster::Cluster;
-use crate::credentials::Login;
 use crate::error::{lacks_only_a_role, refusal, unexpected_reply};
+use crate::login::Login;
 use dlock_core::input::TlsOptions;
 use dlock_core::{Clock, Error, ErrorKind, Moment, Result, backoff, locked};
 use dlock_http::http::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
@@ -34,6 +34,7 @@ struct Connections {
     http: Arc<HttpClient>,
 }
 
+const PAGE: usize = 500;
 /// The `User-Agent` header, which the API server writes to its logs.
 const CLIENT: &str = concat!("dlock/", env!("CARGO_PKG_VERSION"));
 /// How long "access denied" errors for a Lease count as temporary after a successful write to it. After a
@@ -62,7 +63,7 @@ impl Api {
         if lacks_only_a_role(&reply) { Ok(()) } else { self.read::<Value>("", &reply).map(drop) }
     }
 
-    /// Sends a request about one Lease, or about all Leases if `name` is empty. Throttled requests are retried until `answer_by`.
+    /// Sends a request about one Lease. Throttled requests are retried until `answer_by`.
     ///
     /// # Cancel safety
     /// If the future is dropped or fails, the server may still carry out the request.
@@ -75,10 +76,10 @@ impl Api {
     ) -> Result<Reply> {
         let mut address = self.leases();
         // A `POST` request contains the name of the new Lease only in its body.
-        if method != Method::POST && !name.is_empty() {
+        if method != Method::POST {
             address = format!("{address}/{name}");
         }
-        let is_write = method != Method::GET;
+        let is_write = method == Method::PUT || method == Method::POST;
         let reply = self.send(method, &address, lease, answer_by).await?;
         if is_write && reply.status.is_success() {
             let now = self.clock.now();
@@ -87,6 +88,13 @@ impl Api {
             last_writes.insert(name.to_owned(), now);
         }
         Ok(reply)
+    }
+
+    /// Requests one page of the Leases that match the label `selector`. `page` is empty for the first one.
+    pub(crate) async fn list(&self, selector: &str, page: &str, answer_by: Moment) -> Result<Reply> {
+        let [selector, page] = [selector, page].map(|text| utf8_percent_encode(text, NON_ALPHANUMERIC));
+        let address = format!("{}?limit={PAGE}&labelSelector={selector}&continue={page}", self.leases());
+        self.send(Method::GET, &address, None, answer_by).await
     }
 
     /// Waits for a version of the Lease `name` that is newer than `since` and matches the label `selector`. Returns `false` if the server

@@ -1,16 +1,24 @@
 //! The settings in a `kube:` URL.
 
 use crate::lease::is_name;
-use crate::{KubeBackend, KubeStore};
-use dlock_core::input::TlsOptions;
-use dlock_core::record::Polling;
-use dlock_core::{Capabilities, Config, Driver, Error, LockBackend, Result, StoreUrl};
-use futures_util::FutureExt;
+use dlock_core::backend::input::TlsOptions;
+use dlock_core::backend::{Parameter, PathKind, StoreTable};
+use dlock_core::record::{Polling, Purger};
+use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-const PARAMETERS: &[&str] = &["context", "endpoint", "ca", "token_file", Polling::PARAMETERS[1]];
+pub(crate) static TABLE: StoreTable = StoreTable::new("kube", &["kube"], PathKind::Existing)
+    .examples(&[("Kubernetes", "kube://namespace")])
+    .scheme_aliases(&[("k8s", "kube"), ("kubernetes", "kube")])
+    .parameters(&[
+        Parameter::text("context", "The context in the kubeconfig.").default("the current one").selects_locks(),
+        Parameter::setting("endpoint", "The URL of an API server, such as `https://10.0.0.1:6443`.").selects_locks(),
+        Parameter::file("token_file", "With `endpoint`: a file with the client's token."),
+        Parameter::CA,
+        Parameter::CLOCK_MARGIN.default("`2s`, which is the minimum"),
+        Parameter::PURGE_AFTER,
+    ]);
 
 /// A waiter polls only if it can't watch its Lease.
 const POLLING: Polling = Polling {
@@ -21,15 +29,6 @@ const POLLING: Polling = Polling {
 
 /// The capabilities of this backend with the default settings.
 pub const KUBE_CAPABILITIES: Capabilities = POLLING.capabilities();
-
-/// The driver for `kube:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("kube", &["kube"], PARAMETERS, |url| {
-        async move { Ok(Arc::new(KubeBackend::with_store(KubeStore::connect(&url).await?)) as Arc<dyn LockBackend>) }
-            .boxed()
-    })
-    .with_tls_aliases()
-}
 
 #[derive(Debug)]
 pub(crate) struct Settings {
@@ -56,7 +55,7 @@ pub(crate) enum Source {
 impl Settings {
     /// Parses a URL, and reads the certificate file that it refers to.
     pub(crate) fn read(url: &StoreUrl) -> Result<Self> {
-        let url = &driver().translate(url)?;
+        Purger::after_of(url)?;
         let namespace = match url.hosts() {
             [] => None,
             [namespace] if namespace.port.is_none() && is_name(&namespace.name) => Some(namespace.name.clone()),

@@ -1,8 +1,9 @@
 //! [`Credentials`]: how the client authenticates.
 
+use crate::login::{Login, authorization, denied};
 use crate::renewal::Renewal;
-use dlock_core::input::{TlsOptions, read_file};
-use dlock_core::{Clock, Error, ErrorKind, Moment, Result, locked};
+use dlock_core::input::read_file;
+use dlock_core::{Clock, Moment, Result, locked};
 use dlock_http::http::HeaderValue;
 use std::fmt;
 use std::path::PathBuf;
@@ -16,30 +17,6 @@ pub(crate) enum Credentials {
     TokenFile { path: PathBuf, last: Mutex<Option<HeaderValue>> },
     /// Credentials that a program issues.
     Renewed(Renewal),
-}
-
-/// What a request presents to the API server.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Login {
-    /// The `Authorization` header.
-    pub(crate) header: Option<HeaderValue>,
-    /// A client certificate that replaces the cluster's.
-    pub(crate) identity: Option<Arc<TlsOptions>>,
-    /// When the credentials expire, if they do.
-    pub(crate) expires: Option<Moment>,
-}
-
-pub(crate) fn denied(message: impl Into<String>) -> Error {
-    Error::new(ErrorKind::Unauthorized, message.into())
-}
-
-/// The `Authorization` header for a scheme such as `Bearer`.
-pub(crate) fn authorization(scheme: &str, token: &str) -> Result<HeaderValue> {
-    let mut header = HeaderValue::try_from(format!("{scheme} {}", token.trim()))
-        .map_err(|_| denied("the token contains characters that are not allowed in a header; check the credentials"))?;
-    // Hide the token in the `Debug` output of the header.
-    header.set_sensitive(true);
-    Ok(header)
 }
 
 impl Credentials {

@@ -23,7 +23,7 @@ use std::time::{Duration, UNIX_EPOCH};
 /// programs set.
 #[derive(Clone, Deserialize)]
 #[serde(transparent)]
-pub struct LeaseObject(Arc<Value>);
+pub struct LeaseObject(pub(crate) Arc<Value>);
 
 /// The [`Entry::origin`] of a holder that is not a dlock client.
 const OTHER_PROGRAM: &str = "another program";
@@ -60,6 +60,11 @@ pub(crate) fn name_of(key: &LockKey) -> String {
     if is_name(key) && !key.starts_with(HASHED_PREFIX) {
         return key.to_owned();
     }
+    hashed_name(key)
+}
+
+/// Returns a valid name for any text. It has no dot.
+pub(crate) fn hashed_name(key: &str) -> String {
     let readable = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let readable: String = key.chars().take(MAX_READABLE).map(readable).collect();
     let hash = digest(&SHA256, key.as_bytes());

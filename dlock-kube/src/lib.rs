@@ -3,16 +3,22 @@
 mod api;
 mod cluster;
 mod config;
+mod connect;
 mod credentials;
 mod error;
 mod kubeconfig;
+mod kubeconfig_files;
 mod lease;
+mod login;
+mod notes;
 mod plugin;
 mod program;
+mod purge;
 mod renewal;
 mod store;
 
-pub use config::{KUBE_CAPABILITIES, driver};
+pub use config::KUBE_CAPABILITIES;
+pub use connect::driver;
 pub use lease::LeaseObject;
 pub use store::{KubeBackend, KubeStore};
 

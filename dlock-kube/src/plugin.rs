@@ -1,7 +1,7 @@
 //! [`Plugin`]: a program that prints a token or a client certificate, such as `aws eks get-token`.
 
-use crate::credentials::{Login, authorization, denied};
-use crate::kubeconfig::{list, text};
+use crate::kubeconfig_files::{list, text};
+use crate::login::{Login, authorization, denied};
 use dlock_core::input::TlsOptions;
 use dlock_core::{Clock, Result};
 use serde_json::{Value, json};

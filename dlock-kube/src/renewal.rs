@@ -1,7 +1,7 @@
 //! [`Renewal`]: replaces credentials in the background, before they expire.
 
-use crate::credentials::Login;
 use crate::kubeconfig::Reload;
+use crate::login::Login;
 use crate::plugin::Plugin;
 use dlock_core::{Clock, Error, ErrorKind, Moment, Result, locked};
 use std::sync::{Arc, Mutex};
@@ -63,7 +63,7 @@ impl Issuer {
             Self::Plugin(plugin) => {
                 format!("the credential plugin `{}` in the kubeconfig took too long", plugin.name())
             }
-            Self::Kubeconfig(_) => "`kubectl` took too long to provide new credentials".to_owned(),
+            Self::Kubeconfig(_) => "getting new credentials from the kubeconfig took too long".to_owned(),
         };
         Error::new(ErrorKind::Unavailable, message)
     }

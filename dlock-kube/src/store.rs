@@ -1,19 +1,20 @@
 //! [`KubeStore`].
 
 use crate::api::Api;
-use crate::cluster::Cluster;
 use crate::config::Settings;
-use crate::error::{is_from_server, is_not_found};
+use crate::error::is_not_found;
 use crate::lease::{LeaseObject, lease_for, name_of, selector};
 use async_trait::async_trait;
-use dlock_core::backend::retry_connect;
-use dlock_core::record::{Change, ClockReading, Connect, RecordBackend, RecordStore, Snapshot, SwapOutcome};
-use dlock_core::{Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, LockKey, Moment, Result, StoreUrl};
+use dlock_core::backend::NoteStore;
+use dlock_core::record::{Change, ClockReading, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome};
+use dlock_core::{Capabilities, Clock, Diagnosis, Error, HolderId, LockKey, Moment, Result};
 use dlock_http::Reply;
 use dlock_http::http::{Method, StatusCode};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::Deserialize;
+use serde_json::Value;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,17 +23,22 @@ pub type KubeBackend = RecordBackend<KubeStore>;
 
 /// Stores lock records in the Leases of a namespace. Clones share the connections.
 #[derive(Clone, Debug)]
-pub struct KubeStore(Arc<StoreInner>);
+pub struct KubeStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 
 #[derive(Debug)]
-struct StoreInner {
-    api: Api,
-    settings: Settings,
+pub(crate) struct StoreInner {
+    pub(crate) api: Api,
+    pub(crate) settings: Settings,
 }
+
+/// A Lease, and a reading of the server's clock.
+pub(crate) type Found = (LeaseObject, Option<ClockReading>);
 
 #[derive(Deserialize)]
 struct LeaseList {
     items: Vec<LeaseObject>,
+    #[serde(default)]
+    metadata: Value,
 }
 
 /// How far a `Date` header may be off, in addition to being rounded to whole seconds.
@@ -46,47 +52,49 @@ fn read_clock(reply: &Reply) -> Option<ClockReading> {
 }
 
 impl KubeStore {
-    /// Connects to the cluster specified by a `kube:` URL.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// Fails if the URL is invalid or no cluster is found. Also fails if the API server rejects the credentials or does not reply within
-    /// `op_timeout`. The time that a credential plugin needs comes on top: up to 30 s, or five minutes on a terminal.
-    pub async fn connect(url: &StoreUrl) -> Result<Self> {
-        let settings = Settings::read(url)?;
-        let clock = Clock::system();
-        let answer_by = clock.now() + settings.op_timeout;
-        let cluster = clock.timeout_at(answer_by, Cluster::find(&settings, &clock)).await;
-        let late = || Err(Error::new(ErrorKind::Unavailable, "`kubectl config view` took too long"));
-        let cluster = cluster.unwrap_or_else(late)?;
-        let time_left = answer_by.since(clock.now());
-        cluster.credentials.log_in(&clock, answer_by).await?;
-        let answer_by = clock.now() + time_left;
-        let api = Api::new(cluster, settings.namespace.clone());
-        retry_connect(&clock, answer_by, is_from_server, || api.check(answer_by)).await?;
-        Ok(Self(Arc::new(StoreInner { api, settings })))
-    }
-
-    fn default_answer_by(&self) -> Moment {
+    pub(crate) fn default_answer_by(&self) -> Moment {
         self.0.api.clock.now() + self.0.settings.op_timeout
     }
 
+    /// Replaces the Lease if it has a `resourceVersion`, and creates it otherwise. Returns `None` after a conflict.
+    pub(crate) async fn put(&self, lease: &Value, answer_by: Moment) -> Result<Option<Found>> {
+        let name = lease["metadata"]["name"].as_str().unwrap_or_default();
+        let is_update = lease["metadata"]["resourceVersion"].as_str().is_some_and(|version| !version.is_empty());
+        let reply =
+            self.0.api.lease(if is_update { Method::PUT } else { Method::POST }, name, Some(lease), answer_by).await?;
+        // On an update, "not found" means that the Lease was deleted. On a create, it means that the namespace does not exist.
+        if reply.status == StatusCode::CONFLICT || (is_not_found(&reply) && is_update) {
+            return Ok(None);
+        }
+        Ok(Some((self.0.api.read(name, &reply)?, read_clock(&reply))))
+    }
+
+    /// The Leases that match the label `selector`.
+    pub(crate) fn leases(&self, selector: &'static str) -> BoxStream<'static, Result<Found>> {
+        let this = self.clone();
+        let pages = stream::try_unfold(Some(String::new()), move |page| {
+            let this = this.clone();
+            async move {
+                let Some(page) = page else { return Ok::<_, Error>(None) };
+                let reply = this.0.api.list(selector, &page, this.default_answer_by()).await?;
+                let reading = read_clock(&reply);
+                let LeaseList { items, metadata } = this.0.api.read("", &reply)?;
+                let next = metadata["continue"].as_str().filter(|next| !next.is_empty()).map(str::to_owned);
+                Ok(Some((stream::iter(items).map(move |lease| Ok((lease, reading))), next)))
+            }
+        });
+        pages.try_flatten().boxed()
+    }
+
     /// Fetches the Lease with this name, if it exists. Also returns a reading of the server's clock.
-    async fn get(&self, name: &str, answer_by: Moment) -> Result<(Option<LeaseObject>, Option<ClockReading>)> {
+    pub(crate) async fn get(
+        &self,
+        name: &str,
+        answer_by: Moment,
+    ) -> Result<(Option<LeaseObject>, Option<ClockReading>)> {
         let reply = self.0.api.lease(Method::GET, name, None, answer_by).await?;
         let lease = if is_not_found(&reply) { None } else { Some(self.0.api.read(name, &reply)?) };
         Ok((lease, read_clock(&reply)))
-    }
-}
-
-#[async_trait]
-impl Connect for KubeStore {
-    const CAPABILITIES: Capabilities = crate::KUBE_CAPABILITIES;
-
-    async fn connect(url: &StoreUrl) -> Result<Self> {
-        Self::connect(url).await
     }
 }
 
@@ -116,17 +124,12 @@ impl RecordStore for KubeStore {
     }
 
     async fn swap(&self, change: &Change<LeaseObject>) -> Result<SwapOutcome<LeaseObject>> {
-        let api = &self.0.api;
-        let name = name_of(&change.key);
-        let method = if change.expected.is_some() { Method::PUT } else { Method::POST };
-        let reply = api.lease(method, &name, Some(&lease_for(change)), change.answer_by).await?;
-        // On an update, "not found" means that the Lease was deleted. On a create, it means that the namespace does not exist.
-        if reply.status == StatusCode::CONFLICT || (is_not_found(&reply) && change.expected.is_some()) {
+        let lease = lease_for(change);
+        let Some((mut version, reading)) = self.put(&lease, change.answer_by).await? else {
             return Ok(SwapOutcome::Conflict(None));
-        }
-        let mut version: LeaseObject = api.read(&name, &reply)?;
+        };
         version.take_record();
-        Ok(SwapOutcome::Written { version: Some(version), reading: read_clock(&reply) })
+        Ok(SwapOutcome::Written { version: Some(version), reading })
     }
 
     async fn wait_for_change(
@@ -163,39 +166,26 @@ impl RecordStore for KubeStore {
         Ok(diagnosis)
     }
 
-    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<LeaseObject>)>> {
-        let this = self.clone();
-        let prefix = prefix.to_owned();
-        let leases = async move {
-            let api = &this.0.api;
-            let reply = api.lease(Method::GET, "", None, this.default_answer_by()).await?;
-            let reading = read_clock(&reply);
-            let locks = api.read::<LeaseList>("", &reply)?.items.into_iter().filter_map(move |lease| {
-                let key = lease.key().filter(|key| key.as_str().starts_with(&prefix))?;
-                let snapshot = lease.into_snapshot(reading).map_err(|error| error.during("list", Some(&key)));
-                Some(snapshot.map(|snapshot| (key, snapshot)))
-            });
-            Ok::<_, Error>(stream::iter(locks))
-        };
-        stream::once(leases).try_flatten().boxed()
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(self)
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::credentials::Credentials;
+    async fn close(&self) -> Result<()> {
+        self.1.stop();
+        Ok(())
+    }
 
-    #[tokio::test]
-    async fn waiter_does_not_rely_on_a_watch_that_is_not_confirmed() {
-        // This server accepts connections, but never replies.
-        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = format!("http://{}", server.local_addr().unwrap());
-        let cluster = Cluster::new(address, None, Credentials::NoToken);
-        let settings = Settings::read(&"kube:?op_timeout=1m".parse().unwrap()).unwrap();
-        let store = KubeStore(Arc::new(StoreInner { api: Api::new(cluster, None), settings }));
-        let (key, waiter) = (LockKey::new("k").unwrap(), HolderId::random());
-        let wait = store.wait_for_change(&key, &waiter, None, Duration::from_secs(60));
-        tokio::time::timeout(Duration::from_secs(20), wait).await.expect("the wait ends early").unwrap();
+    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<LeaseObject>)>> {
+        let prefix = prefix.to_owned();
+        let lock = move |(lease, reading): Found| {
+            let key = lease.key().filter(|key| key.as_str().starts_with(&prefix))?;
+            Some(
+                lease
+                    .into_snapshot(reading)
+                    .map_err(|error| error.during("list", Some(&key)))
+                    .map(|snapshot| (key, snapshot)),
+            )
+        };
+        self.leases("").try_filter_map(move |found| ready(lock(found).transpose())).boxed()
     }
 }

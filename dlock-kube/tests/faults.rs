@@ -142,3 +142,19 @@ async fn waiter_that_may_not_watch_polls_with_pauses() {
     let requests = proxy.take_log().len();
     assert!(requests < 40, "{requests} requests in two seconds");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notes_keep_their_format() {
+    let mock = HttpProxy::start(0);
+    mock.refuse(|_| Some((200, "{}".to_owned())));
+    let locks = connect(&KubeServer::url_at(&mock.address())).await.unwrap();
+    let name = dlock_core::LockKey::new("shop/a.b").unwrap();
+    locks.backend().notes().unwrap().swap_note(&name, None, "done").await.unwrap();
+    let lease: serde_json::Value = serde_json::from_slice(&mock.take_requests().last().unwrap().body).unwrap();
+    let expected = serde_json::json!({
+        "name": "dlock-shop-a-b-5bbf04d9ad0b7726e2bed414d38c943a.note",
+        "labels": { "dlock/note": "" },
+        "annotations": { "dlock/note-name": "shop/a.b", "dlock/note": "done" },
+    });
+    assert_eq!(lease["metadata"], expected);
+}

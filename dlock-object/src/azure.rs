@@ -1,9 +1,11 @@
 //! Azure Blob Storage.
 
-use crate::bucket::{OpenedBucket, invalid, no_retries, uri};
+use crate::bucket::{OpenedBucket, no_retries, uri};
 use crate::config::{Settings, is_true};
 use crate::connector::Connector;
 use crate::credentials::Login;
+use crate::deleter::Deleter;
+use crate::error::invalid;
 use async_trait::async_trait;
 use dlock_core::{Error, ErrorKind, Result, StoreUrl};
 use dlock_credentials::azure::ConnectionString;
@@ -79,10 +81,14 @@ pub(crate) async fn open(
     };
     let mut creation = HttpRequest::new(String::new().into());
     *creation.method_mut() = Method::PUT;
-    *creation.uri_mut() = uri(&format!("{}/{}?restype=container", endpoint.trim_end_matches('/'), settings.bucket))?;
+    let address = format!("{}/{}", endpoint.trim_end_matches('/'), settings.bucket);
+    *creation.uri_mut() = uri(&format!("{address}?restype=container"))?;
     creation.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
     AzureAuthorizer::new(&credential, &account).try_authorize(&mut creation).map_err(invalid)?;
-    Ok(OpenedBucket { bucket: Arc::new(bucket), credentials: login.renewable, creation, plain_creation: None })
+    let deleter = Deleter::new(&address, login.provider, move |credential, request| {
+        AzureAuthorizer::new(credential, &account).try_authorize(request)
+    });
+    Ok(OpenedBucket { bucket: Arc::new(bucket), deleter, credentials: login.renewable, creation, plain_creation: None })
 }
 
 fn with_default(builder: Builder, key: Key, value: Option<&str>) -> Builder {

@@ -1,12 +1,11 @@
 //! Opens and creates buckets.
 
 use crate::config::{Provider, Settings};
-use crate::connector::Connector;
-use crate::credentials::{ObjectCredentials, Renewable};
+use crate::credentials::Renewable;
+use crate::deleter::Deleter;
 use crate::requester::Requester;
-use dlock_core::{Error, ErrorKind, Result, StoreUrl};
-use dlock_credentials::text_of;
-use object_store::client::{HttpRequest, HttpService};
+use dlock_core::{Error, ErrorKind, Result};
+use object_store::client::HttpRequest;
 use object_store::list::PaginatedListStore;
 use object_store::{ObjectStore, RetryConfig};
 use std::sync::Arc;
@@ -17,6 +16,7 @@ impl<T: ObjectStore + PaginatedListStore> Bucket for T {}
 
 pub(crate) struct OpenedBucket {
     pub(crate) bucket: Arc<dyn Bucket>,
+    pub(crate) deleter: Deleter,
     pub(crate) credentials: Arc<dyn Renewable>,
     /// The signed request that creates the bucket.
     pub(crate) creation: HttpRequest,
@@ -28,53 +28,6 @@ pub(crate) struct OpenedBucket {
 /// the lock.
 pub(crate) fn no_retries() -> RetryConfig {
     RetryConfig { max_retries: 0, ..RetryConfig::default() }
-}
-
-/// `given` replaces the credentials of the URL and the environment.
-pub(crate) async fn open(
-    url: &StoreUrl,
-    settings: &Settings,
-    connector: Connector,
-    given: Option<ObjectCredentials>,
-) -> Result<OpenedBucket> {
-    #[allow(unreachable_patterns, reason = "a provider's cargo feature may be off")]
-    match (settings.provider, given) {
-        #[cfg(feature = "s3")]
-        (Provider::S3, None) => crate::s3::open(url, settings, connector, None).await,
-        #[cfg(feature = "s3")]
-        (Provider::S3, Some(ObjectCredentials::S3(given))) => {
-            crate::s3::open(url, settings, connector, Some(given)).await
-        }
-        #[cfg(feature = "gcs")]
-        (Provider::Gcs, None) => crate::gcs::open(url, settings, connector, None).await,
-        #[cfg(feature = "gcs")]
-        (Provider::Gcs, Some(ObjectCredentials::Gcs(given))) => {
-            crate::gcs::open(url, settings, connector, Some(given)).await
-        }
-        #[cfg(feature = "azure")]
-        (Provider::Azure, None) => crate::azure::open(url, settings, connector, None).await,
-        #[cfg(feature = "azure")]
-        (Provider::Azure, Some(ObjectCredentials::Azure(given))) => {
-            crate::azure::open(url, settings, connector, Some(given)).await
-        }
-        (_, Some(_)) => Err(Error::invalid_config(format!(
-            "the credentials are for another cloud than {} URLs; pass those of this cloud",
-            url.scheme()
-        ))),
-        (provider, None) => {
-            let feature = format!("{provider:?}").to_lowercase();
-            let message = format!(
-                "{} URLs need the cargo feature {feature:?}; enable it and build the program again",
-                url.scheme()
-            );
-            Err(Error::new(ErrorKind::Unsupported, message))
-        }
-    }
-}
-
-pub(crate) fn invalid(error: object_store::Error) -> Error {
-    Error::new(ErrorKind::InvalidConfig, "the URL or the environment has an invalid setting; see the details")
-        .with_source(text_of(&error))
 }
 
 pub(crate) fn uri(address: &str) -> Result<http::Uri> {
@@ -102,14 +55,7 @@ async fn create_once(creation: &HttpRequest, settings: &Settings, requester: &Re
     let send = |extensions| {
         let mut request = creation.clone();
         *request.extensions_mut() = extensions;
-        async move {
-            let generic = |source| object_store::Error::Generic { store: "object", source };
-            let reply = connector.call(request).await.map_err(|error| generic(error.into()))?;
-            match reply.status() {
-                status if status.is_success() => Ok(()),
-                status => Err(generic(status.to_string().into())),
-            }
-        }
+        connector.call_for_status(request)
     };
     let reply = requester.send(requester.clock.now() + settings.op_timeout, send).await?;
     if reply.refusal().is_some_and(crate::error::Refusal::is_existing_bucket) {
@@ -135,6 +81,8 @@ async fn create_once(creation: &HttpRequest, settings: &Settings, requester: &Re
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connector::Connector;
+    use object_store::client::HttpService;
     use std::time::Duration;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;

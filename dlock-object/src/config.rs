@@ -1,11 +1,9 @@
 //! The settings in an `s3:`, `gs:` or `az:` URL.
 
-use crate::{ObjectBackend, ObjectRecordStore};
-use dlock_core::input::TlsOptions;
-use dlock_core::record::Polling;
-use dlock_core::{Capabilities, Config, Driver, Error, LockBackend, Result, StoreUrl};
-use futures_util::FutureExt;
-use std::sync::Arc;
+use dlock_core::backend::input::TlsOptions;
+use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
+use dlock_core::record::{Polling, Purger};
+use dlock_core::{Capabilities, Config, Error, Result, StoreUrl};
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,14 +31,46 @@ pub(crate) struct Settings {
     pub(crate) endpoint: Option<String>,
     /// Whether neither the store nor an identity service needs TLS.
     pub(crate) is_without_tls: bool,
+    /// Whether the client only looks, and so sends no test write.
+    pub(crate) is_read_only: bool,
     /// The CA certificate in PEM format.
     pub(crate) authority: Option<String>,
     pub(crate) polling: Polling,
     pub(crate) op_timeout: Duration,
 }
 
-const PARAMETERS: &[&str] =
-    &["region", "account", "location", "endpoint", "ca", "create", "poll", "clock_margin", "slow_writes"];
+pub(crate) static TABLE: StoreTable = StoreTable::new("object", &["s3", "gs", "az"], PathKind::Folder)
+    .examples(&[
+        #[cfg(feature = "s3")]
+        ("S3", "s3://bucket"),
+        #[cfg(feature = "gcs")]
+        ("Cloud Storage", "gs://bucket"),
+        #[cfg(feature = "azure")]
+        ("Azure Blobs", "az://container"),
+    ])
+    .scheme_aliases(&[("gcs", "gs"), ("s3a", "s3")])
+    .properties(&[Property::BillsRequests])
+    .advice(|text| match text.split(':').next()? {
+        "azure" | "azblob" | "abfs" | "abfss" | "wasb" | "wasbs" => Some("write az://container/folder?account=name"),
+        "https" => Some("write s3://bucket"),
+        _ => None,
+    })
+    .parameters(&[
+        Parameter::setting("region", "S3: the region of the bucket.")
+            .default("`AWS_REGION`, or else `us-east-1`")
+            .selects_locks(),
+        Parameter::setting("location", "Google: where `dlock init` creates the bucket, such as `europe-west3`.")
+            .default("Google's"),
+        Parameter::setting("account", "Azure: the storage account.").default("`AZURE_STORAGE_ACCOUNT`").selects_locks(),
+        Parameter::setting("endpoint", "The URL of a compatible server.").default("the cloud's").selects_locks(),
+        Parameter::setting("slow_writes", "`true` if the store accepts only one write per second for each object.")
+            .default("`true` for the standard host names of Google Cloud Storage and R2"),
+        Parameter::CA,
+        Parameter::CREATE,
+        Parameter::POLL.default("`1s`"),
+        Parameter::CLOCK_MARGIN.default("`2s`, which is the minimum"),
+        Parameter::PURGE_AFTER,
+    ]);
 
 /// The default folder, used if the URL names only a bucket. Listing the whole bucket could be slow.
 const DEFAULT_FOLDER: &str = "locks";
@@ -64,7 +94,7 @@ pub(crate) fn is_true(value: &str) -> bool {
 
 impl Settings {
     pub(crate) fn new(url: &StoreUrl) -> Result<Self> {
-        let url = &driver().translate(url)?;
+        Purger::after_of(url)?;
         let scheme = url.scheme();
         let (provider, own_parameter) = match scheme {
             "s3" => (Provider::S3, "region"),
@@ -112,6 +142,7 @@ impl Settings {
             prefix: url.param("prefix").filter(|prefix| !prefix.is_empty()).map(str::to_owned),
             endpoint,
             is_without_tls: is_plain && (url.password().is_some() || provider == Provider::Gcs),
+            is_read_only: url.is_read_only(),
             authority: TlsOptions::from_files(url.param("ca").or(aws_bundle.as_deref()), None, None)?.ca_pem(),
             polling: POLLING.with_url(url)?,
             op_timeout: Config::op_timeout_of(url)?,
@@ -126,18 +157,6 @@ impl Settings {
         };
         format!("the {kind} {} of {}", self.bucket, self.endpoint.as_deref().unwrap_or(service))
     }
-}
-
-/// The driver for `s3:`, `gs:` and `az:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("object", &["s3", "gs", "az"], PARAMETERS, |url| {
-        async move {
-            Ok(Arc::new(ObjectBackend::with_store(ObjectRecordStore::connect(&url).await?)) as Arc<dyn LockBackend>)
-        }
-        .boxed()
-    })
-    .with_init(|url| async move { ObjectRecordStore::init(&url).await }.boxed())
-    .with_tls_aliases()
 }
 
 #[cfg(test)]

@@ -66,6 +66,13 @@ impl Connector {
         })
     }
 
+    /// Sends a request that `object_store` does not offer, and fails unless it succeeds.
+    pub(crate) async fn call_for_status(&self, request: HttpRequest) -> object_store::Result<()> {
+        let generic = |source| object_store::Error::Generic { store: "object", source };
+        let status = self.call(request).await.map_err(|error| generic(error.into()))?.status();
+        if status.is_success() { Ok(()) } else { Err(generic(status.to_string().into())) }
+    }
+
     /// Returns a [`CredentialOutage`] if a later attempt may succeed.
     async fn fetch_credentials(&self, request: Request<Bytes>) -> Result<Reply, HttpError> {
         // Outside a cloud, nothing answers at the address of the instance's metadata service.

@@ -75,7 +75,7 @@ impl<C: Send + Sync + 'static> Login<C> {
             let provider = kept.take().filter(|_| why == Fetch::Due).map_or_else(&create, Ok);
             *kept = provider.as_ref().ok().cloned();
             async move {
-                let credential = provider.map_err(crate::bucket::invalid)?.get_credential().await;
+                let credential = provider.map_err(crate::error::invalid)?.get_credential().await;
                 Ok(Fetched::check_after(credential.map_err(|error| no_credentials(&error, advice))?, CHECK_INTERVAL))
             }
         };
@@ -89,7 +89,7 @@ impl<C: Send + Sync + 'static> Login<C> {
     /// Waits for the first credentials.
     pub(crate) async fn first(&self, within: Duration) -> Result<Arc<C>> {
         self.renewable.wait(Clock::system().now() + within).await?;
-        self.provider.get_credential().await.map_err(crate::bucket::invalid)
+        self.provider.get_credential().await.map_err(crate::error::invalid)
     }
 }
 
@@ -127,6 +127,19 @@ impl<T: Clone + Send + Sync + 'static, C> Renewable for Credentials<T, C> {
 impl<T, C> fmt::Debug for Credentials<T, C> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials").finish_non_exhaustive()
+    }
+}
+
+impl ObjectCredentials {
+    pub(crate) fn scheme(&self) -> &'static str {
+        match *self {
+            #[cfg(feature = "s3")]
+            Self::S3(_) => "s3",
+            #[cfg(feature = "gcs")]
+            Self::Gcs(_) => "gs",
+            #[cfg(feature = "azure")]
+            Self::Azure(_) => "az",
+        }
     }
 }
 

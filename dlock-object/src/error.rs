@@ -140,6 +140,11 @@ pub(crate) fn from_store(
     Error::new(kind, format!("{bucket_description} {advice}{rights}")).with_effect(effect).with_source(details)
 }
 
+pub(crate) fn invalid(error: object_store::Error) -> Error {
+    Error::new(ErrorKind::InvalidConfig, "the URL or the environment has an invalid setting; see the details")
+        .with_source(text_of(&error))
+}
+
 pub(crate) fn no_answer(was_sent: bool) -> Error {
     let effect = if was_sent { Effect::Unknown } else { Effect::NotApplied };
     Error::new(ErrorKind::Unavailable, "the service gave no answer in time").with_effect(effect)

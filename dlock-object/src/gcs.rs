@@ -1,9 +1,11 @@
 //! Google Cloud Storage.
 
-use crate::bucket::{OpenedBucket, invalid, no_retries, uri};
+use crate::bucket::{OpenedBucket, no_retries, uri};
 use crate::config::Settings;
 use crate::connector::Connector;
 use crate::credentials::Login;
+use crate::deleter::Deleter;
+use crate::error::invalid;
 use dlock_core::{Error, Result, StoreUrl};
 use dlock_credentials::google::{CredentialsFile, METADATA_HOST, metadata_tokens};
 use dlock_credentials::variable;
@@ -60,12 +62,20 @@ pub(crate) async fn open(
     let project = utf8_percent_encode(&project, NON_ALPHANUMERIC).to_string().replace("%2D", "-");
     *creation.uri_mut() = uri(&format!("{endpoint}/storage/v1/b?project={project}"))?;
     creation.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    authorize(&credential, &mut creation);
+    let deleter = Deleter::new(&format!("{endpoint}/{}", settings.bucket), login.provider, |credential, request| {
+        authorize(credential, request);
+        Ok(())
+    });
+    Ok(OpenedBucket { bucket: Arc::new(bucket), deleter, credentials: login.renewable, creation, plain_creation: None })
+}
+
+fn authorize(credential: &GcpCredential, request: &mut HttpRequest) {
     if let Ok(token) = HeaderValue::from_str(&format!("Bearer {}", credential.bearer))
         && !credential.bearer.is_empty()
     {
-        creation.headers_mut().insert(AUTHORIZATION, token);
+        request.headers_mut().insert(AUTHORIZATION, token);
     }
-    Ok(OpenedBucket { bucket: Arc::new(bucket), credentials: login.renewable, creation, plain_creation: None })
 }
 
 /// Looks at the variables of `object_store`, and then for Google's application default credentials.

@@ -2,11 +2,15 @@
 
 mod bucket;
 mod config;
+mod connect;
 mod connector;
 mod credentials;
+mod deleter;
 mod error;
+mod notes;
 mod object;
 mod probe;
+mod purge;
 mod requester;
 mod store;
 
@@ -19,7 +23,8 @@ mod google_key;
 #[cfg(feature = "s3")]
 mod s3;
 
-pub use config::{OBJECT_CAPABILITIES, driver};
+pub use config::OBJECT_CAPABILITIES;
+pub use connect::{driver, driver_with};
 pub use credentials::ObjectCredentials;
 pub use object_store;
 pub use store::{ObjectBackend, ObjectRecordStore};

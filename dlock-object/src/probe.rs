@@ -3,6 +3,7 @@
 
 use crate::bucket::Bucket;
 use crate::config::Settings;
+use crate::deleter::Deleter;
 use crate::error::Refusal;
 use crate::requester::Requester;
 use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
@@ -32,6 +33,9 @@ fn path(settings: &Settings, name: &str) -> Result<Path> {
 pub(crate) async fn probe(bucket: &dyn Bucket, requester: &Requester, settings: &Settings) -> Result<bool> {
     let answer_by = requester.clock.now() + settings.op_timeout;
     let reads = requester.connector.pauses.repeat(answer_by, || check_rights(bucket, requester, settings, answer_by));
+    if settings.is_read_only {
+        return reads.await.map(|()| false);
+    }
     match join(reads, probe_writes(bucket, requester, settings, answer_by)).await {
         (Ok(()), Err(error)) if error.kind() == ErrorKind::Unauthorized => Ok(false),
         (reads, writes) => reads.and(writes).map(|()| true),
@@ -87,6 +91,29 @@ async fn check_conditions(
     };
     let message = format!(
         "{} ignores the condition {ignored} of writes, so two clients could hold one lock; update the server, or use another store",
+        settings.bucket_description()
+    );
+    Err(Error::new(ErrorKind::Unsupported, message))
+}
+
+/// Sends a deletion that the store must refuse. Otherwise, purging could delete a lock that a client has just taken.
+pub(crate) async fn probe_deletions(
+    bucket: &dyn Bucket,
+    deleter: &Deleter,
+    requester: &Requester,
+    settings: &Settings,
+) -> Result<()> {
+    let answer_by = requester.clock.now() + settings.op_timeout;
+    let path = path(settings, "probe-delete")?;
+    write(bucket, &path, PutMode::Create, requester, settings, answer_by).await?;
+    let reply = deleter.send(requester, &path, &wrong_version(), answer_by).await?;
+    match reply.refusal().map(|refusal| refusal.status) {
+        Some(412) => return Ok(()),
+        Some(501) => {}
+        _ => reply.into_output(&settings.bucket_description())?,
+    }
+    let message = format!(
+        "{} does not check the conditions of deletions; update the server, or remove purge_after",
         settings.bucket_description()
     );
     Err(Error::new(ErrorKind::Unsupported, message))

@@ -1,9 +1,11 @@
 //! Amazon S3 and compatible stores.
 
-use crate::bucket::{OpenedBucket, invalid, no_retries, uri};
+use crate::bucket::{OpenedBucket, no_retries, uri};
 use crate::config::Settings;
 use crate::connector::Connector;
 use crate::credentials::Login;
+use crate::deleter::Deleter;
+use crate::error::invalid;
 use dlock_core::{Error, Result, StoreUrl};
 use dlock_credentials::aws::{Endpoint, domain_of};
 use http::Method;
@@ -60,8 +62,13 @@ pub(crate) async fn open(
         "<CreateBucketConfiguration><LocationConstraint>{region}</LocationConstraint></CreateBucketConfiguration>"
     );
     let has_location = region != DEFAULT_REGION;
+    let signing_region = region.clone();
+    let deleter = Deleter::new(&address.to_string(), login.provider, move |credential, request| {
+        AwsAuthorizer::new(credential, "s3", &signing_region).try_authorize(request, None)
+    });
     Ok(OpenedBucket {
         bucket: Arc::new(bucket),
+        deleter,
         credentials: login.renewable,
         creation: creation(if has_location { location } else { String::new() })?,
         plain_creation: (has_location && endpoint.url.is_some()).then(|| creation(String::new())).transpose()?,

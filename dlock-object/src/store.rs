@@ -1,41 +1,50 @@
 //! [`ObjectRecordStore`].
 
-use crate::bucket::{Bucket, create, open};
+use crate::bucket::Bucket;
 use crate::config::Settings;
-use crate::connector::Connector;
-use crate::credentials::ObjectCredentials;
+use crate::deleter::Deleter;
 use crate::error::Refusal;
 use crate::object::{content, key_of, path_of};
-use crate::probe::{probe, probe_writes};
+use crate::probe::probe_writes;
 use crate::requester::Requester;
 use async_trait::async_trait;
-use dlock_core::record::{Change, Connect, MAX_QUEUE, Polling, RecordBackend, RecordStore, Snapshot, SwapOutcome};
-use dlock_core::{Capabilities, Clock, ErrorKind, HolderId, LockKey, Moment, Result, StoreUrl};
+use dlock_core::backend::NoteStore;
+use dlock_core::record::{
+    Change, ClockReading, MAX_QUEUE, Polling, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome,
+};
+use dlock_core::{Capabilities, Clock, Error, HolderId, LockKey, Moment, Result};
+use dlock_http::Bytes;
 use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::list::{PaginatedListOptions, PaginatedListResult};
-use object_store::{Attribute, Attributes, GetOptions, PutMode, PutOptions, UpdateVersion};
+use object_store::path::Path;
+use object_store::{Attribute, Attributes, Extensions, GetOptions, ObjectMeta, PutMode, PutOptions, UpdateVersion};
 use std::fmt;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+use tokio::sync::OnceCell;
 
 /// Locks in an object store.
 pub type ObjectBackend = RecordBackend<ObjectRecordStore>;
 
 /// Stores lock records in a bucket, one object per lock. Clones share their connections.
 #[derive(Clone, Debug)]
-pub struct ObjectRecordStore(Arc<StoreInner>);
+pub struct ObjectRecordStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 
-struct StoreInner {
-    bucket: Arc<dyn Bucket>,
-    requester: Requester,
-    settings: Settings,
-    bucket_description: String,
+pub(crate) struct StoreInner {
+    pub(crate) bucket: Arc<dyn Bucket>,
+    pub(crate) requester: Requester,
+    pub(crate) settings: Settings,
+    pub(crate) bucket_description: String,
     /// Whether the service accepts only one write per second for each object.
-    has_slow_writes: bool,
+    pub(crate) has_slow_writes: bool,
     /// Whether the service has shown that it checks the conditions of writes.
-    is_checked: AtomicBool,
+    pub(crate) is_checked: AtomicBool,
+    pub(crate) deleter: Deleter,
+    /// Set when the service has shown that it checks the conditions of deletions.
+    pub(crate) checks_deletions: OnceCell<()>,
 }
 
 impl fmt::Debug for StoreInner {
@@ -45,74 +54,28 @@ impl fmt::Debug for StoreInner {
     }
 }
 
-const READS_AT_ONCE: usize = 16;
+pub(crate) const READS_AT_ONCE: usize = 16;
 
-fn has_slow_writes(host: &str) -> bool {
-    host.ends_with(".googleapis.com") || host.ends_with(".r2.cloudflarestorage.com")
+/// An object as a read has found it.
+pub(crate) struct Object {
+    pub(crate) version: UpdateVersion,
+    pub(crate) content: Bytes,
+    pub(crate) written: SystemTime,
+}
+
+pub(crate) fn put_options(expected: Option<UpdateVersion>, extensions: Extensions) -> PutOptions {
+    // By default, Google Cloud Storage caches the objects of a public bucket for an hour.
+    let attributes = Attributes::from_iter([(Attribute::CacheControl, "no-store")]);
+    PutOptions {
+        mode: expected.map_or(PutMode::Create, PutMode::Update),
+        attributes,
+        extensions,
+        ..PutOptions::default()
+    }
 }
 
 impl ObjectRecordStore {
-    /// Connects to the bucket named in an `s3://`, `gs://` or `az://` URL, and checks that the store supports conditional writes.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// Fails if the URL is wrong, if there are no credentials, if the store does not reply within `op_timeout`, or if the bucket
-    /// does not exist. If the store does not support conditional writes, the error is [`ErrorKind::Unsupported`].
-    pub async fn connect(url: &StoreUrl) -> Result<Self> {
-        Ok(Self::open(url, None, url.flag("create")?).await?.0)
-    }
-
-    /// Like [`ObjectRecordStore::connect`], but with the program's own credentials.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// The same errors as [`ObjectRecordStore::connect`]. Also fails if `credentials` are for another cloud than the URL.
-    pub async fn connect_with_credentials(url: &StoreUrl, credentials: ObjectCredentials) -> Result<Self> {
-        Ok(Self::open(url, Some(credentials), url.flag("create")?).await?.0)
-    }
-
-    /// Creates the bucket named in the URL if it does not exist. Returns a message for `dlock init`.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe. If the future is dropped, the bucket may or may not have been created.
-    ///
-    /// # Errors
-    /// The same errors as [`ObjectRecordStore::connect`] with `create=true`.
-    pub async fn init(url: &StoreUrl) -> Result<String> {
-        let (store, is_new) = Self::open(url, None, true).await?;
-        store.check_once(store.default_answer_by()).await?;
-        let done = if is_new { "created" } else { "found" };
-        Ok(format!("{done} {}; it honours conditional writes and is ready", store.0.bucket_description))
-    }
-
-    /// Returns the store, and whether the bucket is new.
-    async fn open(url: &StoreUrl, given: Option<ObjectCredentials>, may_create: bool) -> Result<(Self, bool)> {
-        let settings = Settings::new(url)?;
-        let connector = Connector::new(&settings)?;
-        let opened = Box::pin(open(url, &settings, connector.clone(), given)).await?;
-        let credentials = opened.credentials.clone();
-        let requester = Requester { clock: Clock::default(), connector, credentials, provider: settings.provider };
-        let mut is_new = false;
-        let is_checked = match probe(&*opened.bucket, &requester, &settings).await {
-            Err(error) if may_create && error.kind() == ErrorKind::InvalidConfig => {
-                is_new = create(&opened, &settings, &requester).await?;
-                probe(&*opened.bucket, &requester, &settings).await?
-            }
-            result => result?,
-        };
-        let is_checked = AtomicBool::new(is_checked);
-        let bucket_description = settings.bucket_description();
-        let has_slow_writes = url.flag("slow_writes")? || opened.creation.uri().host().is_some_and(has_slow_writes);
-        let shared =
-            StoreInner { bucket: opened.bucket, requester, settings, bucket_description, has_slow_writes, is_checked };
-        Ok((Self(Arc::new(shared)), is_new))
-    }
-
-    async fn check_once(&self, answer_by: Moment) -> Result<()> {
+    pub(crate) async fn check_once(&self, answer_by: Moment) -> Result<()> {
         let this = &*self.0;
         if !this.is_checked.load(Ordering::Relaxed) {
             probe_writes(&*this.bucket, &this.requester, &this.settings, answer_by).await?;
@@ -121,26 +84,68 @@ impl ObjectRecordStore {
         Ok(())
     }
 
-    fn default_answer_by(&self) -> Moment {
+    pub(crate) fn default_answer_by(&self) -> Moment {
         self.0.requester.clock.now() + self.0.settings.op_timeout
     }
 
-    async fn page(&self, prefix: &str, page_token: Option<String>) -> Result<PaginatedListResult> {
+    pub(crate) async fn get(&self, path: &Path, answer_by: Moment) -> Result<(Option<Object>, Option<ClockReading>)> {
+        let this = &*self.0;
+        let send = |extensions| async move {
+            let object = this.bucket.get_opts(path, GetOptions { extensions, ..GetOptions::default() }).await?;
+            let version = UpdateVersion { e_tag: object.meta.e_tag.clone(), version: object.meta.version.clone() };
+            Ok(Object { version, written: object.meta.last_modified.into(), content: object.bytes().await? })
+        };
+        let reply = this.requester.send_twice(answer_by, send).await?;
+        let reading = reply.reading();
+        if reply.refusal().is_some_and(Refusal::is_missing_object) {
+            return Ok((None, reading));
+        }
+        Ok((Some(reply.into_output(&this.bucket_description)?), reading))
+    }
+
+    /// Lists the objects whose names are a key under `prefix`, followed by `mark`. Returns each key, and the time since the last write.
+    pub(crate) fn keys(&self, prefix: &str, mark: &'static str) -> BoxStream<'static, Result<(LockKey, Duration)>> {
+        let this = self.clone();
+        let prefix = prefix.to_owned();
+        let folder = this.0.settings.folder.clone();
+        // If the prefix is not a valid key, the whole folder is listed.
+        let mut names = format!("{folder}/");
+        if let Ok(key) = LockKey::new(&*prefix) {
+            names = path_of(&folder, &key).to_string();
+            // The Azure client does not list an object whose name is exactly the prefix.
+            names.pop();
+        }
+        let pages = stream::try_unfold(Some(None), move |next: Option<Option<String>>| {
+            let this = this.clone();
+            let names = names.clone();
+            async move {
+                let Some(page_token) = next else { return Ok::<_, Error>(None) };
+                let (page, reading) = this.page(&names, page_token).await?;
+                let objects = stream::iter(page.result.objects).map(move |object| Ok((object, reading)));
+                Ok(Some((objects, page.page_token.map(Some))))
+            }
+        });
+        let key = move |(object, reading): (ObjectMeta, Option<ClockReading>)| {
+            let path = Path::parse(object.location.as_ref().strip_suffix(mark)?).ok()?;
+            let key = key_of(&folder, &path).filter(|key| key.as_str().starts_with(&prefix))?;
+            Some((key, reading.map_or(Duration::ZERO, |reading| reading.age_of(object.last_modified.into()))))
+        };
+        pages.try_flatten().try_filter_map(move |found| ready(Ok(key(found)))).boxed()
+    }
+
+    async fn page(
+        &self,
+        prefix: &str,
+        page_token: Option<String>,
+    ) -> Result<(PaginatedListResult, Option<ClockReading>)> {
         let this = &*self.0;
         let send = |extensions| {
             let options = PaginatedListOptions { page_token: page_token.clone(), extensions, ..Default::default() };
             this.bucket.list_paginated(Some(prefix), options)
         };
-        this.requester.send_twice(self.default_answer_by(), send).await?.into_output(&this.bucket_description)
-    }
-}
-
-#[async_trait]
-impl Connect for ObjectRecordStore {
-    const CAPABILITIES: Capabilities = crate::OBJECT_CAPABILITIES;
-
-    async fn connect(url: &StoreUrl) -> Result<Self> {
-        Self::connect(url).await
+        let reply = this.requester.send_twice(self.default_answer_by(), send).await?;
+        let reading = reply.reading();
+        Ok((reply.into_output(&this.bucket_description)?, reading))
     }
 }
 
@@ -171,19 +176,9 @@ impl RecordStore for ObjectRecordStore {
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<UpdateVersion>> {
-        let this = &*self.0;
-        let path = &path_of(&this.settings.folder, key);
-        let send = |extensions| async move {
-            let object = this.bucket.get_opts(path, GetOptions { extensions, ..GetOptions::default() }).await?;
-            let version = UpdateVersion { e_tag: object.meta.e_tag.clone(), version: object.meta.version.clone() };
-            Ok((version, object.bytes().await?))
-        };
-        let reply = this.requester.send_twice(answer_by.min(self.default_answer_by()), send).await?;
-        let reading = reply.reading();
-        if reply.refusal().is_some_and(Refusal::is_missing_object) {
-            return Ok(Snapshot::new(None, reading));
-        }
-        Snapshot::decode(Some(reply.into_output(&this.bucket_description)?), reading)
+        let (found, reading) =
+            self.get(&path_of(&self.0.settings.folder, key), answer_by.min(self.default_answer_by())).await?;
+        Snapshot::decode(found.map(|object| (object.version, object.content)), reading)
     }
 
     async fn swap(&self, change: &Change<UpdateVersion>) -> Result<SwapOutcome<UpdateVersion>> {
@@ -192,11 +187,7 @@ impl RecordStore for ObjectRecordStore {
         let path = path_of(&this.settings.folder, &change.key);
         let content = content(&change.key, &change.next);
         let send = |extensions| {
-            let mode = change.expected.clone().map_or(PutMode::Create, PutMode::Update);
-            // By default, Google Cloud Storage caches the objects of a public bucket for an hour.
-            let attributes = Attributes::from_iter([(Attribute::CacheControl, "no-store")]);
-            let options = PutOptions { mode, attributes, extensions, ..PutOptions::default() };
-            this.bucket.put_opts(&path, content.clone().into(), options)
+            this.bucket.put_opts(&path, content.clone().into(), put_options(change.expected.clone(), extensions))
         };
         let reply = this.requester.send_authorized(change.answer_by, send).await?;
         if reply.refusal().is_some_and(|refusal| refusal.is_conflict(change.expected.is_some())) {
@@ -222,33 +213,18 @@ impl RecordStore for ObjectRecordStore {
         Ok(())
     }
 
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.1.stop();
+        Ok(())
+    }
+
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<UpdateVersion>)>> {
         let this = self.clone();
-        let prefix = prefix.to_owned();
-        let folder = this.0.settings.folder.clone();
-        // If the prefix is not a valid key, the whole folder is listed.
-        let mut names = format!("{folder}/");
-        if let Ok(key) = LockKey::new(&*prefix) {
-            names = path_of(&folder, &key).to_string();
-            // The Azure client does not list an object whose name is exactly the prefix.
-            names.pop();
-        }
-        let lister = this.clone();
-        let pages = futures_util::stream::try_unfold(Some(None), move |next: Option<Option<String>>| {
-            let this = lister.clone();
-            let names = names.clone();
-            async move {
-                let Some(page_token) = next else { return Ok::<_, dlock_core::Error>(None) };
-                let page = this.page(&names, page_token).await?;
-                let objects = futures_util::stream::iter(page.result.objects.into_iter().map(Ok));
-                Ok(Some((objects, page.page_token.map(Some))))
-            }
-        });
-        let keys = pages.try_flatten().try_filter_map(move |object| {
-            let key = key_of(&folder, &object.location).filter(|key| key.as_str().starts_with(&prefix));
-            std::future::ready(Ok(key))
-        });
-        let records = keys.map_ok(move |key| {
+        let records = self.keys(prefix, "").map_ok(move |(key, _)| {
             let this = this.clone();
             async move {
                 let snapshot = this.read(&key, this.default_answer_by()).await;

@@ -224,21 +224,58 @@ fn program_can_pass_its_own_credentials() {
 
 #[test]
 fn program_can_pass_its_own_dynamodb_client() {
-    use aws_sdk_dynamodb::config::{BehaviorVersion, Credentials, Region};
     let store = Store::start(Cloud::Dynamo);
     store.require(|header| header.contains("OwnClient") && header.contains("ap-south-1"));
-    let config = aws_sdk_dynamodb::Config::builder()
-        .behavior_version(BehaviorVersion::latest())
-        .region(Region::new("ap-south-1"))
-        .credentials_provider(Credentials::new("OwnClient", "s", None, None, "test"))
-        .http_client(dlock_credentials::aws::http_client(false).unwrap())
-        .endpoint_url(format!("http://{}", store.front.address()));
     RUNTIME.block_on(async {
-        let client = aws_sdk_dynamodb::Client::from_conf(config.build());
+        let client = store.dynamo_client();
         let store =
             dynamo::DynamoStore::connect_with_client(&"dynamodb://locks".parse().unwrap(), &client).await.unwrap();
         let locks = Locks::new(dynamo::DynamoBackend::with_store(store)).unwrap();
         locks.lock("job").try_acquire().await.unwrap().expect("free").release().await.unwrap();
+    });
+}
+
+fn driver_with_own_credentials(cloud: Cloud) -> dlock_core::Driver {
+    let own = || "OwnCredentials".to_owned();
+    let token = move || std::future::ready(Ok(cosmos::AccessToken::new(own(), Duration::from_secs(600))));
+    match cloud {
+        Cloud::Dynamo => {
+            dynamo::driver_with_credentials(aws_sdk_dynamodb::config::Credentials::new(own(), "s", None, None, "test"))
+        }
+        Cloud::Firestore => firestore::driver_with(token),
+        Cloud::Cosmos => cosmos::driver_with(token),
+        _ => {
+            let credential = gcp::GcpCredential { bearer: own() };
+            dlocks::object::driver_with(ObjectCredentials::Gcs(Arc::new(StaticCredentialProvider::new(credential))))
+        }
+    }
+}
+
+#[test]
+fn prefix_and_lazy_apply_with_the_programs_own_credentials() {
+    side_by_side([Cloud::Dynamo, Cloud::Firestore, Cloud::Cosmos, Cloud::Gcs], |cloud| {
+        let store = Store::start(cloud);
+        store.require(|header| header.contains("OwnCredentials"));
+        let url = cloud.url(&format!("http://{}", store.front.address()));
+        let registry = dlocks::registry().with(driver_with_own_credentials(cloud));
+        RUNTIME.block_on(async {
+            let locks = registry.connect(&format!("{url}&prefix=shop&lazy=true")).await.unwrap();
+            let _guard = locks.lock("job").acquire().await.unwrap();
+            assert!(registry.connect(&url).await.unwrap().inspect("shop/job").await.unwrap().is_held());
+        });
+    });
+}
+
+#[test]
+fn url_with_a_key_and_an_endpoint_leads_away_from_the_programs_own_client() {
+    let [own, other] = [Cloud::Dynamo; 2].map(Store::start);
+    own.require(|header| header.contains("OwnClient"));
+    other.require(|header| header.contains("Credential=shop/"));
+    let registry = dlocks::registry().with(dynamo::driver_with(own.dynamo_client()));
+    RUNTIME.block_on(async {
+        let first = registry.connect("dynamodb://locks").await.unwrap();
+        let _guard = first.lock("job").acquire().await.unwrap();
+        assert!(!registry.connect(&other.url_with_key()).await.unwrap().inspect("job").await.unwrap().is_held());
     });
 }
 

@@ -6,6 +6,8 @@ mod endpoints;
 mod faults;
 mod issuer;
 mod logins;
+mod notes;
+mod purge;
 mod renewal;
 mod store;
 

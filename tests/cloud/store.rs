@@ -181,6 +181,18 @@ impl Store {
         self.cloud.url(&with_tls(self.front.address()))
     }
 
+    /// A client such as a program has.
+    pub(crate) fn dynamo_client(&self) -> aws_sdk_dynamodb::Client {
+        use aws_sdk_dynamodb::config::{BehaviorVersion, Credentials, Region};
+        let config = aws_sdk_dynamodb::Config::builder()
+            .behavior_version(BehaviorVersion::latest())
+            .region(Region::new("ap-south-1"))
+            .credentials_provider(Credentials::new("OwnClient", "s", None, None, "test"))
+            .http_client(dlock_credentials::aws::http_client(false).unwrap())
+            .endpoint_url(format!("http://{}", self.front.address()));
+        aws_sdk_dynamodb::Client::from_conf(config.build())
+    }
+
     /// Lets only those requests pass whose `Authorization` header `is_valid`.
     pub(crate) fn require(&self, is_valid: impl Fn(&str) -> bool + Send + 'static) {
         let cloud = self.cloud;

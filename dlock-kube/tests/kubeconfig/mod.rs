@@ -104,10 +104,9 @@ fn start_tunnels(server: String) -> (String, Arc<AtomicUsize>) {
     (url, count)
 }
 
-async fn lock_in_the_cluster_of_the_environment(folder: &Path) {
-    let path = folder.join("kubeconfig");
-    for form in dlock_fixtures::saved_forms(&std::fs::read_to_string(&path).unwrap()) {
-        std::fs::write(&path, form).unwrap();
+async fn lock_in_the_cluster_of_the_environment(path: &Path) {
+    for form in dlock_fixtures::saved_forms(&std::fs::read_to_string(path).unwrap()) {
+        std::fs::write(path, form).unwrap();
         let locks = connect("kube://").await.unwrap();
         locks.lock("from-kubeconfig").acquire().await.unwrap().release().await.unwrap();
     }
@@ -208,11 +207,15 @@ async fn slow_and_replaced_credentials_work(files: &Files) {
 /// The test runs itself in a separate process, with the environment variables of the cluster.
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_of_the_kubeconfig_is_used() {
+    const FOLDER: &str = "DLOCK_TEST_FOLDER_IN_CHILD";
     const SERVER: &str = "DLOCK_TEST_SERVER_IN_CHILD";
+    if let Some(folder) = std::env::var_os(FOLDER) {
+        return lock_in_the_cluster_of_the_environment(&Path::new(&folder).join("config")).await;
+    }
     if let Ok(server) = std::env::var(SERVER) {
         let first = std::env::split_paths(&std::env::var_os("KUBECONFIG").unwrap()).next().unwrap();
         let files = Files { folder: first.parent().unwrap().to_owned(), server };
-        lock_in_the_cluster_of_the_environment(&files.folder).await;
+        lock_in_the_cluster_of_the_environment(&first).await;
         each_kind_of_user_works(&files).await;
         each_kind_of_cluster_works(&files).await;
         return slow_and_replaced_credentials_work(&files).await;
@@ -231,5 +234,13 @@ async fn cluster_of_the_kubeconfig_is_used() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     assert!(String::from_utf8_lossy(&output.stderr).contains("please log in"), "the plugin's prompt is hidden");
     std::fs::write(folder.join("kubeconfig"), kubeconfig).unwrap();
+
+    // The default file, in YAML, without `kubectl` on the `PATH`.
+    let default = folder.join(".kube");
+    std::fs::create_dir(&default).unwrap();
+    let yaml = server.kubectl(&["config", "view", "--raw"], "").replace(": authority.pem", ": ../authority.pem");
+    std::fs::write(default.join("config"), yaml).unwrap();
+    let output = test.env_clear().env("PATH", &default).env("HOME", &folder).env(FOLDER, &default).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     assert_eq!(server.kubectl(&["get", "leases", "--output=name"], ""), "lease.coordination.k8s.io/from-kubeconfig");
 }

@@ -1,0 +1,51 @@
+//! Notes. Earlier releases can't list a table that has other items than locks, so a note's item also has the record of a free lock.
+
+use crate::item::{Item, NOTE_MARK, VERSION, text, to_item};
+use crate::schema::KEY;
+use crate::store::DynamoStore;
+use async_trait::async_trait;
+use aws_sdk_dynamodb::types::AttributeValue;
+use dlock_core::backend::{Note, NoteStore, random_id};
+use dlock_core::record::Record;
+use dlock_core::{Error, ErrorKind, LockKey, Result};
+use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use std::future::ready;
+
+const NOTE: &str = "note";
+
+fn note_of(name: &LockKey, item: &Item) -> Result<Note> {
+    let (Ok(note), Ok(version)) = (text(item, NOTE), text(item, VERSION)) else {
+        return Err(Error::new(
+            ErrorKind::Corrupt,
+            format!("the item of the note {name:?} has other data; delete it if nobody needs it"),
+        ));
+    };
+    Ok(Note::new(note, version))
+}
+
+#[async_trait]
+impl NoteStore for DynamoStore {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        let (item, _) = self.get(&format!("{name}{NOTE_MARK}"), self.default_answer_by()).await?;
+        item.map(|item| note_of(name, &item)).transpose()
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        let mut item = to_item(&LockKey::new(format!("{name}{NOTE_MARK}"))?, random_id(), &Record::default());
+        item.insert(NOTE.to_owned(), AttributeValue::S(text.to_owned()));
+        let expected = expected.map(|note| AttributeValue::S(note.version.clone()));
+        self.put(|| item.clone(), expected, self.default_answer_by()).await?.into_met(&self.0.settings.table)
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        let items = self.items(prefix);
+        let prefix = prefix.to_owned();
+        let note = move |item: Item| {
+            let name = text(&item, KEY).ok()?.strip_suffix(NOTE_MARK).filter(|name| name.starts_with(&prefix))?;
+            let name = LockKey::new(name).ok()?;
+            Some(note_of(&name, &item).map(|note| (name, note.text)))
+        };
+        items.try_filter_map(move |(item, _)| ready(note(item).transpose())).boxed()
+    }
+}

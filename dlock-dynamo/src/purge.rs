@@ -1,0 +1,49 @@
+//! Finds and deletes the items of unused locks. The service does not tell when an item was written, so the item does.
+
+use crate::item::{VERSION, dated, from_item, is_note, key_of, lock_id, version_value, written};
+use crate::schema::KEY;
+use crate::store::DynamoStore;
+use async_trait::async_trait;
+use aws_sdk_dynamodb::types::AttributeValue;
+use dlock_core::record::{Purge, Snapshot};
+use dlock_core::{LockKey, Result};
+use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use std::future::ready;
+use std::time::Duration;
+
+#[async_trait]
+impl Purge for DynamoStore {
+    fn scan_unused(&self, prefix: &str, unused_for: Duration) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
+        let this = self.clone();
+        let locks = self.items(prefix).try_filter(|(item, _)| ready(!is_note(item)));
+        let unused = locks.try_filter_map(move |(item, reading)| {
+            let this = this.clone();
+            async move {
+                let (Ok(key), Ok(snapshot)) = (key_of(&item), from_item(Some(&item), reading)) else { return Ok(None) };
+                if let Some(time) = written(&item) {
+                    return Ok(reading
+                        .is_some_and(|reading| reading.age_of(time) > unused_for)
+                        .then_some((key, snapshot)));
+                }
+                // An earlier release wrote the item, so its time starts now. The version stays, because the record does.
+                let with_date = || dated(item.clone(), this.0.requester.latest_time());
+                let reply = this.put(with_date, snapshot.version.map(version_value), this.default_answer_by()).await?;
+                reply.into_met(&this.0.settings.table).map(|_| None)
+            }
+        });
+        unused.boxed()
+    }
+
+    async fn delete(&self, key: &LockKey, version: &u64) -> Result<bool> {
+        let table = &self.0.settings.table;
+        let delete =
+            self.0.client.delete_item().table_name(table).key(KEY, AttributeValue::S(lock_id(key)?.to_owned()));
+        let delete = delete
+            .condition_expression("#v = :v")
+            .expression_attribute_names("#v", VERSION)
+            .expression_attribute_values(":v", version_value(*version));
+        let send = |timing| delete.clone().customize().interceptor(timing).send();
+        self.0.requester.send(self.default_answer_by(), send).await?.into_met(table)
+    }
+}

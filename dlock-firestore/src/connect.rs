@@ -1,0 +1,128 @@
+//! The driver, and the other ways to connect.
+
+use crate::call::Service;
+use crate::config::{FIRESTORE_CAPABILITIES, Settings, TABLE};
+use crate::store::{FirestoreBackend, FirestoreStore, StoreInner};
+use async_trait::async_trait;
+use dlock_core::record::{Connect, Purger};
+use dlock_core::{Capabilities, Clock, Driver, ErrorKind, LockBackend, Result, StoreUrl};
+use dlock_http::{AccessToken, CredentialCache};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+/// The driver for `firestore:` URLs.
+pub fn driver() -> Driver {
+    driver_for(None)
+}
+
+/// Like [`driver`], but with the program's own tokens: see [`FirestoreStore::connect_with_tokens`]. A URL with `credentials` keeps those, so a
+/// move can lead to another account.
+pub fn driver_with<F>(fetch: impl Fn() -> F + Send + Sync + 'static) -> Driver
+where
+    F: Future<Output = Result<AccessToken>> + Send + 'static,
+{
+    driver_for(Some(Arc::new(move || fetch().boxed())))
+}
+
+type Fetch = Arc<dyn Fn() -> BoxFuture<'static, Result<AccessToken>> + Send + Sync>;
+
+fn unless_in(url: &StoreUrl, own: Option<Fetch>) -> Option<Fetch> {
+    own.filter(|_| url.param("credentials").is_none())
+}
+
+fn driver_for(own: Option<Fetch>) -> Driver {
+    let for_init = own.clone();
+    Driver::from_table(&TABLE, move |url| {
+        let own = own.clone();
+        async move {
+            let store = FirestoreStore::open(&url, unless_in(&url, own)).await?;
+            Ok(Arc::new(FirestoreBackend::with_store(store)) as Arc<dyn LockBackend>)
+        }
+        .boxed()
+    })
+    .with_init(move |url| {
+        let own = for_init.clone();
+        async move { FirestoreStore::init_with(&url, unless_in(&url, own)).await }.boxed()
+    })
+}
+
+impl FirestoreStore {
+    /// Connects to the collection named in a `firestore://` URL, and checks that the service supports conditional writes.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid or the database does not exist. Also fails if the service rejects the credentials or does not reply
+    /// within `op_timeout`.
+    pub async fn connect(url: &StoreUrl) -> Result<Self> {
+        Self::open(url, None).await
+    }
+
+    /// Like [`FirestoreStore::connect`], but with the program's own OAuth 2.0 access tokens. A background task calls `fetch` before the last
+    /// token expires, and after the service has rejected it. `fetch` must not block, and reports a failure that may pass as
+    /// [`ErrorKind::Unavailable`].
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The errors of [`FirestoreStore::connect`] and of `fetch`.
+    pub async fn connect_with_tokens<F>(url: &StoreUrl, fetch: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
+    where
+        F: Future<Output = Result<AccessToken>> + Send + 'static,
+    {
+        Self::open(url, Some(Arc::new(move || fetch().boxed()))).await
+    }
+
+    async fn open(url: &StoreUrl, own: Option<Fetch>) -> Result<Self> {
+        let url = &driver().translate(url)?;
+        let tokens = own.map(|fetch| CredentialCache::new(Clock::system(), move |_| fetch().ok_into()));
+        let settings = Settings::new(url)?;
+        let service = Service::new(&settings, tokens)?;
+        let store =
+            Self(Arc::new(StoreInner { service, settings, is_checked: AtomicBool::new(false) }), Purger::default());
+        store.0.service.tokens.get(store.default_answer_by()).await?;
+        let answer_by = store.default_answer_by();
+        // This read fails if the database is missing. Writes return the same error for a missing database and a missing document.
+        let name = store.probe_name();
+        store.0.service.pauses.repeat(answer_by, || store.get(&name, answer_by)).await?;
+        if url.is_read_only() {
+            return Ok(store);
+        }
+        match store.check_once(answer_by).await {
+            // A client that may only read can list locks. Each of its writes tries the check again.
+            Err(error) if error.kind() != ErrorKind::Unauthorized => Err(error),
+            _ => Ok(Self(store.0.clone(), Purger::for_url(store, url)?)),
+        }
+    }
+
+    /// Checks that the collection named in a `firestore://` URL can store locks. Returns a message for `dlock init`.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The errors of [`FirestoreStore::connect`].
+    pub async fn init(url: &StoreUrl) -> Result<String> {
+        Self::init_with(url, None).await
+    }
+
+    async fn init_with(url: &StoreUrl, own: Option<Fetch>) -> Result<String> {
+        let store = Self::open(url, own).await?;
+        store.check_once(store.default_answer_by()).await?;
+        let Settings { collection, project, .. } = &store.0.settings;
+        Ok(format!("found the collection {collection} of the project {project}"))
+    }
+}
+
+#[async_trait]
+impl Connect for FirestoreStore {
+    const CAPABILITIES: Capabilities = FIRESTORE_CAPABILITIES;
+
+    async fn connect(url: &StoreUrl) -> Result<Self> {
+        Self::connect(url).await
+    }
+}

@@ -1,0 +1,58 @@
+//! The driver, and the other ways to connect.
+
+use crate::api::Api;
+use crate::cluster::Cluster;
+use crate::config::{KUBE_CAPABILITIES, Settings, TABLE};
+use crate::error::is_from_server;
+use crate::store::{KubeBackend, KubeStore, StoreInner};
+use async_trait::async_trait;
+use dlock_core::backend::retry_connect;
+use dlock_core::record::{Connect, Purger};
+use dlock_core::{Capabilities, Clock, Driver, Error, ErrorKind, LockBackend, Result, StoreUrl};
+use futures_util::FutureExt;
+use std::sync::Arc;
+
+/// The driver for `kube:` URLs.
+pub fn driver() -> Driver {
+    Driver::from_table(&TABLE, |url| {
+        async move { Ok(Arc::new(KubeBackend::with_store(KubeStore::connect(&url).await?)) as Arc<dyn LockBackend>) }
+            .boxed()
+    })
+    .with_tls_aliases()
+}
+
+impl KubeStore {
+    /// Connects to the cluster specified by a `kube:` URL.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid or no cluster is found. Also fails if the API server rejects the credentials or does not reply within
+    /// `op_timeout`. The time that a credential plugin needs comes on top: up to 30 s, or five minutes on a terminal.
+    pub async fn connect(url: &StoreUrl) -> Result<Self> {
+        let url = &driver().translate(url)?;
+        let settings = Settings::read(url)?;
+        let clock = Clock::system();
+        let answer_by = clock.now() + settings.op_timeout;
+        let cluster = clock.timeout_at(answer_by, Cluster::find(&settings, &clock)).await;
+        let late = || Err(Error::new(ErrorKind::Unavailable, "reading the kubeconfig took too long; check KUBECONFIG"));
+        let cluster = cluster.unwrap_or_else(late)?;
+        let time_left = answer_by.since(clock.now());
+        cluster.credentials.log_in(&clock, answer_by).await?;
+        let answer_by = clock.now() + time_left;
+        let api = Api::new(cluster, settings.namespace.clone());
+        retry_connect(&clock, answer_by, is_from_server, || api.check(answer_by)).await?;
+        let store = Self(Arc::new(StoreInner { api, settings }), Purger::default());
+        Ok(Self(store.0.clone(), Purger::for_url(store, url)?))
+    }
+}
+
+#[async_trait]
+impl Connect for KubeStore {
+    const CAPABILITIES: Capabilities = KUBE_CAPABILITIES;
+
+    async fn connect(url: &StoreUrl) -> Result<Self> {
+        Self::connect(url).await
+    }
+}

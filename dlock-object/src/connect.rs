@@ -1,0 +1,179 @@
+//! The driver, and the other ways to connect.
+
+use crate::bucket::{OpenedBucket, create};
+use crate::config::{OBJECT_CAPABILITIES, Provider, Settings, TABLE};
+use crate::connector::Connector;
+use crate::credentials::ObjectCredentials;
+use crate::probe::probe;
+use crate::requester::Requester;
+use crate::store::{ObjectBackend, ObjectRecordStore, StoreInner};
+use async_trait::async_trait;
+use dlock_core::record::{Connect, Purger};
+use dlock_core::{Capabilities, Clock, Driver, Error, ErrorKind, LockBackend, Result, StoreUrl};
+use futures_util::FutureExt;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use tokio::sync::OnceCell;
+
+/// The driver for `s3:`, `gs:` and `az:` URLs.
+pub fn driver() -> Driver {
+    driver_for(None)
+}
+
+/// Like [`driver`], but with the program's own credentials. They don't apply to a URL with a key, or of another cloud, so a move can
+/// lead to another account.
+pub fn driver_with(credentials: ObjectCredentials) -> Driver {
+    driver_for(Some(credentials))
+}
+
+fn fitting(url: &StoreUrl, own: Option<ObjectCredentials>) -> Option<ObjectCredentials> {
+    own.filter(|own| own.scheme() == url.scheme() && url.password().is_none())
+}
+
+fn driver_for(own: Option<ObjectCredentials>) -> Driver {
+    let for_init = own.clone();
+    Driver::from_table(&TABLE, move |url| {
+        let own = own.clone();
+        async move {
+            let store = ObjectRecordStore::open(&url, fitting(&url, own), url.flag("create")?).await?.0;
+            Ok(Arc::new(ObjectBackend::with_store(store)) as Arc<dyn LockBackend>)
+        }
+        .boxed()
+    })
+    .with_init(move |url| {
+        let own = for_init.clone();
+        async move { ObjectRecordStore::init_with(&url, fitting(&url, own)).await }.boxed()
+    })
+    .with_tls_aliases()
+}
+
+impl ObjectRecordStore {
+    /// Connects to the bucket named in an `s3://`, `gs://` or `az://` URL, and checks that the store supports conditional writes.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the URL is wrong, if there are no credentials, if the store does not reply within `op_timeout`, or if the bucket
+    /// does not exist. If the store does not support conditional writes, the error is [`ErrorKind::Unsupported`].
+    pub async fn connect(url: &StoreUrl) -> Result<Self> {
+        Ok(Self::open(url, None, url.flag("create")?).await?.0)
+    }
+
+    /// Like [`ObjectRecordStore::connect`], but with the program's own credentials.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The same errors as [`ObjectRecordStore::connect`]. Also fails if `credentials` are for another cloud than the URL.
+    pub async fn connect_with_credentials(url: &StoreUrl, credentials: ObjectCredentials) -> Result<Self> {
+        Ok(Self::open(url, Some(credentials), url.flag("create")?).await?.0)
+    }
+
+    /// Creates the bucket named in the URL if it does not exist. Returns a message for `dlock init`.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe. If the future is dropped, the bucket may or may not have been created.
+    ///
+    /// # Errors
+    /// The same errors as [`ObjectRecordStore::connect`] with `create=true`.
+    pub async fn init(url: &StoreUrl) -> Result<String> {
+        Self::init_with(url, None).await
+    }
+
+    async fn init_with(url: &StoreUrl, own: Option<ObjectCredentials>) -> Result<String> {
+        let (store, is_new) = Self::open(url, own, true).await?;
+        store.check_once(store.default_answer_by()).await?;
+        let done = if is_new { "created" } else { "found" };
+        Ok(format!("{done} {}, which honours conditional writes", store.0.bucket_description))
+    }
+
+    /// Returns the store, and whether the bucket is new.
+    async fn open(url: &StoreUrl, given: Option<ObjectCredentials>, may_create: bool) -> Result<(Self, bool)> {
+        let url = &driver().translate(url)?;
+        let settings = Settings::new(url)?;
+        let connector = Connector::new(&settings)?;
+        let opened = Box::pin(open(url, &settings, connector.clone(), given)).await?;
+        let credentials = opened.credentials.clone();
+        let requester = Requester { clock: Clock::default(), connector, credentials, provider: settings.provider };
+        let mut is_new = false;
+        let is_checked = match probe(&*opened.bucket, &requester, &settings).await {
+            Err(error) if may_create && error.kind() == ErrorKind::InvalidConfig => {
+                is_new = create(&opened, &settings, &requester).await?;
+                probe(&*opened.bucket, &requester, &settings).await?
+            }
+            result => result?,
+        };
+        let is_checked = AtomicBool::new(is_checked);
+        let bucket_description = settings.bucket_description();
+        let has_slow_writes = url.flag("slow_writes")? || opened.creation.uri().host().is_some_and(has_slow_writes);
+        let shared = StoreInner {
+            bucket: opened.bucket,
+            requester,
+            settings,
+            bucket_description,
+            has_slow_writes,
+            is_checked,
+            deleter: opened.deleter,
+            checks_deletions: OnceCell::new(),
+        };
+        let store = Self(Arc::new(shared), Purger::default());
+        Ok((Self(store.0.clone(), Purger::for_url(store, url)?), is_new))
+    }
+}
+
+#[async_trait]
+impl Connect for ObjectRecordStore {
+    const CAPABILITIES: Capabilities = OBJECT_CAPABILITIES;
+
+    async fn connect(url: &StoreUrl) -> Result<Self> {
+        Self::connect(url).await
+    }
+}
+
+fn has_slow_writes(host: &str) -> bool {
+    host.ends_with(".googleapis.com") || host.ends_with(".r2.cloudflarestorage.com")
+}
+
+/// `given` replaces the credentials of the URL and the environment.
+async fn open(
+    url: &StoreUrl,
+    settings: &Settings,
+    connector: Connector,
+    given: Option<ObjectCredentials>,
+) -> Result<OpenedBucket> {
+    #[allow(unreachable_patterns, reason = "a provider's cargo feature may be off")]
+    match (settings.provider, given) {
+        #[cfg(feature = "s3")]
+        (Provider::S3, None) => crate::s3::open(url, settings, connector, None).await,
+        #[cfg(feature = "s3")]
+        (Provider::S3, Some(ObjectCredentials::S3(given))) => {
+            crate::s3::open(url, settings, connector, Some(given)).await
+        }
+        #[cfg(feature = "gcs")]
+        (Provider::Gcs, None) => crate::gcs::open(url, settings, connector, None).await,
+        #[cfg(feature = "gcs")]
+        (Provider::Gcs, Some(ObjectCredentials::Gcs(given))) => {
+            crate::gcs::open(url, settings, connector, Some(given)).await
+        }
+        #[cfg(feature = "azure")]
+        (Provider::Azure, None) => crate::azure::open(url, settings, connector, None).await,
+        #[cfg(feature = "azure")]
+        (Provider::Azure, Some(ObjectCredentials::Azure(given))) => {
+            crate::azure::open(url, settings, connector, Some(given)).await
+        }
+        (_, Some(_)) => Err(Error::invalid_config(format!(
+            "the credentials are for another cloud than {} URLs; pass those of this cloud",
+            url.scheme()
+        ))),
+        (provider, None) => {
+            let feature = format!("{provider:?}").to_lowercase();
+            let message = format!(
+                "{} URLs need the cargo feature {feature:?}; enable it and build the program again",
+                url.scheme()
+            );
+            Err(Error::new(ErrorKind::Unsupported, message))
+        }
+    }
+}

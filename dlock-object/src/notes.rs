@@ -1,0 +1,69 @@
+//! Notes, as objects in the folder of the locks.
+
+use crate::config::Provider;
+use crate::object::path_of;
+use crate::store::{ObjectRecordStore, READS_AT_ONCE, put_options};
+use async_trait::async_trait;
+use dlock_core::backend::{Note, NoteStore};
+use dlock_core::{Error, ErrorKind, LockKey, Result};
+use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use object_store::UpdateVersion;
+use object_store::path::Path;
+use std::future::ready;
+
+/// The end of a note's name. A `+` in a key is escaped. At the start, the mark would be outside the rights for a prefix.
+const MARK: &str = "+note";
+/// The first line of a note's object.
+const HEADING: &str = "dlock note\n";
+
+impl ObjectRecordStore {
+    fn note_path(&self, name: &LockKey) -> Path {
+        // This can't fail, because the path of a key is valid.
+        Path::parse(format!("{}{MARK}", path_of(&self.0.settings.folder, name))).unwrap_or_default()
+    }
+}
+
+#[async_trait]
+impl NoteStore for ObjectRecordStore {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        let (Some(object), _) = self.get(&self.note_path(name), self.default_answer_by()).await? else {
+            return Ok(None);
+        };
+        let Some(text) = str::from_utf8(&object.content).ok().and_then(|content| content.strip_prefix(HEADING)) else {
+            return Err(Error::new(
+                ErrorKind::Corrupt,
+                format!("the object of the note {name:?} has other data; delete it if nobody needs it"),
+            ));
+        };
+        let version =
+            if self.0.settings.provider == Provider::Gcs { object.version.version } else { object.version.e_tag };
+        Ok(Some(Note::new(text, version.unwrap_or_default())))
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        let answer_by = self.default_answer_by();
+        self.check_once(answer_by).await?;
+        let path = self.note_path(name);
+        // Each cloud uses only one of the two fields.
+        let version = expected
+            .map(|note| UpdateVersion { e_tag: Some(note.version.clone()), version: Some(note.version.clone()) });
+        let send = |extensions| {
+            self.0.bucket.put_opts(&path, format!("{HEADING}{text}").into(), put_options(version.clone(), extensions))
+        };
+        let reply = self.0.requester.send(answer_by, send).await?;
+        if reply.refusal().is_some_and(|refusal| refusal.is_conflict(expected.is_some())) {
+            return Ok(false);
+        }
+        reply.into_output(&self.0.bucket_description).map(|_| true)
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        let this = self.clone();
+        let notes = self.keys(prefix, MARK).map_ok(move |(name, _)| {
+            let this = this.clone();
+            async move { Ok(this.read_note(&name).await?.map(|note| (name, note.text))) }
+        });
+        notes.try_buffered(READS_AT_ONCE).try_filter_map(|note| ready(Ok(note))).boxed()
+    }
+}
