@@ -9,6 +9,7 @@ pub mod fence;
 pub mod memory;
 mod moving;
 mod pieces;
+mod reading;
 // `backend` documents these two modules. They are hidden only from this crate's rustdoc, because the docs of `dlocks` could not
 // show them otherwise.
 #[cfg_attr(doc, doc(hidden))]
@@ -18,7 +19,9 @@ pub mod session;
 #[cfg(test)]
 mod simulation;
 mod time;
+mod tls;
 mod types;
+mod url;
 
 // What applications use. The front page of `dlocks` lists the same names.
 pub use api::acquire::{Acquire, TryAcquire};
@@ -28,10 +31,7 @@ pub use api::locks::{BreakLock, Close, Locks, LocksBuilder};
 pub use backend::lease::LostCause;
 pub use connect::config::Config;
 pub use connect::diagnosis::{Diagnosis, Finding, Severity};
-#[doc(hidden)]
-pub use connect::input;
 pub use connect::registry::Registry;
-pub use connect::url::StoreUrl;
 pub use fence::FencingToken;
 pub use moving::plan::{StoreMove, Switch};
 pub use pieces::all::{AllGuard, AllHeld, AllLocks};
@@ -48,13 +48,14 @@ pub use types::info::{HolderInfo, LockInfo, WaiterInfo};
 pub use types::key::LockKey;
 pub use types::mode::Mode;
 pub use types::ttl::Ttl;
+pub use url::StoreUrl;
 
 // Short paths for the names of `backend`.
 #[doc(hidden)]
 pub use backend::{
     Attempt, Cancel, Capabilities, Deadline, Driver, Host, InspectFields, Lease, Lifetime, LockBackend, Release,
     ReleaseState, Request, Standing, Subscription, TokenSurvives, TtlRange, WaiterNotifier, Wake, backoff, drift,
-    locked, valid_until,
+    input, locked, valid_until,
 };
 
 #[doc(hidden)]

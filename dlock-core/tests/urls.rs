@@ -1,6 +1,7 @@
 //! Tests URLs and files as people write and save them, and that no message shows a secret.
 #![allow(clippy::unwrap_used)]
 
+use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 use dlock_core::input::{MAX_FILE_SIZE, read_file, read_secret};
 use dlock_core::{Config, Driver, Error, Registry, StoreUrl};
 use futures_util::FutureExt;
@@ -31,6 +32,51 @@ fn driver() -> Driver {
         .with_registry_only(&["db"])
 }
 
+static CACHE: StoreTable = StoreTable::new("cache", &["redis", "rediss", "redis+sentinel"], PathKind::Number)
+    .scheme_aliases(&[("valkey", "redis"), ("valkeys", "rediss")])
+    .ports(&[("redis", 6379), ("rediss", 6380)])
+    .parameters(&[
+        Parameter::CA,
+        Parameter::setting("db", "").selects_locks(),
+        Parameter::setting("primary", "").selects_locks(),
+        Parameter::secret("pin", ""),
+    ]);
+static DATABASE: StoreTable = StoreTable::new("database", &["postgres", "postgresql", "mysql"], PathKind::Existing)
+    .ports(&[("postgres", 5432)])
+    .properties(&[Property::DriverInScheme, Property::UserIsNoSecret])
+    .parameters(&[Parameter::text("options", ""), Parameter::setting("host", ""), Parameter::setting("port", "")])
+    .advice(|text| {
+        text.contains("@tcp(").then_some("write mysql://").or(text.contains('=').then_some("write postgres://"))
+    });
+static TREE: StoreTable = StoreTable::new("tree", &["etcd", "zk"], PathKind::Folder)
+    .ports(&[("zk", 2181)])
+    .properties(&[Property::HostList, Property::KeepsDoubledSlash])
+    .advice(|text| text.starts_with("http://").then_some("write etcd://h1:2379,h2:2379"));
+static FILE: StoreTable =
+    StoreTable::new("file", &["local"], PathKind::File).advice(|text| text.starts_with('/').then_some("write local:"));
+
+/// A driver that reads its files, and then fails with an error that says what it was given.
+fn driver_of(table: &'static StoreTable) -> Driver {
+    let connect = |url: StoreUrl| {
+        async move {
+            let length = url.secret()?.map(|secret| secret.read().unwrap().len());
+            url.file("ca")?;
+            Err(Error::invalid_config(format!("got {url}, read-only: {}, secret: {length:?}", url.is_read_only())))
+        }
+        .boxed()
+    };
+    Driver::from_table(table, connect)
+        .with_login()
+        .with_tls("redis", "rediss", 6379)
+        .with_aliases(&[("database", "db"), ("code", "pin")])
+        .with_ignored(&["client_name"])
+        .with_refused(&[("service", "write the host into the URL")])
+}
+
+fn stores() -> Registry {
+    [&CACHE, &DATABASE, &TREE, &FILE].into_iter().map(driver_of).fold(Registry::new(), Registry::with)
+}
+
 fn url(text: &str) -> StoreUrl {
     text.parse().unwrap_or_else(|error| panic!("{text:?}: {error}"))
 }
@@ -44,6 +90,10 @@ async fn messages(registry: &Registry, text: &str) -> String {
             format!("{:?} | {url} {config:?} {:?}", registry.connect_with(&config).await.err(), url.warnings())
         }
     }
+}
+
+async fn refusal(registry: &Registry, text: &str) -> String {
+    registry.connect(text).await.unwrap_err().to_string()
 }
 
 #[test]
@@ -76,7 +126,7 @@ fn what_surrounds_a_url_is_ignored() {
 
 #[tokio::test]
 async fn spellings_that_select_other_locks_are_refused_and_can_be_escaped() {
-    let registry = Registry::new().with(driver());
+    let registry = stores();
     for (text, advice, escaped, path) in [
         ("etcd://h/dlock ", "write etcd://h/dlock without", "etcd://h/dlock%20", "/dlock "),
         ("etcd://h/ ", "write etcd://h/ without", "etcd://h/%20", "/ "),
@@ -116,7 +166,7 @@ fn urls_that_exclude_fewer_clients_than_expected_get_a_warning() {
 
 #[tokio::test]
 async fn errors_name_the_change_that_helps() {
-    let registry = Registry::new().with(driver()).with_missing(&["kube"], "kube");
+    let registry = stores().with_missing(&["kube", "k8s"], "kube");
     for (text, advice) in [
         ("", "is empty"),
         ("${REDIS_URL}", "not expanded"),
@@ -156,7 +206,7 @@ async fn errors_name_the_change_that_helps() {
         ("rediss://h?ca=~/ca.pem", "not expanded"),
         ("postgres://app:12/rest@h/d", "%2F"),
     ] {
-        let shown = messages(&registry, text).await;
+        let shown = refusal(&registry, text).await;
         assert!(shown.contains(advice), "{text:?}: {shown}");
     }
 }
@@ -169,6 +219,7 @@ fn names_of_other_clients_are_translated() {
         ("postgresql+psycopg://app:pw@h/d?password=pw&user=", "postgresql://app:pw@h/d"),
         ("jdbc:mysql://h/d?unknown=kept", "mysql://h/d?unknown=kept"),
     ] {
+        let driver = || driver_of(if text.starts_with("valkey") { &CACHE } else { &DATABASE });
         let once = driver().translate(&url(text)).unwrap();
         assert_eq!(once, url(translated));
         assert_eq!(driver().translate(&once).unwrap(), once);
@@ -198,7 +249,9 @@ fn files_are_read_as_editors_save_them() {
         assert_eq!(StoreUrl::from_file(&path).unwrap(), url("redis://h"), "{line}");
     }
     std::fs::write(&path, "etcd://h/dlock\u{200b}\n").unwrap();
-    assert!(StoreUrl::from_file(&path).unwrap_err().to_string().contains("other locks"));
+    assert!(stores().parse_file(&path).unwrap_err().to_string().contains("other locks"));
+    let refused = driver_of(&TREE).translate(&StoreUrl::from_file(&path).unwrap());
+    assert!(refused.unwrap_err().to_string().contains("other locks"));
     let with_file = url(&format!("redis://h?password_file={}", path.display()));
     std::fs::write(&path, "first").unwrap();
     let secret = with_file.secret().unwrap().unwrap();
@@ -224,6 +277,70 @@ fn input_above_the_limits_is_refused() {
     assert!(read_file("the file", file.path()).unwrap_err().to_string().contains("4 MiB"));
     #[cfg(unix)]
     assert!(read_file("the file", "/dev/zero").unwrap_err().to_string().contains("4 MiB"));
+}
+
+#[test]
+fn url_from_a_registry_hides_only_its_secrets() {
+    for text in [
+        "redis+sentinel://app:hunter2@a:1,[::1]:2?primary=main&pin=hunter2&database=12&clientName=a@b",
+        "redis+sentinel://a/main/3?code=hunter2&unknown_token=hunter2",
+        "valkeys://app@h/0?password_file=/run/password&ssl_cert_reqs=required&ssl_ca_certs=/ca.pem",
+        "valkey://h/hunter2",
+        "redis://hunter2@h",
+        "redis://h?user=hunter2",
+        "jdbc:postgresql://app@%2Frun%2Fdb/a%20b?ssl=true&options=-c%20search_path=a,b&prefix=a%26b%2B",
+        "local:/home/a@b/100%25.db",
+        "move:redis://:hunter2@a?db=12|etcd://b/%2Fx?token_offset=7",
+    ] {
+        assert_eq!(stores().parse(text).unwrap().to_string(), text.replace("hunter2", "***"));
+    }
+    assert_eq!(url("redis://h/hunter2").to_string(), "redis://h/***");
+    assert_eq!(url("local:/a/b.db").to_string(), "local:/a/b.db");
+}
+
+#[test]
+fn port_without_a_host_belongs_to_the_parameter_host() {
+    assert_eq!(url("postgresql://u@:5433/db?host=/run/db"), url("postgresql://u@/db?port=5433&host=/run/db"));
+    assert!(stores().parse("postgresql://:1/db?host=/run/db&port=2").unwrap_err().to_string().contains("twice"));
+}
+
+#[tokio::test]
+async fn unknown_parameter_is_answered_with_those_that_have_an_effect() {
+    let refused = refusal(&stores(), "redis://h?colour=red").await;
+    assert!(refused.contains("primary, token_offset") && !refused.contains("local_queue"), "{refused}");
+}
+
+#[tokio::test]
+async fn driver_learns_the_prefix_and_that_the_client_only_looks() {
+    for text in
+        ["redis://h?create=true", "move:memory:|redis://h?token_offset=7", "move:redis://h|memory:?token_offset=7"]
+    {
+        let mut config = Config::new(url(text).read_only());
+        config.prefix = Some("shop".to_owned());
+        let given = stores().connect_with(&config).await.unwrap_err().to_string();
+        assert!(given.contains("got redis://h?prefix=shop, read-only: true"), "{given}");
+    }
+    assert!(refusal(&stores(), "redis://h").await.contains("read-only: false"));
+}
+
+#[cfg(unix)]
+#[tokio::test]
+async fn silent_pipe_does_not_block_the_runtime_and_a_retry_gets_its_content() {
+    let folder = tempfile::tempdir().unwrap();
+    let pipe = folder.path().join("pipe");
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    let text = |name, limit| format!("rediss://h?{name}={}&op_timeout={limit}", pipe.display());
+    for name in ["password_file", "ssl_ca_certs"] {
+        assert!(stores().connect(&text(name, "1m")).now_or_never().is_none());
+        let error = stores().connect(&text(name, "100ms")).await.unwrap_err();
+        assert!(error.is_retryable() && error.to_string().contains("is a pipe"), "{error}");
+    }
+    for secret in ["first", "the second"] {
+        let pipe = pipe.clone();
+        std::thread::spawn(move || std::fs::write(pipe, secret).unwrap());
+        let given = refusal(&stores(), &text("password_file", "1m")).await;
+        assert!(given.contains(&format!("secret: Some({})", secret.len())), "{given}");
+    }
 }
 
 const MARKER: &str = "zq7marker";

@@ -1,12 +1,11 @@
 //! [`Tls`]: how a client verifies the server's certificate.
 
-use dlock_core::input::TlsOptions;
+use dlock_core::backend::input::{TlsOptions, crypto_provider};
 use dlock_core::{Error, Result};
 use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use std::fmt;
-use std::sync::Arc;
 
 /// A client's TLS settings: the CAs that it trusts, and its own certificate. By default, the client trusts the certificate
 /// authorities of the operating system.
@@ -81,7 +80,7 @@ impl TlsSettings {
 }
 
 fn trusting_nobody() -> Result<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(crypto_provider()?)
         .with_safe_default_protocol_versions()
         .map_err(|error| Error::invalid_config("the TLS library has no usable protocol version").with_source(error))?;
     Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth())

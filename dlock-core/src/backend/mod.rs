@@ -6,12 +6,13 @@
 //! | sessions whose end deletes a client's entries | [`session::SessionStore`] | [`session::SessionBackend`] |
 //! | neither | [`LockBackend`] and [`Lease`] | |
 //!
-//! A [`Driver`] gives the backend a URL scheme, and the `dlock-conformance` crate tests it. `docs/BACKENDS.md` in the repository is the
-//! guide.
+//! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The `dlock-conformance`
+//! crate tests the backend. `docs/BACKENDS.md` in the repository is the guide.
 
 pub(crate) mod cancel;
 pub(crate) mod capabilities;
 pub(crate) mod fork;
+pub mod input;
 pub(crate) mod lease;
 pub(crate) mod notes;
 pub(crate) mod notifier;
@@ -23,9 +24,10 @@ pub(crate) mod standing;
 pub use crate::connect::hosts::{first_success, healthier_host};
 pub use crate::connect::registry::Driver;
 pub use crate::connect::retry::retry_connect;
-pub use crate::connect::url::Host;
 pub use crate::time::backoff::backoff;
 pub use crate::types::mutex::locked;
+pub use crate::url::Host;
+pub use crate::url::table::{Parameter, PathKind, Property, StoreTable};
 #[doc(inline)]
 pub use crate::{record, session};
 pub use cancel::Cancel;

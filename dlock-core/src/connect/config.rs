@@ -1,6 +1,6 @@
 //! [`Config`]: a client's settings as read from a configuration file.
 
-use crate::input::parse_duration;
+use crate::reading::duration::parse_duration;
 use crate::{LockBackend, Locks, LocksBuilder, Result, StoreUrl};
 use serde::{Deserialize, Deserializer};
 use std::sync::Arc;

@@ -1,68 +1,39 @@
 //! [`Driver`]: connects to stores of one kind, and knows the names that other clients use in their URLs.
 
-use super::display::fold;
-use super::schemes;
-use super::two_stores::TOKEN_OFFSET;
-use super::url::parse_flag;
-use crate::{Config, Error, LockBackend, Result, StoreUrl};
+use crate::reading::files::read_ahead;
+use crate::tls::cause::with_tls_cause;
+use crate::tls::schemes::{Switch, TLS_ALIASES, TLS_PARAMETERS, TlsSchemes};
+use crate::url::display::{Doubt, common_value, fold, is_secret};
+use crate::url::table::{StoreTable, Value};
+use crate::url::two_stores::TOKEN_OFFSET;
+use crate::url::{hints, parse_flag};
+use crate::{Clock, Config, Error, LockBackend, Result, StoreUrl};
 use futures_util::future::BoxFuture;
 use std::fmt;
 use std::sync::Arc;
 
-type Connect = dyn Fn(StoreUrl) -> BoxFuture<'static, Result<Arc<dyn LockBackend>>> + Send + Sync;
-type Init = dyn Fn(StoreUrl) -> BoxFuture<'static, Result<String>> + Send + Sync;
+type Call<T> = dyn Fn(StoreUrl) -> BoxFuture<'static, Result<T>> + Send + Sync;
 
-pub(super) const UNVERIFIED: &str = "TLS without a check of the server is not offered; remove this setting, and add ca= with a file that \
-    holds the server's certificate or its authority's";
-
-const TLS_PARAMETERS: &[&str] = &["ca", "cert", "key", "domain"];
-const TLS_ALIASES: &[(&str, &str)] = &[
-    ("tls_ca", "ca"),
-    ("ca_file", "ca"),
-    ("tls_ca_file", "ca"),
-    ("ssl_ca", "ca"),
-    ("ssl_ca_certs", "ca"),
-    ("ssl_ca_file", "ca"),
-    ("sslrootcert", "ca"),
-    ("tls_cert", "cert"),
-    ("cert_file", "cert"),
-    ("ssl_cert", "cert"),
-    ("ssl_certfile", "cert"),
-    ("tls_key", "key"),
-    ("key_file", "key"),
-    ("ssl_key", "key"),
-    ("ssl_keyfile", "key"),
-    ("tls_server_name", "domain"),
-    ("sni", "domain"),
-];
 const LOGIN_ALIASES: &[(&str, &str)] =
     &[("user", "user"), ("username", "user"), ("password", "password"), ("pass", "password"), ("pwd", "password")];
 
-/// Connects to stores of one kind, such as Redis servers.
+/// Connects to stores of one kind.
 ///
 /// The lists of other clients' parameter names ignore case, `-` and `_`, so `ssl_mode` also matches `sslMode`.
 #[derive(Clone)]
 pub struct Driver {
     pub(super) name: &'static str,
     pub(super) schemes: &'static [&'static str],
+    table: Option<&'static StoreTable>,
     parameters: Vec<&'static str>,
-    pub(super) connect: Arc<Connect>,
-    pub(super) init: Option<Arc<Init>>,
+    pub(super) connect: Arc<Call<Arc<dyn LockBackend>>>,
+    pub(super) init: Option<Arc<Call<String>>>,
     aliases: Vec<(&'static str, &'static str)>,
     ignored: Vec<&'static str>,
     refused: Vec<(&'static str, &'static str)>,
     registry_only: Vec<&'static str>,
     has_login: bool,
     tls: Vec<TlsSchemes>,
-}
-
-/// The schemes of one store without and with TLS.
-#[derive(Clone, Copy)]
-pub(super) struct TlsSchemes {
-    pub(super) plain: &'static str,
-    pub(super) secure: &'static str,
-    #[cfg_attr(not(feature = "tls"), expect(dead_code))]
-    pub(super) port: u16,
 }
 
 impl Driver {
@@ -76,9 +47,24 @@ impl Driver {
         self.schemes
     }
 
-    /// Creates a driver for URLs with one of these `schemes`. Write the schemes in lower case. `parameters` lists the URL
-    /// parameters that the driver accepts in addition to [`Config::PARAMETERS`]. `connect` must return within the URL's
-    /// `op_timeout`.
+    /// The store's table, if the driver was made from one.
+    pub fn table(&self) -> Option<&'static StoreTable> {
+        self.table
+    }
+
+    /// Creates a driver for the URLs that a table describes. `connect` must return within the URL's `op_timeout`, and must create
+    /// nothing if the URL [is read-only](StoreUrl::is_read_only).
+    pub fn from_table(
+        table: &'static StoreTable,
+        connect: impl Fn(StoreUrl) -> BoxFuture<'static, Result<Arc<dyn LockBackend>>> + Send + Sync + 'static,
+    ) -> Self {
+        let mut driver = Self { table: Some(table), ..Self::new(table.name, table.schemes, &[], connect) };
+        driver.parameters.extend(table.parameters.iter().map(|parameter| parameter.name));
+        driver
+    }
+
+    /// Like [`from_table`](Self::from_table), with only the lower-case `schemes` and the names of the `parameters`. Messages hide the
+    /// values of these parameters.
     pub fn new(
         name: &'static str,
         schemes: &'static [&'static str],
@@ -88,6 +74,7 @@ impl Driver {
         Self {
             name,
             schemes,
+            table: None,
             parameters: [parameters, Config::PARAMETERS].concat(),
             connect: Arc::new(connect),
             init: None,
@@ -170,7 +157,8 @@ impl Driver {
     /// Replaces other clients' names in a URL by the driver's own, and removes ignored parameters. Unknown parameters are kept.
     ///
     /// A [`Registry`](crate::Registry) does this before it connects. A backend that can also connect without a registry calls this
-    /// method first. Translating a URL again changes nothing.
+    /// method first. Translating a URL again changes nothing. The method logs a warning for each parameter that should select the
+    /// locks, but has no effect without a registry.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the driver refuses a parameter, or if two parts of the URL disagree.
@@ -181,21 +169,61 @@ impl Driver {
             ));
         }
         let translated = self.translate_for_registry(url)?;
-        match self.registry_only.iter().find(|name| !url.spelling.is_translated && translated.param(name).is_some()) {
-            None => Ok(translated),
-            Some(name) => Err(Error::invalid_config(format!(
-                "the parameter {name} selects the locks, but older clients that connect through the backend's own function ignore it; \
-                 remove it, or connect with dlocks::connect"
-            ))),
+        for name in translated.param_names().filter(|_| !url.spelling.is_translated) {
+            if self.registry_only.contains(&name) {
+                return Err(Error::invalid_config(format!(
+                    "the parameter {name} selects the locks, but older clients that connect through the backend's own function ignore \
+                     it; remove it, or connect with dlocks::connect"
+                )));
+            }
+            let selecting = self.table.iter().flat_map(|table| table.parameters).filter(|own| own.selects_locks);
+            let meant = hints::mistyped(name, selecting.map(|own| own.name).chain(["prefix"]));
+            if name == "prefix" {
+                warn_of_ignored_prefix(url);
+            } else if let Some(meant) = meant.filter(|_| !self.knows(name)) {
+                tracing::warn!(
+                    "the parameter {name} is ignored, but {meant} would select other locks; check its spelling"
+                );
+            }
         }
+        Ok(translated)
+    }
+
+    /// The driver's own name for a scheme.
+    pub(super) fn canonical(&self, scheme: &str) -> String {
+        let table = self.table.filter(|_| !self.schemes.contains(&scheme));
+        table.map_or_else(|| scheme.to_owned(), |table| table.canonical(scheme))
+    }
+
+    /// Tells a URL what the table says about its parts.
+    pub(super) fn describe(&self, url: &mut StoreUrl) {
+        let values = url.params.iter().filter_map(|(name, value)| Some((name.clone(), self.value_of(name, value)?)));
+        url.spelling.values.extend(values);
+        url.spelling.table = self.table;
+        url.spelling.doubt = url.spelling.doubt.and(Doubt::of(url));
+    }
+
+    fn value_of(&self, written: &str, value: &str) -> Option<Value> {
+        let alias = self.aliases.iter().find(|(alias, _)| fold(alias) == fold(written)).map(|(_, own)| *own);
+        let name = alias.filter(|_| !self.parameters.contains(&written)).unwrap_or(written);
+        let declared = self.table?.parameters.iter().find(|own| own.name == name).map(|own| own.value);
+        let is_ignored = self.ignored.iter().any(|ignored| fold(ignored) == fold(name));
+        let is_harmless = !is_secret(name) || parse_flag(value).is_some();
+        declared.or_else(|| common_value(name)).or(match alias {
+            Some(_) if name.ends_with("file") => Some(Value::File),
+            Some(_) => is_harmless.then_some(Value::Setting),
+            None if is_ignored => is_harmless.then_some(Value::Text),
+            None => (!self.tls.is_empty() && Switch::of(name, value).is_some()).then_some(Value::Setting),
+        })
     }
 
     pub(super) fn translate_for_registry(&self, given: &StoreUrl) -> Result<StoreUrl> {
-        let mut url = StoreUrl { params: Vec::new(), ..given.clone() };
+        let mut url = given.clone();
+        self.describe(&mut url);
+        url.check_end()?;
+        url.params.clear();
         url.spelling.is_translated = true;
-        if !self.schemes.contains(&url.scheme()) {
-            url.scheme = schemes::canonical(url.scheme());
-        }
+        url.scheme = self.canonical(url.scheme());
         let tls = self.tls_schemes(&url);
         for (written, value) in &given.params {
             let folded = fold(written);
@@ -218,6 +246,7 @@ impl Driver {
             }
             self.set(&mut url, name, value)?;
         }
+        self.describe(&mut url);
         Ok(url)
     }
 
@@ -240,20 +269,49 @@ impl Driver {
         Ok(())
     }
 
-    pub(super) fn tls_schemes(&self, url: &StoreUrl) -> Option<TlsSchemes> {
+    /// Runs `connect` or `init`. An error gets the backend's name, the operation, the hosts and, if possible, a clearer cause.
+    pub(super) async fn call<T>(&self, operation: &'static str, url: &StoreUrl, call: &Call<T>) -> Result<T> {
+        let mut pipes = Vec::new();
+        for (name, path) in url.params.iter().filter(|(name, _)| url.value_of(name) == Some(Value::File)) {
+            let answer_by = Clock::system().now() + Config::op_timeout_of(url)?;
+            let what = format!("the {} file", name.trim_end_matches("_file"));
+            pipes.extend(read_ahead(&what, path.as_ref(), answer_by).await?);
+        }
+        let tls = self.tls_schemes(url);
+        let (result, probed) = match tls {
+            #[cfg(feature = "tls-no-provider")]
+            Some(tls) if url.spelling.doubt.is_none() => {
+                crate::tls::probe::with_probe(url, tls, call(url.clone())).await
+            }
+            _ => (call(url.clone()).await, None),
+        };
+        if !result.as_ref().is_err_and(Error::is_retryable) {
+            pipes.iter().for_each(|pipe| pipe.finish());
+        }
+        result.map_err(|error| {
+            let error = url.without_doubtful_parts(with_tls_cause(error, url, tls, probed));
+            let error = error.with_backend(self.name).during(operation, None);
+            if url.spelling.doubt == Some(Doubt::AtSign) { error } else { error.with_hosts(url.hosts()) }
+        })
+    }
+
+    fn knows(&self, name: &str) -> bool {
+        let is_target = !TLS_PARAMETERS.contains(&name) && self.aliases.iter().any(|(_, own)| *own == name);
+        is_target || self.parameters.contains(&name)
+    }
+
+    fn tls_schemes(&self, url: &StoreUrl) -> Option<TlsSchemes> {
         self.tls.iter().copied().find(|tls| [tls.plain, tls.secure].contains(&url.scheme()))
     }
 
     /// Fails if a parameter of `given` is still unknown after its translation.
     pub(super) fn check_parameters(&self, given: &StoreUrl, translated: &StoreUrl) -> Result<()> {
-        let is_target =
-            |name: &str| !TLS_PARAMETERS.contains(&name) && self.aliases.iter().any(|(_, own)| *own == name);
-        let is_known = |name: &str| self.parameters.contains(&name) || is_target(name);
-        let Some(unknown) = translated.param_names().find(|name| !is_known(name)) else { return Ok(()) };
-        let own = self.parameters.iter().copied();
-        let others = self.aliases.iter().filter(|(_, name)| is_known(name));
+        let Some(unknown) = translated.param_names().find(|name| !self.knows(name)) else { return Ok(()) };
+        // `local_queue` is accepted, but has no effect.
+        let own = self.parameters.iter().copied().filter(|name| *name != "local_queue").chain([TOKEN_OFFSET]);
+        let others = self.aliases.iter().filter(|(_, name)| self.knows(name));
         let all = own.clone().chain(others.map(|(alias, _)| *alias)).chain(self.ignored.iter().copied());
-        let mistyped = schemes::mistyped(unknown, all);
+        let mistyped = hints::mistyped(unknown, all);
         let position = given.param_names().position(|name| name == unknown);
         let scheme = translated.scheme();
         let problem = if mistyped.is_some() || position.is_some_and(|at| given.may_show_name(at)) {
@@ -263,51 +321,22 @@ impl Driver {
         } else {
             format!("the {scheme} URL has an unknown parameter, or a password whose & needs to be written as %26")
         };
-        let mut known = self.parameters.clone();
+        let mut known: Vec<_> = own.clone().collect();
         known.sort_unstable();
         known.dedup();
-        let hint = mistyped.or_else(|| schemes::nearest(unknown, own));
+        let hint = mistyped.or_else(|| hints::nearest(unknown, own));
         let hint = hint.map_or(String::new(), |name| format!("write {name}= if you mean that, or "));
         Err(Error::invalid_config(format!("{problem}; {hint}use one of {}", known.join(", "))))
     }
 }
 
-impl TlsSchemes {
-    fn needed_by(self, name: &str) -> Error {
-        let Self { plain, secure, .. } = self;
-        Error::invalid_config(format!("the parameter {name} is for TLS; write {secure}:// instead of {plain}://"))
-    }
-
-    /// Returns whether a parameter turns TLS or its checks on or off. Fails unless it asks for what the scheme does anyway.
-    fn check_switch(self, url: &StoreUrl, name: &str, value: &str) -> Result<bool> {
-        let is_secure = url.scheme == self.secure;
-        let flag = parse_flag(value);
-        let verifies = match fold(name).as_str() {
-            "ssl" | "tls" | "secure" | "usessl" | "usetls" => {
-                return match flag {
-                    Some(on) if on == is_secure => Ok(true),
-                    Some(false) => Err(Error::invalid_config(format!(
-                        "the parameter {name} turns TLS off, but {}:// turns it on; remove the parameter, or write {}://",
-                        self.secure, self.plain
-                    ))),
-                    _ if is_secure => Err(url.bad_param(name, "write true, or remove it")),
-                    _ => Err(self.needed_by(name)),
-                };
-            }
-            "sslcertreqs" => !["none", "certnone", "0"].contains(&fold(value).as_str()),
-            "sslcheckhostname" | "verifypeer" | "sslverify" | "tlsverify" | "rejectunauthorized" => {
-                flag != Some(false) && fold(value) != "none"
-            }
-            "insecure" | "skipverify" | "insecureskipverify" | "tlsskipverify" | "tlsinsecure" => flag == Some(false),
-            _ => return Ok(false),
-        };
-        match (is_secure, verifies) {
-            (false, _) => Err(self.needed_by(name)),
-            (true, false) => {
-                Err(Error::invalid_config(format!("the parameter {name} turns a check off; {UNVERIFIED}")))
-            }
-            (true, true) => Ok(true),
-        }
+/// Only a client applies `prefix`. Obeying it in a backend would separate new programs from released ones.
+pub(super) fn warn_of_ignored_prefix(url: &StoreUrl) {
+    if url.param("prefix").is_some_and(|prefix| !prefix.is_empty()) {
+        tracing::warn!(
+            "a backend ignores the URL's parameter prefix, so it does not exclude the clients that obey it; connect with \
+             dlocks::connect, or move the prefix from the URL to LocksBuilder::prefix"
+        );
     }
 }
 

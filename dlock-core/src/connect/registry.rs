@@ -1,14 +1,16 @@
 //! [`Registry`]: the backends that a program can connect to.
 
-use super::cause::without_doubtful_parts;
 use super::config::Config;
-use super::{clean, schemes};
+use super::driver::warn_of_ignored_prefix;
 use crate::client::lazy::LazyBackend;
 use crate::client::runtime::ClientRuntime;
 use crate::memory::Memory;
 use crate::moving::{self, backend::MovingBackend, offset::OffsetBackend};
+use crate::url::hints;
+use crate::url::table::{PathKind, StoreTable};
 use crate::{Error, ErrorKind, LockBackend, Locks, Result, StoreUrl};
 use futures_util::FutureExt;
+use std::path::Path;
 use std::sync::Arc;
 
 pub use super::driver::Driver;
@@ -30,7 +32,8 @@ impl Registry {
     /// Creates a registry with only the in-memory backend. All clients in this process with the URL `memory:` share one store. A
     /// URL such as `memory:name` selects a separate store.
     pub fn new() -> Self {
-        let memory = Driver::new("memory", &["memory"], &[], |url| {
+        static MEMORY: StoreTable = StoreTable::new("memory", &["memory"], PathKind::Folder);
+        let memory = Driver::from_table(&MEMORY, |url| {
             let connected = if url.hosts().is_empty() {
                 Ok(Arc::new(Memory::named(url.path())) as Arc<dyn LockBackend>)
             } else {
@@ -56,6 +59,42 @@ impl Registry {
         self
     }
 
+    /// Parses a URL with the help of the drivers' tables. Unlike with [`str::parse`], the URL then shows its store's harmless
+    /// parameters, and errors have the stores' hints.
+    ///
+    /// # Errors
+    /// [`ErrorKind::InvalidConfig`] if the URL is invalid. Unknown schemes and parameters are refused only when a client connects.
+    pub fn parse(&self, url: &str) -> Result<StoreUrl> {
+        self.described(StoreUrl::parse(url, &self.tables())?)
+    }
+
+    /// Like [`parse`](Self::parse), for a URL in a file.
+    ///
+    /// # Errors
+    /// The same errors as [`StoreUrl::from_file`].
+    pub fn parse_file(&self, path: impl AsRef<Path>) -> Result<StoreUrl> {
+        self.described(StoreUrl::parse_file(path.as_ref(), &self.tables())?)
+    }
+
+    fn described(&self, mut url: StoreUrl) -> Result<StoreUrl> {
+        if let Some([old, new]) = url.stores.take().map(|stores| *stores) {
+            url.stores = Some(Box::new([self.described(old)?, self.described(new)?]));
+        } else if let Some(driver) = self.driver_of(url.scheme()) {
+            driver.describe(&mut url);
+        }
+        url.check_end().map(|()| url)
+    }
+
+    fn tables(&self) -> Vec<&'static StoreTable> {
+        self.drivers.iter().filter_map(Driver::table).collect()
+    }
+
+    fn driver_of(&self, scheme: &str) -> Option<&Driver> {
+        let find = |scheme: &str| self.drivers.iter().find(|driver| driver.schemes.contains(&scheme));
+        let accepts = |driver: &&Driver| driver.schemes.contains(&driver.canonical(scheme).as_str());
+        find(scheme).or_else(|| self.drivers.iter().find(accepts))
+    }
+
     /// Creates a client from a URL.
     ///
     /// # Cancel safety
@@ -64,7 +103,7 @@ impl Registry {
     /// # Errors
     /// The same errors as [`Registry::connect_with`].
     pub async fn connect(&self, url: &str) -> Result<Locks> {
-        self.connect_with(&Config::new(url.parse()?)).await
+        self.connect_with(&Config::new(self.parse(url)?)).await
     }
 
     /// Creates a client from a configuration.
@@ -82,16 +121,14 @@ impl Registry {
 
     /// `own_thread` is the client's runtime, if the caller has already started one for it.
     pub(crate) async fn connect_on(&self, own_thread: Option<ClientRuntime>, config: &Config) -> Result<Locks> {
-        let mut settings = config.clone();
-        settings.fill_from_url().map_err(|error| without_doubtful_parts(error, &config.url))?;
+        let url = self.described(config.url.clone())?;
+        let mut settings = Config { url: url.clone(), ..config.clone() };
+        settings.fill_from_url().map_err(|error| url.without_doubtful_parts(error))?;
         if let Some(op_timeout) = settings.op_timeout {
             settings.url.set_param("op_timeout", humantime::format_duration(op_timeout).to_string());
         }
-        // These stores test their rights while they connect, and a policy may limit the rights to the prefix.
-        let tests_rights =
-            ["dynamodb", "s3", "gs", "az"].contains(&super::schemes::canonical(settings.url.scheme()).as_str());
-        if let Some(prefix) = settings.prefix.clone().filter(|_| tests_rights) {
-            settings.url.set_param("prefix", prefix);
+        if let Some(prefix) = &settings.prefix {
+            settings.url.set_prefix(prefix);
         }
         let runtime = match own_thread {
             Some(runtime) => runtime,
@@ -102,7 +139,7 @@ impl Registry {
             let (registry, url, runtime) = (self.clone(), settings.url.clone(), runtime.clone());
             move || {
                 let (registry, url) = (registry.clone(), url.clone());
-                runtime.run(async move { registry.connect_backend(&url).await }).boxed()
+                runtime.run(async move { registry.connect_stores(&url).await }).boxed()
             }
         };
         let mut lazy = None;
@@ -111,9 +148,9 @@ impl Registry {
         } else if settings.own_thread == Some(true) {
             connect().await?
         } else {
-            self.connect_backend(&settings.url).await?
+            self.connect_stores(&settings.url).await?
         };
-        settings.builder(backend).build_on(runtime, lazy).map_err(|error| without_doubtful_parts(error, &config.url))
+        settings.builder(backend).build_on(runtime, lazy).map_err(|error| url.without_doubtful_parts(error))
     }
 
     /// The drivers, in the order in which they are asked for a URL.
@@ -121,7 +158,7 @@ impl Registry {
         &self.drivers
     }
 
-    /// Connects to a store without creating a client.
+    /// Connects to a store without creating a client. The client's parameters have no effect, so `prefix` causes a warning.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -129,6 +166,11 @@ impl Registry {
     /// # Errors
     /// The same errors as [`Registry::connect_with`].
     pub async fn connect_backend(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
+        warn_of_ignored_prefix(url);
+        self.connect_stores(url).await
+    }
+
+    async fn connect_stores(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
         match url.stores_of_move() {
             Some(stores) => Ok(Arc::new(Box::pin(MovingBackend::connect(self, url, stores)).await?)),
             None => self.connect_store(url).await,
@@ -139,7 +181,7 @@ impl Registry {
     pub(crate) async fn connect_store(&self, url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
         let offset = url.token_offset()?;
         let (driver, url) = self.resolve(url)?;
-        let backend = driver.explain("connect", &url, (driver.connect)(url.clone())).await?;
+        let backend = Box::pin(driver.call("connect", &url, &*driver.connect)).await?;
         Ok(OffsetBackend::wrap(backend, offset))
     }
 
@@ -169,50 +211,45 @@ impl Registry {
     async fn init_store(&self, url: &StoreUrl) -> Result<Option<String>> {
         let (driver, url) = self.resolve(url)?;
         let Some(init) = &driver.init else { return Ok(None) };
-        driver.explain("init", &url, init(url.clone())).await.map(Some)
+        Box::pin(driver.call("init", &url, &**init)).await.map(Some)
     }
 
     /// Finds the driver for a URL, and translates the URL for it. Fails if the URL has an unknown scheme or parameter.
     fn resolve(&self, url: &StoreUrl) -> Result<(&Driver, StoreUrl)> {
-        let url = &url.without_token_offset();
-        let find = |scheme: &str| self.drivers.iter().find(|driver| driver.schemes.contains(&scheme));
-        let driver = find(url.scheme()).or_else(|| find(&schemes::canonical(url.scheme())));
+        let url = &self.described(url.without_token_offset())?;
+        let driver = self.driver_of(url.scheme());
         let driver = driver.ok_or_else(|| Error::new(ErrorKind::Unsupported, self.why_no_driver(url)))?;
         let translated = driver.translate_for_registry(url).and_then(|translated| {
             driver.check_parameters(url, &translated)?;
             Ok(translated)
         });
-        let translated = translated.map_err(|error| without_doubtful_parts(error, url))?;
+        let translated = translated.map_err(|error| url.without_doubtful_parts(error))?;
         translated.check_folder()?;
         Ok((driver, translated))
     }
 
     fn why_no_driver(&self, url: &StoreUrl) -> String {
         let scheme = url.scheme();
-        let family = schemes::family(scheme);
-        let is_missing = |schemes: &[&str]| schemes.contains(&scheme) || schemes.contains(&family.as_str());
+        let family = scheme.split('+').next().unwrap_or(scheme);
+        let is_missing = |schemes: &[&str]| schemes.contains(&scheme) || schemes.contains(&family);
         if let Some((_, feature)) = self.missing.iter().find(|(schemes, _)| is_missing(schemes)) {
             return format!("{scheme} URLs need the cargo feature {feature:?}; enable it and build the program again");
         }
-        if let Some(advice) = schemes::advice(scheme) {
-            return format!("no backend is known for {scheme} URLs; {advice}");
-        }
         let known = self.drivers.iter().flat_map(|driver| driver.schemes).copied();
         let list = known.clone().collect::<Vec<_>>().join(", ");
-        if url.spelling.has_authority || url.path().is_empty() || schemes::mistyped(scheme, known.clone()).is_some() {
-            let hint = schemes::nearest(scheme, known);
-            let hint = hint.map_or(String::new(), |name| format!("write {name}: if you mean that, or "));
-            return format!("no backend is known for {scheme} URLs; {hint}use one of {list}");
-        }
-        // The text before the colon may be a host, a user or a token.
-        let port = url.path().split(['/', ',']).next().unwrap_or_default();
-        if port.parse::<u16>().is_ok() {
-            clean::missing_scheme(port)
-        } else if url.path().contains("@tcp(") || url.path().contains("@unix(") {
-            "the store URL is in the notation of Go's MySQL driver; write mysql://user:password@host:port/database"
-                .to_owned()
-        } else {
-            format!("the store URL does not begin with a known scheme; use one of {list}")
+        // Otherwise, the text before the colon may be a host, a user or a token.
+        let is_scheme =
+            url.spelling.has_authority || url.path().is_empty() || hints::mistyped(scheme, known.clone()).is_some();
+        let slashes = if url.spelling.has_authority { "//" } else { "" };
+        let advice = hints::advice(&self.tables(), &format!("{scheme}:{slashes}{}", url.path()));
+        let advice = advice.unwrap_or_else(|| match hints::nearest(scheme, known).filter(|_| is_scheme) {
+            Some(name) => format!("write {name}: if you mean that, or use one of {list}"),
+            None => format!("use one of {list}"),
+        });
+        match url.path().split(['/', ',']).next().unwrap_or_default().parse() {
+            _ if is_scheme => format!("no backend is known for {scheme} URLs; {advice}"),
+            Ok(port) => hints::missing_scheme(&self.tables(), port),
+            Err(_) => format!("the store URL does not begin with a known scheme; {advice}"),
         }
     }
 }

@@ -149,6 +149,18 @@ impl Error {
         self
     }
 
+    /// Replaces the operation, for a caller whose own operation consists of other ones.
+    #[must_use]
+    pub fn with_operation(mut self, operation: &'static str) -> Self {
+        self.0.operation = Some(operation);
+        self
+    }
+
+    /// The cause, without the backend, the operation and the key.
+    pub fn message(&self) -> &str {
+        &self.0.message
+    }
+
     /// Adds the hosts from the store URL, unless the message already names them all.
     pub(crate) fn with_hosts(mut self, hosts: &[Host]) -> Self {
         let hosts: Vec<_> = hosts.iter().map(Host::to_string).collect();

@@ -52,7 +52,7 @@ async fn fetch(login: Arc<Mutex<Login>>, why: Fetch) -> Result<Fetched<String>> 
 
 fn build(file: &CredentialsFile) -> Result<AccessTokenCredentials> {
     // The library needs a default cryptography provider. An error only means that the program has already installed one.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = (*dlock_core::backend::input::crypto_provider()?).clone().install_default();
     let content = file.content.clone();
     let built = match file.field("type") {
         "authorized_user" => user_account::Builder::new(content).build_access_token_credentials(),

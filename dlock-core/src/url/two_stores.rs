@@ -1,9 +1,10 @@
 //! The URL `move:OLD|NEW`, and the parameter `token_offset`.
 
+use super::hints::Tables;
 use crate::{Config, Error, Result, StoreUrl};
 
-pub(super) const SCHEME: &str = "move";
-pub(super) const TOKEN_OFFSET: &str = "token_offset";
+pub(crate) const SCHEME: &str = "move";
+pub(crate) const TOKEN_OFFSET: &str = "token_offset";
 
 /// Tokens must stay below 2^63, so half of that range is left for the store's own.
 const MAX_OFFSET: u64 = 1 << 62;
@@ -20,7 +21,7 @@ impl StoreUrl {
     }
 
     /// Parses the text after `move:`.
-    pub(super) fn parse_move(text: &str) -> Result<Self> {
+    pub(crate) fn parse_move(text: &str, tables: Tables<'_>) -> Result<Self> {
         let [old, new] = text.split('|').collect::<Vec<_>>()[..] else {
             return Err(Error::invalid_config(
                 "a move URL has two URLs with one | between them; write 'move:OLD|NEW' in quotes, and any other | as %7C",
@@ -28,7 +29,7 @@ impl StoreUrl {
         };
         let parse = |text: &str, role| {
             let failed = |error| Error::invalid_config(format!("in the {role} half of the move URL, {error}"));
-            text.trim().parse::<Self>().map_err(failed)
+            Self::parse(text.trim(), tables).map_err(failed)
         };
         Self::of_move(parse(old, "old")?, parse(new, "new")?)
     }
@@ -70,7 +71,7 @@ impl StoreUrl {
         offset.ok_or_else(|| self.bad_param(TOKEN_OFFSET, "write the whole number that `dlock move` has printed"))
     }
 
-    pub(super) fn without_token_offset(&self) -> Self {
+    pub(crate) fn without_token_offset(&self) -> Self {
         let mut url = self.clone();
         url.params.retain(|(name, _)| name != TOKEN_OFFSET);
         url

@@ -1,53 +1,56 @@
 //! [`Reloading`]: reads the files again for each handshake, because tools such as cert-manager replace them while a program runs.
 
-use super::TlsOptions;
-use super::verifier::Verifier;
+use crate::verifier::Verifier;
+use crate::{Authorities, Identity, Invalid};
 use rustls::client::ResolvesClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::CertifiedKey;
-use rustls::{DigitallySignedStruct, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use std::fmt;
 use std::sync::Arc;
 
-/// The files from which the options were read.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Files {
-    pub(super) ca: Option<String>,
-    /// The certificate's file and the key's file.
-    pub(super) identity: Option<(String, String)>,
+/// What the user's files contain at the moment.
+type Current = (Option<Authorities>, Option<Arc<Identity>>);
+
+/// Builds settings for rustls that call `current` in each handshake. If `trusted` is `None`, the client accepts any server.
+pub fn client_config(
+    trusted: Option<Authorities>,
+    has_identity: bool,
+    current: impl Fn() -> Current + Send + Sync + 'static,
+) -> crate::Result<ClientConfig> {
+    let provider = crate::provider()?;
+    let verifier = trusted.map(Verifier::new).transpose()?;
+    let algorithms = provider.signature_verification_algorithms;
+    let reloading = Arc::new(Reloading { current: Box::new(current), has_identity, verifier, algorithms });
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|error| Invalid(format!("the TLS library has no usable protocol version: {error}")))?;
+    Ok(builder.dangerous().with_custom_certificate_verifier(reloading.clone()).with_client_cert_resolver(reloading))
 }
 
-/// A path under which a file can be read again later. `None` for a pipe.
-pub(super) fn lasting(path: &str) -> Option<String> {
-    let path = std::path::absolute(path).ok().filter(|path| path.is_file())?;
-    path.into_os_string().into_string().ok()
-}
-
-/// If a file can't be used, for example because it is half written, its first content applies.
-#[derive(Debug)]
-pub(super) struct Reloading {
-    first: TlsOptions,
+struct Reloading {
+    current: Box<dyn Fn() -> Current + Send + Sync>,
+    has_identity: bool,
     /// `None` if the client trusts any server.
     verifier: Option<Verifier>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Reloading {
-    pub(super) fn new(options: &TlsOptions) -> crate::Result<Self> {
-        let verifier = (!options.trusts_any_server).then(|| Verifier::new(options)).transpose()?;
-        let algorithms = ring::default_provider().signature_verification_algorithms;
-        Ok(Self { first: options.clone(), verifier, algorithms })
+impl fmt::Debug for Reloading {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reloading").finish_non_exhaustive()
     }
 }
 
 impl ResolvesClientCert for Reloading {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.first.current().identity?.certified.clone())
+        Some((self.current)().1?.certified.clone())
     }
 
     fn has_certs(&self) -> bool {
-        self.first.identity.is_some()
+        self.has_identity
     }
 }
 
@@ -61,8 +64,8 @@ impl ServerCertVerifier for Reloading {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let Some(first) = &self.verifier else { return Ok(ServerCertVerified::assertion()) };
-        let read = |ca| Verifier::new(&TlsOptions::from_files(Some(ca), None, None).ok()?).ok();
-        let current = self.first.files.ca.as_deref().and_then(read);
+        let changed = (self.current)().0.filter(|authorities| *authorities != first.authorities);
+        let current = changed.and_then(|authorities| Verifier::new(authorities).ok());
         current.as_ref().unwrap_or(first).verify(certificate, intermediates, name, ocsp_response, now)
     }
 

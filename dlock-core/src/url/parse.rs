@@ -1,11 +1,17 @@
 //! Parses a [`StoreUrl`]. No error message repeats a part of the URL, unless [`display`] finds the part harmless.
 
-use super::clean::{self, is_blank};
 use super::display::{self, Doubt};
-use super::{schemes, two_stores};
+use super::hints::{self, Tables};
+use super::spelling::Part;
+use super::{ARN, clean, two_stores};
+use crate::reading::files::{self, is_blank};
 use crate::{Config, Error, Host, Result, StoreUrl};
 use percent_encoding::percent_decode_str;
+use std::path::Path;
 use std::str::FromStr;
+
+pub(crate) const UNVERIFIED: &str = "TLS without a check of the server is not offered; remove this setting, and add ca= with a file that \
+    holds the server's certificate or its authority's";
 
 impl FromStr for StoreUrl {
     type Err = Error;
@@ -13,6 +19,18 @@ impl FromStr for StoreUrl {
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the URL is invalid. The error message contains no secrets.
     fn from_str(given: &str) -> Result<Self> {
+        Self::parse(given, &[])
+    }
+}
+
+impl StoreUrl {
+    pub(crate) fn parse_file(path: &Path, tables: Tables<'_>) -> Result<Self> {
+        let text = files::text_of("the URL file", path, files::read_bytes(path))?;
+        Self::parse(clean::line_of_file(&text, &files::describe("the URL file", path))?, tables)
+    }
+
+    /// The tables only add hints to errors. A text has the same parts for every store.
+    pub(crate) fn parse(given: &str, tables: Tables<'_>) -> Result<Self> {
         if given.len() > StoreUrl::MAX_LENGTH {
             return Err(Error::invalid_config(
                 "the store URL is longer than 64 KiB; put certificates and keys into files, and name the files",
@@ -22,60 +40,40 @@ impl FromStr for StoreUrl {
         if let Some((_, stores)) =
             text.split_once(':').filter(|(scheme, _)| scheme.eq_ignore_ascii_case(two_stores::SCHEME))
         {
-            return StoreUrl::parse_move(stores);
+            return StoreUrl::parse_move(stores, tables);
         }
-        let mut url = parse(text)?;
-        // PostgreSQL's JDBC driver checks the server if the URL has only `ssl=true`. For libpq, the same words mean `require`.
-        let is_jdbc =
-            url.scheme == "postgresql" && given.split(text).next().is_some_and(|front| front.contains("jdbc:"));
-        if is_jdbc && matches!(url.param("ssl"), Some("true" | "")) && url.param("sslmode").is_none() {
-            url.params.push(("sslmode".to_owned(), "verify-full".to_owned()));
-        }
+        let mut url = parse(text, tables)?;
+        url.spelling.is_jdbc = given.split(text).next().is_some_and(|front| front.contains("jdbc:"));
         // Released clients refuse a URL with anything in front or with a line end, but they keep other blanks at its end.
         let has_only_blanks_added = given.starts_with(text) && !given.contains(char::is_control);
-        if has_only_blanks_added && given.len() > text.len() && ends_with_name_of_locks(&url, text) {
-            return Err(Error::invalid_config(format!(
-                "the store URL ends with white space, which would select other locks; write {url} without it, or write a space that \
-                 belongs to the name as %20"
-            )));
+        if has_only_blanks_added && given.len() > text.len() {
+            url.spelling.blank_after = match url.params.last() {
+                Some((name, _)) if name == "prefix" => return Err(url.ends_with_blank()),
+                Some((name, _)) => (!Config::PARAMETERS.contains(&name.as_str())).then_some(Part::Parameter),
+                None if text.contains('?') || (url.path.is_empty() && !url.hosts.is_empty()) => None,
+                None => Some(Part::Path),
+            };
         }
         Ok(url)
     }
 }
 
-/// Whether one more character at the end of the URL would select other locks.
-fn ends_with_name_of_locks(url: &StoreUrl, text: &str) -> bool {
-    match url.params.last() {
-        Some((name, _)) if Config::PARAMETERS.contains(&name.as_str()) => name == "prefix",
-        Some(_) => !schemes::is_built_in(&url.scheme),
-        None if text.contains('?') || (url.path.is_empty() && !url.hosts.is_empty()) => false,
-        None => !schemes::path_must_exist(&url.scheme),
-    }
-}
-
-fn parse(text: &str) -> Result<StoreUrl> {
-    let (scheme, rest) = clean::split_scheme(text)?;
+fn parse(text: &str, tables: Tables<'_>) -> Result<StoreUrl> {
+    let (scheme, rest) = clean::split_scheme(text, tables)?;
     if rest.ends_with("#insecure") {
-        return Err(Error::invalid_config(format!("the store URL ends with #insecure; {}", super::driver::UNVERIFIED)));
-    }
-    if scheme.contains("sentinel") && rest.rsplit('@').next().is_some_and(|hosts| hosts.contains('#')) {
-        return Err(Error::invalid_config(
-            "the store URL has a '#'; name the primary with ?service=name, or write # as %23",
-        ));
+        return Err(Error::invalid_config(format!("the store URL ends with #insecure; {UNVERIFIED}")));
     }
     if rest.contains('#') {
-        return Err(Error::invalid_config(
-            "the store URL has a '#'; write it as %23, or remove the comment that it begins",
-        ));
+        let advice = hints::advice(tables, text).unwrap_or_else(|| "remove the comment that it begins".to_owned());
+        return Err(Error::invalid_config(format!("the store URL has a '#'; write it as %23, or {advice}")));
     }
     if rest.contains(char::is_control) {
         return Err(Error::invalid_config("the store URL has a line break or another control character; remove it"));
     }
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     let mut url = StoreUrl { scheme: scheme.to_ascii_lowercase(), ..StoreUrl::default() };
-    // The ARN of a DynamoDB table has colons, so it is read as the path.
-    let rest =
-        rest.strip_prefix("//").filter(|rest| url.scheme == "dynamodb" && rest.starts_with("arn:aws")).unwrap_or(rest);
+    url.spelling.query = query.to_owned();
+    let rest = rest.strip_prefix("//").filter(|rest| rest.starts_with(ARN) && !rest.contains('@')).unwrap_or(rest);
     let path = match rest.strip_prefix("//") {
         None => rest,
         Some(rest) => read_servers(&mut url, rest)?,
@@ -83,7 +81,7 @@ fn parse(text: &str) -> Result<StoreUrl> {
     url.path = decoded(path, "path")?;
     url.spelling.has_authority = rest.starts_with("//");
     url.spelling.path = path.to_owned();
-    url.spelling.doubt = Doubt::of(&url, query);
+    url.spelling.doubt = Doubt::of(&url);
     for (name, value) in form_urlencoded::parse(query.as_bytes()) {
         match url.param(&name) {
             None if url.params.len() >= 100 => {
@@ -92,8 +90,11 @@ fn parse(text: &str) -> Result<StoreUrl> {
             None => url.params.push((name.into_owned(), value.into_owned())),
             Some(earlier) if earlier == value => {}
             Some(_) => {
-                let which =
-                    if display::is_known(&name) { format!("the parameter {name}") } else { "a parameter".into() };
+                let which = if display::common_value(&name).is_some() {
+                    format!("the parameter {name}")
+                } else {
+                    "a parameter".into()
+                };
                 return Err(Error::invalid_config(format!("the store URL has {which} twice; remove one")));
             }
         }
@@ -101,8 +102,7 @@ fn parse(text: &str) -> Result<StoreUrl> {
     Ok(url)
 }
 
-/// Reads the login and the hosts, and returns the path. The scheme and the login may be repeated, as in `nats://a,nats://b`
-/// and Celery's `sentinel://a;sentinel://b`.
+/// Reads the login and the hosts, and returns the path. The scheme and the login may be repeated, as in `scheme://a,scheme://b`.
 fn read_servers<'a>(url: &mut StoreUrl, mut rest: &'a str) -> Result<&'a str> {
     let repeated = format!("{}:", url.scheme);
     loop {
@@ -114,9 +114,7 @@ fn read_servers<'a>(url: &mut StoreUrl, mut rest: &'a str) -> Result<&'a str> {
         let Some(authority) = authority.strip_suffix(&repeated).and_then(|rest| rest.strip_suffix([',', ';'])) else {
             let problem = match authority.rsplit('@').next() {
                 Some("http:") => "the store URL has two schemes; remove http://",
-                Some("https:") => {
-                    "the store URL has two schemes; remove https://, and use the store's scheme for TLS, such as etcds://"
-                }
+                Some("https:") => "the store URL has two schemes; remove https://, and use the store's scheme for TLS",
                 _ => {
                     "the store URL has more than one scheme; write the scheme only once, as in scheme://h1:port,h2:port"
                 }
@@ -143,8 +141,11 @@ fn read_authority(url: &mut StoreUrl, authority: &str) -> Result<()> {
         url.username = username;
         url.password = password;
     }
-    // A URL such as `scheme:///path` has no host.
-    if !hosts.is_empty() {
+    // In `user@:5433/db?host=/run/sockets`, the port belongs to a host that is given as a parameter.
+    let has_host = url.spelling.query.split('&').any(|pair| pair.starts_with("host="));
+    if let Some(port) = hosts.strip_prefix(':').filter(|port| has_host && port.parse::<u16>().is_ok()) {
+        url.set_param("port", port.to_owned());
+    } else if !hosts.is_empty() {
         for host in hosts.split(',') {
             url.hosts.push(read_host(host.trim_matches(is_blank))?);
         }

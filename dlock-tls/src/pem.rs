@@ -3,7 +3,7 @@
 //! The PEM parser of rustls needs exact line breaks, which environment variables and secret stores often destroy, and its errors contain
 //! the text that it could not parse.
 
-use crate::{Error, Result};
+use crate::{Invalid, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -22,14 +22,14 @@ fn sections(text: &str) -> impl Iterator<Item = (&str, Option<&str>)> {
 }
 
 fn decode(what: &str, body: Option<&str>) -> Result<Vec<u8>> {
-    let damaged = || Error::invalid_config(format!("{what} is cut off or damaged; copy the PEM file again"));
+    let damaged = || Invalid(format!("{what} is cut off or damaged; copy the PEM file again"));
     let mut body = body.ok_or_else(damaged)?.replace("\\n", "").replace("\\r", "");
     body.retain(|c| !c.is_whitespace() && c != '\\');
     STANDARD.decode(body).ok().filter(|der| !der.is_empty()).ok_or_else(damaged)
 }
 
 /// The error for a text that lacks the wanted section.
-fn missing(what: &str, wanted: &str, text: &str) -> Error {
+fn missing(what: &str, wanted: &str, text: &str) -> Invalid {
     let has = |label: &str| sections(text).any(|(found, _)| found.contains(label));
     let advice = if text.trim().is_empty() {
         "it is empty; use a PEM file"
@@ -44,25 +44,21 @@ fn missing(what: &str, wanted: &str, text: &str) -> Error {
     } else {
         "use a PEM file"
     };
-    Error::invalid_config(format!("{what} has no {wanted}; {advice}"))
+    Invalid(format!("{what} has no {wanted}; {advice}"))
 }
 
 /// Returns at least one certificate.
-pub(super) fn certificates(what: &str, text: &str) -> Result<Vec<CertificateDer<'static>>> {
+pub(crate) fn certificates(what: &str, text: &str) -> Result<Vec<CertificateDer<'static>>> {
     let bodies = sections(text).filter(|(label, _)| *label == CERTIFICATE);
     let found: Vec<_> = bodies.map(|(_, body)| decode(what, body).map(CertificateDer::from)).collect::<Result<_>>()?;
     if found.is_empty() { Err(missing(what, "certificate", text)) } else { Ok(found) }
 }
 
-/// Reads the first private key in a PEM text. The text's line breaks may have become spaces or `\n`. `what` begins each error message,
-/// for example "the key file /etc/key.pem".
-///
-/// # Errors
-/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the text has no key, or an encrypted one. The error shows nothing of the text.
+/// Reads the first private key. Fails if it is encrypted.
 pub fn private_key(what: &str, text: &str) -> Result<PrivateKeyDer<'static>> {
     for (label, body) in sections(text) {
         if label == "ENCRYPTED PRIVATE KEY" || body.is_some_and(|body| body.contains("Proc-Type: 4,ENCRYPTED")) {
-            return Err(Error::invalid_config(format!(
+            return Err(Invalid(format!(
                 "{what} has an encrypted key; decrypt it with `openssl pkey -in encrypted.pem -out key.pem`"
             )));
         }
@@ -77,16 +73,18 @@ pub fn private_key(what: &str, text: &str) -> Result<PrivateKeyDer<'static>> {
 }
 
 /// The revocation lists in a text, as clean PEM.
-pub(super) fn revocation_lists(what: &str, text: &str) -> Result<String> {
+pub(crate) fn revocation_lists(what: &str, text: &str) -> Result<String> {
     let lists = sections(text).filter(|(label, _)| *label == "X509 CRL");
     lists.map(|(label, body)| Ok(encode(label, &decode(what, body)?))).collect()
 }
 
-pub(super) fn encode_certificates(certificates: &[CertificateDer<'_>]) -> String {
+/// Writes certificates as clean PEM.
+pub(crate) fn encode_certificates(certificates: &[CertificateDer<'_>]) -> String {
     certificates.iter().map(|certificate| encode(CERTIFICATE, certificate)).collect()
 }
 
-pub(super) fn encode_key(key: &PrivateKeyDer<'_>) -> String {
+/// Writes a key as clean PEM.
+pub(crate) fn encode_key(key: &PrivateKeyDer<'_>) -> String {
     let label = match key {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
         PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
@@ -98,15 +96,4 @@ pub(super) fn encode_key(key: &PrivateKeyDer<'_>) -> String {
 fn encode(label: &str, der: &[u8]) -> String {
     let lines: Vec<_> = der.chunks(48).map(|bytes| STANDARD.encode(bytes)).collect();
     format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
-}
-
-/// A certificate is a sequence that begins with a sequence. In version 1, the inner one begins with the serial number, because the
-/// version is left out (RFC 5280, section 4.1).
-pub(super) fn is_version_1(certificate: &[u8]) -> bool {
-    const INTEGER: u8 = 0x02;
-    fn content(der: &[u8]) -> Option<&[u8]> {
-        let length = *der.get(1)?;
-        der.get(2 + if length < 0x80 { 0 } else { usize::from(length & 0x7f) }..)
-    }
-    content(certificate).and_then(content).is_some_and(|fields| fields.first() == Some(&INTEGER))
 }

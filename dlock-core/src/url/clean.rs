@@ -3,32 +3,28 @@
 //! Clients of different versions must find the same lock under the same setting. This module therefore removes only characters with
 //! which no released client could connect.
 
-use super::schemes;
+use super::hints::{self, Tables};
+use crate::reading::files::is_blank;
 use crate::{Error, Result};
 
 const FORM: &str = "write scheme://host:port/path?parameter=value, or scheme:path";
 const QUOTES: [(char, char); 5] = [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’')];
 
-/// White space, a byte order mark, or a zero-width space.
-pub(super) fn is_blank(c: char) -> bool {
-    c.is_whitespace() || c == '\u{feff}' || c == '\u{200b}'
-}
-
 /// Whether a text has the form of an environment variable's or a parameter's name.
-pub(super) fn is_name(text: &str) -> bool {
+pub(crate) fn is_name(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
         && text.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c))
 }
 
 fn is_scheme(text: &str) -> bool {
-    // SQLAlchemy's names of drivers may contain underscores, as in `postgresql+psycopg_async`.
+    // SQLAlchemy's names of drivers may contain underscores, as in `+psycopg_async`.
     let (base, variant) = text.split_once('+').unwrap_or((text, ""));
     let has_only = |part: &str, others: &str| part.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c));
     text.starts_with(|c: char| c.is_ascii_alphabetic()) && has_only(base, "-.") && has_only(variant, "+-._")
 }
 
 /// Removes blanks, quotes, `export NAME=` and `jdbc:`.
-pub(super) fn unwrap(text: &str) -> &str {
+pub(crate) fn unwrap(text: &str) -> &str {
     let mut text = text.trim_matches(is_blank);
     if let Some((name, value)) = text.strip_prefix("export ").unwrap_or(text).split_once('=')
         && is_name(name.trim())
@@ -44,10 +40,10 @@ pub(super) fn unwrap(text: &str) -> &str {
 }
 
 /// Splits a URL into its scheme and the rest. If the text is something else, the error says what it looks like.
-pub(super) fn split_scheme(text: &str) -> Result<(&str, &str)> {
+pub(crate) fn split_scheme<'a>(text: &'a str, tables: Tables<'_>) -> Result<(&'a str, &'a str)> {
     let split = text.split_once(':');
     let port = split.map(|(_, rest)| rest.split(['/', ',', '?']).next().unwrap_or(rest));
-    let port = port.filter(|port| port.parse::<u16>().is_ok());
+    let port = port.and_then(|port| port.parse::<u16>().ok());
     let is_address = |scheme: &str| port.is_some() && (scheme.contains('.') || scheme == "localhost");
     if let Some((scheme, rest)) = split.filter(|(scheme, _)| is_scheme(scheme) && !is_address(scheme)) {
         return Ok((scheme, rest));
@@ -57,34 +53,20 @@ pub(super) fn split_scheme(text: &str) -> Result<(&str, &str)> {
         format!("the store URL is empty; {FORM}")
     } else if text.starts_with(['$', '%']) || text.starts_with("{{") {
         "the store URL looks like a variable that was not expanded; give the variable's value".to_owned()
-    } else if text.starts_with(['/', '.', '~']) {
-        "the store URL has no scheme; for a lock file, write local:/path/to/locks.db".to_owned()
     } else if QUOTES.iter().any(|(open, _)| text.starts_with(*open)) {
         "the store URL begins with a quote that is not closed at its end; remove the quotes".to_owned()
     } else if before != text && !before.is_empty() && !before.chars().all(char::is_alphanumeric) {
         "the store URL does not begin with a scheme; remove what is before the URL, such as a command".to_owned()
     } else if let Some(port) = port.filter(|_| !before.contains('=') || before.contains(",password=")) {
-        missing_scheme(port)
-    } else if text.contains('=') && text.contains([' ', ';']) {
-        "the store URL has no scheme, and looks like a list of keywords; write a URL such as postgres://user:password@host:5432/database"
-            .to_owned()
+        hints::missing_scheme(tables, port)
     } else {
-        format!("the store URL has no scheme; {FORM}")
+        format!("the store URL has no scheme; {}", hints::advice(tables, text).as_deref().unwrap_or(FORM))
     };
     Err(Error::invalid_config(problem))
 }
 
-/// The message for a URL that begins with `host:port`.
-pub(super) fn missing_scheme(port: &str) -> String {
-    let example = match schemes::of_port(port) {
-        Some(scheme) => format!("{scheme}://host:{port}"),
-        None => "redis://host:port, etcd://host:port or zk://host:port".to_owned(),
-    };
-    format!("the store URL has no scheme; put the kind of store in front, as in {example}")
-}
-
 /// Finds the URL in a file. The file may have comments, and may be an environment file that sets `DLOCK_URL`.
-pub(super) fn line_of_file<'a>(text: &'a str, file: &str) -> Result<&'a str> {
+pub(crate) fn line_of_file<'a>(text: &'a str, file: &str) -> Result<&'a str> {
     // Released clients keep an invisible character at the end, so the parser must see it.
     let lines = text.split(['\n', '\r']).map(|line| line.trim_start_matches(is_blank).trim_end());
     let lines: Vec<_> = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();

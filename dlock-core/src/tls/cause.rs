@@ -3,10 +3,8 @@
 //! Drivers report a TLS problem like an outage. This module looks only at the first connection. Later, the same problem may be a server
 //! that is being restarted with a new certificate, and the client must keep trying.
 
-use super::display::Doubt;
-use super::driver::{Driver, TlsSchemes};
-use super::schemes;
-use crate::{Error, ErrorKind, Result, StoreUrl};
+use super::schemes::TlsSchemes;
+use crate::{Error, ErrorKind, StoreUrl};
 use std::fmt;
 
 /// Phrases in the errors of rustls and of servers, each with the message for it. The drivers pass many of these errors on only as text.
@@ -52,7 +50,7 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
     ),
     (
         &["server does not support TLS"],
-        "the server has no TLS, but the URL or PGSSLMODE demands it; turn TLS on, or write tls=disable",
+        "the server has no TLS, but the URL or the environment demands it; turn TLS on, or write tls=disable",
     ),
     (
         &["alert: ProtocolVersion", "alert: HandshakeFailure", "peer is incompatible"],
@@ -86,37 +84,15 @@ fn mismatch(message: String, source: Option<String>) -> Error {
 
 /// What a probe of the server has found.
 #[derive(PartialEq, Eq)]
-#[cfg_attr(not(feature = "tls"), allow(dead_code))]
-pub(super) enum Probed {
+#[cfg_attr(not(feature = "tls-no-provider"), allow(dead_code))]
+pub(crate) enum Probed {
     /// The port speaks TLS and the URL does not, or the reverse.
     OtherScheme,
     /// The server ends the handshake with this alert.
     Alert(String),
 }
 
-impl Driver {
-    /// Runs `connect` or `init`. An error gets the backend's name, the operation, the hosts and, if possible, a clearer cause.
-    pub(super) async fn explain<T>(
-        &self,
-        operation: &'static str,
-        url: &StoreUrl,
-        call: impl Future<Output = Result<T>>,
-    ) -> Result<T> {
-        let tls = self.tls_schemes(url);
-        let (result, probed) = match tls {
-            #[cfg(feature = "tls")]
-            Some(tls) if url.spelling.doubt.is_none() => super::tls::with_probe(url, tls, call).await,
-            _ => (call.await, None),
-        };
-        result.map_err(|error| {
-            let error = without_doubtful_parts(with_tls_cause(error, url, tls, probed), url);
-            let error = error.with_backend(self.name).during(operation, None);
-            if url.spelling.doubt == Some(Doubt::AtSign) { error } else { error.with_hosts(url.hosts()) }
-        })
-    }
-}
-
-fn with_tls_cause(error: Error, url: &StoreUrl, tls: Option<TlsSchemes>, probed: Option<Probed>) -> Error {
+pub(crate) fn with_tls_cause(error: Error, url: &StoreUrl, tls: Option<TlsSchemes>, probed: Option<Probed>) -> Error {
     // With these kinds, the backend has already named the cause.
     if matches!(error.kind(), ErrorKind::Unauthorized | ErrorKind::InvalidConfig) {
         return error;
@@ -145,19 +121,4 @@ fn with_tls_cause(error: Error, url: &StoreUrl, tls: Option<TlsSchemes>, probed:
         (*message).to_owned(),
         sources.map(ToString::to_string).chain(alert).filter(|text| has_phrase(phrases, text)).last(),
     )
-}
-
-/// Servers and backends repeat names in their errors. If these names may be pieces of a password, only the kind of error is kept.
-pub(super) fn without_doubtful_parts(error: Error, url: &StoreUrl) -> Error {
-    match url.spelling.doubt {
-        Some(doubt) if schemes::is_built_in(url.scheme()) => {
-            let happened = match error.kind() {
-                ErrorKind::Unavailable => "the store can't be reached",
-                ErrorKind::Unauthorized => "the store refused the credentials",
-                _ => "the store can't be used",
-            };
-            Error::new(error.kind(), format!("{happened}; {}", doubt.advice())).with_effect(error.effect())
-        }
-        _ => error,
-    }
 }

@@ -1,20 +1,11 @@
 //! [`TlsOptions`]: the TLS settings of every store.
 
-mod pem;
-mod probe;
-mod reload;
-mod verifier;
-
-pub use pem::private_key;
-pub(super) use probe::with_probe;
-
-use super::files::describe;
+use crate::reading::files::{describe, read_file};
 use crate::{Error, Result, StoreUrl};
-use reload::{Files, Reloading};
-use rustls::crypto::ring;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, RootCertStore};
+use dlock_tls::{Authorities, Identity, Invalid};
+use rustls::ClientConfig;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{PrivateKeyDer, ServerName};
 use std::fmt;
 use std::sync::Arc;
 
@@ -25,20 +16,19 @@ use std::sync::Arc;
 #[derive(Clone, Default)]
 #[non_exhaustive]
 pub struct TlsOptions {
-    ca: Option<Vec<CertificateDer<'static>>>,
-    /// The revocation lists next to the authorities, as PEM. Only ZooKeeper's driver checks them.
-    revocations: String,
+    ca: Option<Authorities>,
     identity: Option<Arc<Identity>>,
     files: Files,
     domain: Option<String>,
     trusts_any_server: bool,
 }
 
-struct Identity {
-    /// Names the certificate in messages.
-    what: String,
-    certified: Arc<CertifiedKey>,
-    key: PrivateKeyDer<'static>,
+/// The files from which the options were read.
+#[derive(Clone, Default)]
+struct Files {
+    ca: Option<String>,
+    /// The certificate's file and the key's file.
+    identity: Option<(String, String)>,
 }
 
 impl TlsOptions {
@@ -64,18 +54,18 @@ impl TlsOptions {
                 "a client certificate needs both parameters cert and key; if one file holds both, name it twice",
             ));
         }
-        let read = |what, path| Ok::<_, Error>((describe(what, path), super::files::read_file(what, path)?));
+        let read = |what, path| Ok::<_, Error>((describe(what, path), read_file(what, path)?));
         let mut options = Self::default();
         if let Some(ca) = ca.filter(|ca| *ca != "system" || std::path::Path::new(ca).is_file()) {
             let (what, pem) = read("the ca file", ca)?;
             options = options.with_ca(&what, &pem)?;
-            options.files.ca = reload::lasting(ca);
+            options.files.ca = lasting(ca);
         }
         if let Some((cert_file, key_file)) = cert.zip(key) {
             let cert = read("the cert file", cert_file)?;
             let key = read("the key file", key_file)?;
             options = options.with_identity((&cert.0, &cert.1), (&key.0, &key.1))?;
-            options.files.identity = reload::lasting(cert_file).zip(reload::lasting(key_file));
+            options.files.identity = lasting(cert_file).zip(lasting(key_file));
         }
         Ok(options)
     }
@@ -85,12 +75,7 @@ impl TlsOptions {
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the text has no valid certificate.
     pub fn with_ca(mut self, what: &str, pem: &str) -> Result<Self> {
-        let certificates = usable(pem::certificates(what, pem)?);
-        if certificates.is_empty() {
-            return Err(Error::invalid_config(format!("{what} has an invalid certificate; replace it")));
-        }
-        self.ca = Some(certificates);
-        self.revocations = pem::revocation_lists(what, pem)?;
+        self.ca = Some(Authorities::from_pem(what, pem).map_err(invalid)?);
         self.files.ca = None;
         Ok(self)
     }
@@ -99,25 +84,9 @@ impl TlsOptions {
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if one of them can't be used, or if they don't belong together.
-    pub fn with_identity(mut self, (what, cert): (&str, &str), (key_name, key): (&str, &str)) -> Result<Self> {
-        let key = private_key(key_name, key)?;
-        let chain = pem::certificates(what, cert)?;
-        let signer = ring::sign::any_supported_type(&key).map_err(|_| {
-            Error::invalid_config(format!(
-                "{key_name} has a damaged key or an unsupported kind of key; use RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
-            ))
-        })?;
-        // rustls can't parse a certificate of version 1, so look for the public key in its bytes.
-        let is_in_certificate = |public: &[u8]| chain[0].windows(public.len()).any(|bytes| bytes == public);
-        let has_key = signer.public_key().is_none_or(|public| is_in_certificate(&public));
-        if !has_key {
-            return Err(Error::invalid_config(format!(
-                "{what} does not match {key_name}; use the certificate's own private key, and put the certificate before its authorities"
-            )));
-        }
+    pub fn with_identity(mut self, cert: (&str, &str), key: (&str, &str)) -> Result<Self> {
+        self.identity = Some(Arc::new(Identity::from_pem(cert, key).map_err(invalid)?));
         self.files.identity = None;
-        let certified = Arc::new(CertifiedKey::new(chain, signer));
-        self.identity = Some(Arc::new(Identity { what: what.to_owned(), certified, key }));
         Ok(self)
     }
 
@@ -153,7 +122,7 @@ impl TlsOptions {
     pub fn current(&self) -> Self {
         let mut current = self.clone();
         if let Some(read) = self.files.ca.as_deref().and_then(|ca| Self::from_files(Some(ca), None, None).ok()) {
-            (current.ca, current.revocations) = (read.ca, read.revocations);
+            current.ca = read.ca;
         }
         let files = self.files.identity.as_ref();
         if let Some(read) = files.and_then(|(cert, key)| Self::from_files(None, Some(cert), Some(key)).ok()) {
@@ -183,21 +152,23 @@ impl TlsOptions {
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if no authority is given and the operating system has none.
     pub fn client_config(&self) -> Result<ClientConfig> {
-        let provider = Arc::new(ring::default_provider());
-        let reloading = Arc::new(Reloading::new(self)?);
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(|error| {
-                Error::invalid_config("the TLS library has no usable protocol version").with_source(error)
-            })?
-            .dangerous()
-            .with_custom_certificate_verifier(reloading.clone());
-        Ok(builder.with_client_cert_resolver(reloading))
+        let trusted = (!self.trusts_any_server).then(|| self.authorities()).transpose()?;
+        let options = self.clone();
+        let current = move || {
+            let Self { ca, identity, .. } = options.current();
+            (ca, identity)
+        };
+        dlock_tls::client_config(trusted, self.identity.is_some(), current).map_err(invalid)
+    }
+
+    /// Whether one of the given certificates to trust is marked as an authority, and so is more than a server's own.
+    pub fn has_authority(&self) -> bool {
+        self.ca.as_ref().is_some_and(Authorities::may_sign)
     }
 
     /// The given authorities as clean PEM. `None` if the client trusts the system's.
     pub fn ca_pem(&self) -> Option<String> {
-        self.ca.as_deref().map(pem::encode_certificates)
+        self.ca.as_ref().map(Authorities::pem)
     }
 
     /// The trusted authorities as clean PEM: the given ones, or else the system's.
@@ -205,7 +176,7 @@ impl TlsOptions {
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if no authority is given and the operating system has none.
     pub fn authorities_pem(&self) -> Result<String> {
-        Ok(pem::encode_certificates(&self.authorities()?) + &self.revocations)
+        self.authorities().map(|authorities| authorities.pem() + authorities.revocations())
     }
 
     /// The client's certificate and its key as clean PEM, for a driver that builds its own settings for rustls.
@@ -213,37 +184,39 @@ impl TlsOptions {
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the certificate is of X.509 version 1, which such a driver can't send.
     pub fn identity_pem(&self) -> Result<Option<(String, String)>> {
-        let Some(identity) = &self.identity else { return Ok(None) };
-        let chain = &identity.certified.cert;
-        if pem::is_version_1(&chain[0]) {
-            return Err(Error::invalid_config(format!(
-                "{} has a certificate of X.509 version 1, which this store's driver can't send; sign it again with an extension such as \
-                 extendedKeyUsage=clientAuth, which gives version 3",
-                identity.what
-            )));
-        }
-        Ok(Some((pem::encode_certificates(chain), pem::encode_key(&identity.key))))
+        self.identity.as_deref().map(Identity::pem).transpose().map_err(invalid)
     }
 
-    fn authorities(&self) -> Result<Vec<CertificateDer<'static>>> {
-        if let Some(ca) = &self.ca {
-            return Ok(ca.clone());
-        }
-        let found = usable(rustls_native_certs::load_native_certs().certs);
-        if found.is_empty() {
-            return Err(Error::invalid_config(
-                "the operating system has no trusted certificates; install them (ca-certificates on Debian), or add ca= with a file of \
-                 the authority that signed the server's certificate",
-            ));
-        }
-        Ok(found)
+    fn authorities(&self) -> Result<Authorities> {
+        self.ca.clone().map_or_else(Authorities::of_system, Ok).map_err(invalid)
     }
 }
 
-/// Bundles often contain a few old certificates that rustls can't parse.
-fn usable(mut authorities: Vec<CertificateDer<'static>>) -> Vec<CertificateDer<'static>> {
-    authorities.retain(|certificate| RootCertStore::empty().add(certificate.clone()).is_ok());
-    authorities
+/// The provider for rustls: the one that the program has installed, or else ring with the feature `tls`, or else rustls's only one.
+///
+/// # Errors
+/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the program must choose a provider.
+pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
+    dlock_tls::provider().map_err(invalid)
+}
+
+/// Reads the first private key in a PEM text. The text's line breaks may have become spaces or `\n`. `what` begins each error message,
+/// for example "the key file /etc/key.pem".
+///
+/// # Errors
+/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the text has no key, or an encrypted one. The error shows nothing of the text.
+pub fn private_key(what: &str, text: &str) -> Result<PrivateKeyDer<'static>> {
+    dlock_tls::private_key(what, text).map_err(invalid)
+}
+
+fn invalid(problem: Invalid) -> Error {
+    Error::invalid_config(problem.to_string())
+}
+
+/// A path under which a file can be read again later. `None` for a pipe.
+fn lasting(path: &str) -> Option<String> {
+    let path = std::path::absolute(path).ok().filter(|path| path.is_file())?;
+    path.into_os_string().into_string().ok()
 }
 
 impl fmt::Debug for TlsOptions {

@@ -1,14 +1,35 @@
 //! Reads the files that settings name, as editors and secret stores save them.
 
-use super::clean::is_blank;
-use super::display::is_file_name;
-use crate::{Error, Result};
+use super::pipe::Pipe;
+use crate::{Clock, Error, ErrorKind, Moment, Result};
 use std::fmt;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// How long [`read_file`] waits for a pipe.
+const PIPE_LIMIT: Duration = Duration::from_secs(5);
+const PIPE_POLL: Duration = Duration::from_millis(5);
 
 /// The maximum size of a file in bytes. The bundle of all public certificate authorities has about 200 KiB.
 pub const MAX_FILE_SIZE: u64 = 4 * 1024 * 1024;
+
+/// White space, a byte order mark, or a zero-width space.
+pub(crate) fn is_blank(c: char) -> bool {
+    c.is_whitespace() || c == '\u{feff}' || c == '\u{200b}'
+}
+
+/// Whether a text is the name of a file, and not a key, a token or a password that was given in its place.
+pub(crate) fn is_file_name(text: &str) -> bool {
+    let is_random = |word: &str| word.len() > 24;
+    let extension = text.rsplit_once('.').map_or("", |(_, extension)| extension);
+    let has_extension = (2..=6).contains(&extension.len()) && extension.chars().all(|c| c.is_ascii_alphanumeric());
+    (text.starts_with(['/', '.', '~', '$']) || has_extension)
+        && text.len() <= 255
+        && text.chars().all(|c| c.is_alphanumeric() || "/\\._-~:$ ".contains(c))
+        && !text.contains("--")
+        && !text.split(|c: char| !c.is_alphanumeric()).any(is_random)
+}
 
 /// Names a file in a message, as in "the ca file /etc/ca.pem". The name is left out if it may be a secret that the user gave in its
 /// place.
@@ -23,13 +44,45 @@ pub fn describe(what: &str, path: impl AsRef<Path>) -> String {
 ///
 /// # Errors
 /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the file can't be read, or is larger than [`MAX_FILE_SIZE`]. The message shows
-/// nothing of the file's content.
+/// nothing of the file's content. [`Unavailable`](ErrorKind::Unavailable) if the file is a pipe that stays silent for 5 s. The call blocks
+/// for that time, unless the file is a [`Parameter::file`](crate::backend::Parameter::file), which a registry reads ahead.
 pub fn read_file(what: &str, path: impl AsRef<Path>) -> Result<String> {
     let path = path.as_ref();
+    let Some(pipe) = Pipe::open(path, read_bytes) else { return text_of(what, path, read_bytes(path)) };
+    let started = Instant::now();
+    while pipe.content().is_none() && started.elapsed() < PIPE_LIMIT {
+        std::thread::sleep(PIPE_POLL);
+    }
+    let read = pipe.content().ok_or_else(|| silent(what, path))?;
+    if pipe.is_new {
+        pipe.finish();
+    }
+    text_of(what, path, read)
+}
+
+/// If the file is a pipe, waits for its content. [`read_file`] then returns that content at once, until the pipe is finished.
+pub(crate) async fn read_ahead(what: &str, path: &Path, answer_by: Moment) -> Result<Option<Pipe>> {
+    let Some(pipe) = Pipe::open(path, read_bytes) else { return Ok(None) };
+    while pipe.content().is_none() && Clock::system().now() < answer_by {
+        Clock::system().sleep(PIPE_POLL).await;
+    }
+    if pipe.content().is_some() { Ok(Some(pipe)) } else { Err(silent(what, path)) }
+}
+
+fn silent(what: &str, path: &Path) -> Error {
+    let message = format!("{} is a pipe that nobody has filled in time; start its writer", describe(what, path));
+    Error::new(ErrorKind::Unavailable, message)
+}
+
+pub(crate) fn read_bytes(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes));
+    std::fs::File::open(path)?.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+pub(crate) fn text_of(what: &str, path: &Path, read: io::Result<Vec<u8>>) -> Result<String> {
     match read {
-        Ok(length) if length as u64 <= MAX_FILE_SIZE => Ok(decode(&bytes)),
+        Ok(bytes) if bytes.len() as u64 <= MAX_FILE_SIZE => Ok(decode(&bytes)),
         Ok(_) => {
             Err(Error::invalid_config(format!("{} is larger than 4 MiB; name another file", describe(what, path))))
         }

@@ -3,21 +3,36 @@
 //! Clients in use may hold locks under such a spelling, so dlock never corrects it. It refuses the spelling or warns about it. A
 //! percent-escape says that a character is meant, and selects the same locks as the plain character.
 
-use super::clean::is_blank;
 use super::display::Doubt;
-use super::schemes;
+use super::table::{PathKind, Property, StoreTable, Value};
+use crate::reading::files::{is_blank, is_file_name};
 use crate::{Error, Result, StoreUrl};
+use std::collections::BTreeMap;
 
-/// What the parser has noticed about how a URL was written.
+/// How a URL was written, and what its driver knows about it.
 #[derive(Clone, Default)]
-pub(super) struct Spelling {
+pub(crate) struct Spelling {
     /// Whether `//` follows the scheme.
-    pub(super) has_authority: bool,
+    pub(crate) has_authority: bool,
     /// The path with its percent-escapes.
-    pub(super) path: String,
-    pub(super) doubt: Option<Doubt>,
+    pub(crate) path: String,
+    pub(crate) query: String,
+    pub(crate) is_jdbc: bool,
+    /// The last part, if the parser has removed white space that the first releases keep.
+    pub(crate) blank_after: Option<Part>,
+    pub(crate) doubt: Option<Doubt>,
+    pub(crate) table: Option<&'static StoreTable>,
+    /// What the parameters hold that the driver knows.
+    pub(crate) values: BTreeMap<String, Value>,
+    pub(crate) is_read_only: bool,
     /// Whether a [`Driver`](crate::Driver) has replaced other clients' names by its own.
-    pub(super) is_translated: bool,
+    pub(crate) is_translated: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Part {
+    Path,
+    Parameter,
 }
 
 /// Two URLs are equal if their parts are equal, however they were written.
@@ -40,18 +55,17 @@ impl StoreUrl {
         }
         let mut warnings = Vec::new();
         if self.scheme == "memory" {
-            warnings.push("memory: locks exclude no other process; use local:/path/to/locks.db or a server".to_owned());
+            warnings.push("memory: locks exclude no other process; use a lock file or a server".to_owned());
         }
-        if self.scheme == "local" && !self.path.is_empty() && !self.path.starts_with('/') {
+        if self.is_file() && self.is_path_free() && !self.path.is_empty() && !self.path.starts_with('/') {
             warnings.push(
                 "the path of the lock file is relative, so a client in another folder gets other locks; write an absolute path"
                     .to_owned(),
             );
         }
-        let is_free = schemes::is_built_in(&self.scheme) && !schemes::path_must_exist(&self.scheme);
-        let path = Some(self.spelling.path.as_str()).filter(|_| is_free);
+        let path = Some(self.spelling.path.as_str()).filter(|_| self.is_path_free());
         for (part, name) in [("path", path), ("prefix", self.param("prefix"))] {
-            if let Some(slip) = name.and_then(|name| slip(name, self.scheme == "local" && part == "path")) {
+            if let Some(slip) = name.and_then(|name| slip(name, self.is_file() && part == "path")) {
                 warnings.push(format!(
                     "the {part} in the store URL has {slip}, so clients without it get other locks; correct it in all clients at once"
                 ));
@@ -60,13 +74,37 @@ impl StoreUrl {
         warnings
     }
 
-    /// Refuses the slips in a folder's name that nobody writes on purpose.
-    pub(super) fn check_folder(&self) -> Result<()> {
-        if !schemes::has_servers(&self.scheme) || schemes::path_must_exist(&self.scheme) {
-            return Ok(());
+    /// Whether the path is declared to be a file's, or looks like one.
+    pub(super) fn is_file(&self) -> bool {
+        let looks_like_one = !self.spelling.has_authority && (self.path.starts_with('/') || is_file_name(&self.path));
+        self.path_kind() == Some(PathKind::File) || (looks_like_one && self.path_kind() != Some(PathKind::Folder))
+    }
+
+    /// Whether a slip in the path may select other locks, instead of causing an error.
+    fn is_path_free(&self) -> bool {
+        !matches!(self.path_kind(), Some(PathKind::Existing | PathKind::Number))
+    }
+
+    /// Refuses white space at the end, if the first releases get other locks with it.
+    pub(crate) fn check_end(&self) -> Result<()> {
+        match self.spelling.blank_after {
+            Some(Part::Path) if self.is_path_free() => Err(self.ends_with_blank()),
+            Some(Part::Parameter) if self.spelling.table.is_none() => Err(self.ends_with_blank()),
+            _ => Ok(()),
         }
+    }
+
+    pub(super) fn ends_with_blank(&self) -> Error {
+        Error::invalid_config(format!(
+            "the store URL ends with white space, which would select other locks; write {self} without it, or write a space that \
+             belongs to the name as %20"
+        ))
+    }
+
+    /// Refuses the slips in a folder's name that nobody writes on purpose.
+    pub(crate) fn check_folder(&self) -> Result<()> {
         let path = self.spelling.path.trim_end_matches('/');
-        if let Some((first, rest)) = path.split_once(',')
+        if let Some((first, rest)) = path.split_once(',').filter(|_| self.has(Property::HostList))
             && (rest.contains(':') || (first.len() > 1 && rest.ends_with(first)))
         {
             return Err(Error::invalid_config(
@@ -74,10 +112,10 @@ impl StoreUrl {
                  write a comma that belongs to the name as %2C",
             ));
         }
-        // The other stores ignore an empty part, or refuse it themselves.
-        if self.scheme.starts_with("etcd") && path.contains("//") {
-            let parts: Vec<_> = self.path.split('/').filter(|part| !part.is_empty()).collect();
-            let clean = Self { path: format!("/{}", parts.join("/")), ..self.clone() };
+        if self.has(Property::KeepsDoubledSlash) && path.contains("//") {
+            let mut clean = self.clone();
+            clean.spelling.path =
+                path.split('/').filter(|part| !part.is_empty()).flat_map(|part| ["/", part]).collect();
             return Err(Error::invalid_config(format!(
                 "the path of the store URL has a doubled slash, which would select other locks; write {clean}, or write a second slash \
                  that belongs to the name as %2F"

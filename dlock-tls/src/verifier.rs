@@ -1,7 +1,6 @@
 //! [`Verifier`]: checks a server's certificate.
 
-use super::TlsOptions;
-use crate::Error;
+use crate::{Authorities, Invalid};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{WebPkiServerVerifier, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -14,23 +13,22 @@ use std::sync::Arc;
 ///
 /// The exception trusts nobody new. The server must prove that it has the given certificate's key, with which it could sign any other.
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub(crate) struct Verifier {
     standard: Arc<WebPkiServerVerifier>,
-    given: Vec<CertificateDer<'static>>,
+    pub(crate) authorities: Authorities,
 }
 
 impl Verifier {
-    pub(super) fn new(options: &TlsOptions) -> crate::Result<Self> {
+    pub(crate) fn new(authorities: Authorities) -> crate::Result<Self> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(options.authorities()?);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        roots.add_parsable_certificates(authorities.certificates.clone());
+        let provider = crate::provider()?;
         let standard = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let standard =
-            standard.map_err(|error| Error::invalid_config("no authority can be used").with_source(error))?;
-        Ok(Self { standard, given: options.ca.clone().unwrap_or_default() })
+        let standard = standard.map_err(|error| Invalid(format!("no authority can be used: {error}")))?;
+        Ok(Self { standard, authorities })
     }
 
-    pub(super) fn verify(
+    pub(crate) fn verify(
         &self,
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
@@ -40,10 +38,16 @@ impl Verifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let verified = self.standard.verify_server_cert(certificate, intermediates, name, ocsp_response, now);
         // The standard checks report these errors only for a certificate that is valid at this time.
-        let lacks_only_an_issuer = verified.as_ref().is_err_and(|error| {
-            *error == CertificateError::UnknownIssuer.into() || error.to_string().contains("CaUsedAsEndEntity")
-        });
-        if !lacks_only_an_issuer || !self.given.iter().any(|given| given == certificate) {
+        let lacks_only_an_issuer = match &verified {
+            Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => true,
+            Err(rustls::Error::InvalidCertificate(CertificateError::Other(_))) => {
+                crate::authorities::check_alone(certificate, now) == Err(webpki::Error::CaUsedAsEndEntity)
+            }
+            _ => false,
+        };
+        let is_given =
+            self.authorities.are_given && self.authorities.certificates.iter().any(|given| given == certificate);
+        if !lacks_only_an_issuer || !is_given {
             return verified;
         }
         match verify_server_name(&ParsedCertificate::try_from(certificate)?, name) {

@@ -1,14 +1,26 @@
 //! [`StoreUrl`]: the URL of a store.
 
-use super::spelling::Spelling;
-use super::{clean, files};
-use crate::input::{Secret, parse_duration};
+mod clean;
+pub(crate) mod display;
+pub(crate) mod hints;
+pub(crate) mod parse;
+mod spelling;
+pub(crate) mod table;
+pub(crate) mod two_stores;
+
+use crate::reading::duration::parse_duration;
+use crate::reading::files::{self, Secret};
 use crate::{Error, Result};
 use serde::Deserialize;
+use spelling::Spelling;
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
+use table::{PathKind, Property};
+
+/// The start of an Amazon Resource Name. Such a name has colons, so it is read as the path, even after `//`.
+const ARN: &str = "arn:aws";
 
 /// The URL of a store: `scheme://user:password@host:port,host:port/path?parameter=value`, or `scheme:path?parameter=value` for a
 /// store without hosts. `move:OLD|NEW` names two stores: see [`StoreMove`](crate::StoreMove).
@@ -17,7 +29,7 @@ use std::time::Duration;
 /// `%2B`. White space and quotes around the URL are ignored.
 ///
 /// `Debug` and `Display` show only the parts that are known to be harmless. They hide the password, a user without a password, and the
-/// values of unknown parameters.
+/// values of unknown parameters. Only a URL from [`Registry::parse`](crate::Registry::parse) knows its store's own parameters.
 ///
 /// ```
 /// use dlock_core::StoreUrl;
@@ -29,15 +41,15 @@ use std::time::Duration;
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct StoreUrl {
-    pub(super) scheme: String,
-    pub(super) username: Option<String>,
-    pub(super) password: Option<String>,
-    pub(super) hosts: Vec<Host>,
-    pub(super) path: String,
-    pub(super) params: Vec<(String, String)>,
-    pub(super) spelling: Spelling,
+    pub(crate) scheme: String,
+    pub(crate) username: Option<String>,
+    pub(crate) password: Option<String>,
+    pub(crate) hosts: Vec<Host>,
+    pub(crate) path: String,
+    pub(crate) params: Vec<(String, String)>,
+    pub(crate) spelling: Spelling,
     /// The old and the new store of a `move:` URL. `params` then has the client's settings from both.
-    pub(super) stores: Option<Box<[StoreUrl; 2]>>,
+    pub(crate) stores: Option<Box<[StoreUrl; 2]>>,
 }
 
 /// One host of a [`StoreUrl`].
@@ -65,14 +77,44 @@ impl StoreUrl {
     pub const MAX_LENGTH: usize = 64 * 1024;
 
     /// Reads a URL from a file, such as a mounted secret. The file may have comments and empty lines, or may be an environment file
-    /// that sets `DLOCK_URL`.
+    /// that sets `DLOCK_URL`. If the file is a pipe, the call blocks until the writer is done.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the file can't be read, or does not contain exactly one valid URL.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self> {
-        let path = path.as_ref();
-        let text = files::read_file("the URL file", path)?;
-        clean::line_of_file(&text, &files::describe("the URL file", path))?.parse()
+        Self::parse_file(path.as_ref(), &[])
+    }
+
+    /// Marks the URL for a client that only inspects and lists. Connecting then creates nothing, and needs only the right to read. The
+    /// mark is not part of the URL's text, and does not keep the client from writing.
+    #[must_use]
+    pub fn read_only(&self) -> Self {
+        let mut url = self.clone();
+        url.spelling.is_read_only = true;
+        url.params.retain(|(name, _)| name != "create" && name != "purge_after");
+        url.stores = url.stores.map(|stores| Box::new(stores.map(|store| store.read_only())));
+        url
+    }
+
+    /// Whether the driver must connect without creating or writing anything: see [`read_only`](Self::read_only).
+    pub fn is_read_only(&self) -> bool {
+        self.spelling.is_read_only
+    }
+
+    /// Whether the URL began with `jdbc:`. Java's drivers give some parameters another meaning.
+    pub fn is_jdbc(&self) -> bool {
+        self.spelling.is_jdbc
+    }
+
+    /// Whether the store, or one store of a move, declares a property. Always `false` unless the URL comes from a registry.
+    pub fn has(&self, property: Property) -> bool {
+        self.spelling.table.is_some_and(|table| table.properties.contains(&property))
+            || self.stores.as_deref().into_iter().flatten().any(|store| store.has(property))
+    }
+
+    /// What the path names. `None` unless the URL comes from a registry, and names one store that has a table.
+    pub fn path_kind(&self) -> Option<PathKind> {
+        self.spelling.table.map(|table| table.path)
     }
 
     /// The scheme in lower case, such as `redis`.
@@ -145,7 +187,7 @@ impl StoreUrl {
         self.param(name).map(read).transpose()
     }
 
-    /// The content of the file specified by a parameter, such as a certificate. See [`read_file`](crate::input::read_file).
+    /// The content of the file specified by a parameter, such as a certificate. See [`read_file`](files::read_file).
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the file can't be read.
@@ -167,12 +209,20 @@ impl StoreUrl {
         self.params.push((name.to_owned(), value));
     }
 
-    pub(super) fn bad_param(&self, name: &str, what: &str) -> Error {
+    /// Passes the client's prefix on to the drivers. A driver without a table is left out, because it might select other locks with it.
+    pub(crate) fn set_prefix(&mut self, prefix: &str) {
+        self.stores.as_deref_mut().into_iter().flatten().for_each(|store| store.set_prefix(prefix));
+        if self.spelling.table.is_some() {
+            self.set_param("prefix", prefix.to_owned());
+        }
+    }
+
+    pub(crate) fn bad_param(&self, name: &str, what: &str) -> Error {
         Error::invalid_config(format!("the parameter {name} of the {} URL is wrong: {what}", self.scheme))
     }
 }
 
-pub(super) fn parse_flag(value: &str) -> Option<bool> {
+pub(crate) fn parse_flag(value: &str) -> Option<bool> {
     match value.to_ascii_lowercase().as_str() {
         "" | "true" | "yes" | "on" | "1" => Some(true),
         "false" | "no" | "off" | "0" => Some(false),
