@@ -51,6 +51,10 @@ pub struct HolderInfo {
     /// time only for display, because it may come from the holder's clock. In JSON, the time is an RFC 3339 timestamp.
     #[serde(serialize_with = "as_rfc3339")]
     pub since: Option<SystemTime>,
+    /// Whether this is another program's value without an expiry. Such a value is probably no lock, but data under the same key: it
+    /// blocks the lock for good, and breaking the lock deletes it. In JSON, the field appears only if it is `true`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_foreign_data: bool,
     /// When a finished job ends by the wall clock, in a store that has no clock of its own (rule P3).
     #[serde(skip)]
     pub(crate) job_ends: Option<SystemTime>,
@@ -71,9 +75,18 @@ impl HolderInfo {
         self.is_finished_job() || self.is_ticket()
     }
 
-    /// Creates a holder with this id. All other fields are `None`.
+    /// Creates a holder with this id. All other fields are empty.
     pub fn new(id: HolderId) -> Self {
-        Self { id, label: None, mode: None, token: None, remaining: None, since: None, job_ends: None }
+        Self {
+            id,
+            label: None,
+            mode: None,
+            token: None,
+            remaining: None,
+            since: None,
+            is_foreign_data: false,
+            job_ends: None,
+        }
     }
 }
 
