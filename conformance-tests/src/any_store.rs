@@ -1,6 +1,7 @@
 //! [`AnyRecordStore`]: a type-erased record store.
 
 use async_trait::async_trait;
+use dlock_core::backend::NoteStore;
 use dlock_core::record::{Change, ClockReading, HandOver, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
 use dlock_core::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result};
 use futures_util::stream::BoxStream;
@@ -223,6 +224,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
 
     fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<AnyVersion>)>> {
         self.0.scan_used(prefix).map_ok(|(key, found)| (key, erase(found))).boxed()
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        self.0.notes()
     }
 
     async fn diagnose(&self) -> Result<Diagnosis> {

@@ -3,6 +3,7 @@
 use crate::Proxy;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use async_trait::async_trait;
+use dlock_core::backend::{Note, NoteStore};
 use dlock_core::record::{
     Change, ClockReading, HandOver, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
@@ -12,7 +13,7 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use std::time::Duration;
 
-type Scan = BoxStream<'static, Result<(LockKey, Snapshot<AnyVersion>)>>;
+type Scan<T = Snapshot<AnyVersion>> = BoxStream<'static, Result<(LockKey, T)>>;
 
 /// Connects a backend to a record store through an in-process proxy.
 pub(crate) async fn connect_through_proxy(
@@ -64,7 +65,7 @@ impl BehindProxy {
         answer_by.since(self.store.clock().now())
     }
 
-    fn list(&self, prefix: &str, scan: fn(&AnyRecordStore, &str) -> Scan) -> Scan {
+    fn list<T: Send + 'static>(&self, prefix: &str, scan: fn(&AnyRecordStore, &str) -> Scan<T>) -> Scan<T> {
         let this = self.clone();
         let prefix = prefix.to_owned();
         let all = async move {
@@ -213,6 +214,10 @@ impl RecordStore for BehindProxy {
         self.list(prefix, |store, prefix| store.scan_used(prefix))
     }
 
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        self.store.notes().and(Some(self))
+    }
+
     async fn diagnose(&self) -> Result<Diagnosis> {
         self.store.diagnose().await
     }
@@ -224,5 +229,35 @@ impl RecordStore for BehindProxy {
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.store.liveness_fd()
+    }
+}
+
+fn notes_of(store: &AnyRecordStore) -> &dyn NoteStore {
+    store.notes().expect("the store has declared notes")
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl NoteStore for BehindProxy {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        let sent = name.clone();
+        let call = move |store: AnyRecordStore, _| {
+            let name = sent.clone();
+            async move { notes_of(&store).read_note(&name).await }.boxed()
+        };
+        self.send(name.as_str(), self.op_timeout, call).await
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        let sent = (name.clone(), expected.cloned(), text.to_owned());
+        let call = move |store: AnyRecordStore, _| {
+            let (name, expected, text) = sent.clone();
+            async move { notes_of(&store).swap_note(&name, expected.as_ref(), &text).await }.boxed()
+        };
+        self.send(name.as_str(), self.op_timeout, call).await
+    }
+
+    fn list_notes(&self, prefix: &str) -> Scan<String> {
+        self.list(prefix, |store, prefix| notes_of(store).list_notes(prefix))
     }
 }

@@ -29,6 +29,8 @@ pub(crate) enum Flag {
     Slow,
     /// The case sleeps for a long time. It starts first, so that the other cases run while it sleeps.
     First,
+    /// The case writes data that does not expire, such as notes. A check of a live store runs it only on request.
+    Lasting,
 }
 
 /// What a case requires of the backend or the harness.
@@ -128,6 +130,10 @@ impl Case {
         ["harness::", "basics::", "record_store::"].iter().any(|group| self.name.starts_with(group))
     }
 
+    pub(crate) fn leaves_data(&self) -> bool {
+        self.flags.contains(&Flag::Lasting)
+    }
+
     pub(crate) fn starts_first(&self) -> bool {
         self.flags.contains(&Flag::First)
     }
@@ -189,9 +195,12 @@ pub fn cases() -> Vec<Case> {
         crate::cases::parking::CASES,
         crate::cases::parked_states::CASES,
         crate::cases::pieces::CASES,
+        crate::cases::notes::CASES,
+        crate::cases::note_faults::CASES,
         crate::cases::batches::CASES,
         crate::cases::races::CASES,
         crate::cases::lost_replies::CASES,
+        crate::cases::late_grants::CASES,
         crate::cases::repeats::CASES,
         crate::cases::answers::CASES,
         crate::cases::late_requests::CASES,

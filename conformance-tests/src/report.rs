@@ -95,6 +95,9 @@ impl Report {
 
 /// Runs all cases whose name contains `filter`, and calls `on_end` after each case. A case that the machine was too busy for runs
 /// again alone. Finally, removes the holders and waiters that the cases have left. This function blocks, so call it outside a runtime.
+///
+/// The store may be in use, and notes can't be removed. So a case that writes lasting data runs only if `filter` begins with its group, as
+/// `notes::` does.
 pub fn check(backend: &str, harness: Arc<dyn Harness>, filter: &str, on_end: impl Fn(&CaseResult) + Sync) -> Report {
     check_until(backend, harness, filter, &Cancel::new(), on_end)
 }
@@ -117,7 +120,7 @@ pub fn check_until(
                 loop {
                     let case = next.lock().unwrap_or_else(PoisonError::into_inner).next();
                     let Some(case) = case.filter(|_| !stop.is_fired()) else { return };
-                    let ended = execution.test(case);
+                    let ended = unrequested(case, filter).unwrap_or_else(|| execution.test(case));
                     if !ended.outcome.was_too_busy() {
                         on_end(&ended);
                     }
@@ -138,8 +141,48 @@ pub fn check_until(
     Report { backend: backend.to_owned(), cases: ended }
 }
 
+/// Returns the result of a case that would leave data behind, unless `filter` asks for it.
+fn unrequested(case: &Case, filter: &str) -> Option<CaseResult> {
+    let group = format!("{}::", case.group());
+    (case.leaves_data() && !filter.starts_with(&group)).then(|| CaseResult {
+        case: case.name,
+        outcome: Outcome::Ignored(format!("it may leave data in the store for ever; the filter {group} runs it")),
+        took: Duration::ZERO,
+    })
+}
+
 /// Runs one case. This function blocks, so call it outside a runtime. Don't run another case on the same store at the same time,
 /// because some cases restart or overload the store.
 pub fn run_case(case: &Case, harness: &Arc<dyn Harness>) -> Outcome {
     Execution::new(harness.clone()).run(case)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dlock_core::memory::Memory;
+    use dlock_core::{LockBackend, Result};
+    use futures_util::{FutureExt, StreamExt};
+
+    #[derive(Debug)]
+    struct Live(Memory);
+
+    #[async_trait::async_trait]
+    impl Harness for Live {
+        async fn client(&self) -> Result<Arc<dyn LockBackend>> {
+            Ok(Arc::new(self.0.another_client()))
+        }
+    }
+
+    #[test]
+    fn check_leaves_notes_only_on_request() {
+        let live = Arc::new(Live(Memory::new()));
+        let notes_after = |filter| {
+            let counts = check("memory", live.clone(), filter, |_| {}).counts();
+            (counts, live.0.notes().expect("notes").list_notes("").count().now_or_never())
+        };
+        assert_eq!(notes_after("note_outlives_its_client"), ((0, 1, 0), Some(0)));
+        assert_eq!(notes_after("notes::note_outlives_its_client"), ((1, 0, 0), Some(1)));
+        assert!(cases().iter().filter(|case| ["notes", "jobs"].contains(&case.group())).all(Case::leaves_data));
+    }
 }

@@ -95,6 +95,12 @@ pub(crate) fn stop(advice: &str) -> ! {
     std::panic::resume_unwind(Box::new(Stopped))
 }
 
+/// Like [`ignore`], but ends the case.
+pub(crate) fn does_not_apply(reason: &str) -> ! {
+    ignore(reason);
+    std::panic::resume_unwind(Box::new(Stopped))
+}
+
 /// Names the call under test, just before the case fails.
 pub(crate) fn blame(call: impl Into<String>) {
     CURRENT.with_borrow(|notes| drop(notes.failed_call.set(call.into())));

@@ -63,7 +63,7 @@ async fn second_request_of_the_same_client_finds_the_lock_held(context: CaseCont
 }
 
 /// Pairs of different keys that a faulty backend may treat as equal.
-const SIMILAR_KEYS: &[[&str; 2]] = &[
+pub(super) const SIMILAR_KEYS: &[[&str; 2]] = &[
     // Different keys that collide if the store ignores case, accents or emoji.
     ["a", "A"],
     ["á", "a\u{301}"],

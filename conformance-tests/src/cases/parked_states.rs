@@ -11,7 +11,7 @@ use crate::context::{
 use crate::proxy::Action;
 use crate::unchecked::{ignore, testing};
 use dlock_core::backend::Parked;
-use dlock_core::{Attempt, Effect, FencingToken, HolderId, Lease, Lifetime, LockKey, Mode, Request};
+use dlock_core::{Attempt, Effect, FencingToken, HolderId, Lease, Lifetime, LockKey, Mode, Request, Ttl};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,7 @@ declare! {
     used_ticket_changes_nothing [];
     expired_ticket_changes_nothing Slow [QuickExpiry];
     each_call_sets_the_time_of_its_request [Remaining];
+    lock_is_kept_for_the_longest_declared_time Lasting [];
     failed_call_ends_in_time_and_is_in_doubt [Can(Proxy)];
 }
 
@@ -246,4 +247,23 @@ async fn failed_call_ends_in_time_and_is_in_doubt(context: CaseContext) {
         }
     }))
     .await;
+}
+
+async fn lock_is_kept_for_the_longest_declared_time(context: CaseContext) {
+    /// The time of a move's switch, which is the longest that dlock asks for.
+    const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+    let Some([one, two]) = parking_clients(&context).await else { return };
+    let longest = one.longest_parking().min(TEN_YEARS);
+    let began = now();
+    let lease = acquire_now(&one, &context.request("a")).await;
+    // `Ttl::new` refuses more than a day.
+    let parked = park(&lease, &context.request("a").with_ttl(Ttl::MIN.rounded_up_to(longest))).await;
+    one.close().or_fail("close").await;
+    let holder = only_holder(&two, &context.key("a")).await;
+    break_all(&two, &context.key("a")).await;
+    assert_eq!(holder.id, parked.holder, "another client sees another holder (left)");
+    let error = now().since(began) + context.expiry_limit(context.short_ttl()) + longest / 1000;
+    if let Some(remaining) = holder.remaining {
+        assert!(remaining.abs_diff(longest) <= error, "a lock that was parked for {longest:?} has {remaining:?} left");
+    }
 }

@@ -39,7 +39,11 @@ flaws! {
     RenewalEndsAReleasedLease, ReleaseWaitsForRenewals, CloseFailsTwice, ExpiredLeaseNotReleased,
     // Parked locks.
     ParkReleases, ParkKeepsTheTtl, AdoptsAnyHolder, ProlongNotStored, RepeatedAdoptionFails, ProlongAlwaysSucceeds,
-    AdoptsAFreeLock, ParksAFreeLock, AdoptionNeverInDoubt, ParkingNeverInDoubt,
+    AdoptsAFreeLock, ParksAFreeLock, AdoptionNeverInDoubt, ParkingNeverInDoubt, ParksForADayAtMost,
+    // Notes.
+    NoteCreationOverwrites, NotesComparedWithoutCase, NoteReadThenWritten, NotesCutAt4K, NoteInThePlaceOfItsLock,
+    NotesBelongToTheirClient, NoteExpiresWithItsLock, RestartLosesNotes, NoteNeverInDoubt, NoteSwapIsResent,
+    FailedNoteReadFindsNothing, FailedNoteListIsEmpty, DroppedNoteReadMixesReplies,
     // Fencing tokens.
     TokenConstant, TokenResetByExpiry, TokenResetByBreak, TokensOnlyCount, TokensInMilliseconds, TokenOfEachClient,
     TokenOfEachMode, TokenOfEachCall, TokenShared, TokenRenewed, TokenInSecondTrip, RangeNotReserved, RangeOfAnySize, FloorIsOwnToken,

@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use dlock_core::backend::Parked;
 use dlock_core::{
     Attempt, Clock, Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend, LostCause, Moment,
-    Release, Request, Result, valid_until,
+    Release, Request, Result, Ttl, valid_until,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -188,6 +188,9 @@ impl Lease for Broken {
             // A clone of the request would still know the exact end of a job.
             let other = Request::new(request.key().clone()).with_label(request.label()).with_ttl(self.request.ttl());
             return self.inner.park(&other).await;
+        }
+        if self.has(Flaw::ParksForADayAtMost) {
+            return self.inner.park(&request.clone().with_ttl(request.ttl().min(Ttl::MAX))).await;
         }
         let is_certain = self.has(Flaw::ParkingNeverInDoubt);
         self.inner

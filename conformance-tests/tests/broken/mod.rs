@@ -1,12 +1,14 @@
 //! Backends that work correctly, except for one injected bug each.
 
 mod backend;
+mod caught;
 mod flaw;
 mod lease;
 mod remote;
 mod session;
 mod store;
 
+pub(crate) use caught::CAUGHT;
 pub(crate) use flaw::Flaw;
 pub(crate) use remote::{Remote, WithoutProxy};
 use store::Store;

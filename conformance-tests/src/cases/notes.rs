@@ -1,0 +1,204 @@
+//! Cases for the obligations of [`NoteStore`].
+
+use super::exclusion::SIMILAR_KEYS;
+use crate::case::declare;
+use crate::context::{CaseContext, Client, OrFail, acquire_now, answered, is_unused, list, release, sleep};
+use crate::unchecked::does_not_apply;
+use dlock_core::LockKey;
+use dlock_core::backend::{Note, NoteStore};
+use futures_util::TryStreamExt;
+use futures_util::future::join_all;
+
+declare! {
+    notes:
+    swap_writes_only_over_the_expected_note Lasting [];
+    one_of_many_swaps_succeeds Lasting [];
+    any_text_is_kept_unchanged Lasting [];
+    names_that_differ_in_any_byte_are_different_notes Lasting [];
+    list_takes_its_prefix_literally Lasting [];
+    list_shows_more_than_a_megabyte Lasting Slow [];
+    locks_and_notes_are_separate Lasting [];
+    note_outlives_its_client Lasting [];
+    note_outlives_the_leases_of_a_crashed_client Lasting Slow [Crash, QuickExpiry];
+    note_survives_a_restart Lasting Alone [Can(Restart), LeasesSurviveRestart];
+}
+
+/// Returns the client's notes. If the backend keeps none, the case ends and counts as ignored.
+pub(super) fn notes_of(client: &Client) -> &dyn NoteStore {
+    client.notes().unwrap_or_else(|| does_not_apply("no notes"))
+}
+
+pub(super) async fn read(client: &Client, name: &LockKey) -> Option<Note> {
+    answered("read_note", || notes_of(client).read_note(name)).or_fail(format!("read_note of {name:?}")).await
+}
+
+pub(super) async fn text_of(client: &Client, name: &LockKey) -> Option<String> {
+    read(client, name).await.map(|note| note.text)
+}
+
+pub(super) async fn swap(client: &Client, name: &LockKey, expected: Option<&Note>, text: &str) -> bool {
+    notes_of(client).swap_note(name, expected, text).or_fail(format!("swap_note of {name:?}")).await
+}
+
+/// Replaces a note that no other client writes, and returns the new note.
+pub(super) async fn write(client: &Client, name: &LockKey, expected: Option<&Note>, text: &str) -> Note {
+    assert!(swap(client, name, expected, text).await, "nobody else has written {name:?}, but swap_note returned false");
+    let note = read(client, name).await.unwrap_or_else(|| panic!("{name:?} was written, but read_note finds nothing"));
+    assert_eq!(note.text, text, "read_note of {name:?} returned another text (left)");
+    note
+}
+
+async fn listed(client: &Client, prefix: &str) -> Vec<(LockKey, String)> {
+    let all = answered("list_notes", || notes_of(client).list_notes(prefix).try_collect::<Vec<_>>());
+    let mut all = all.or_fail(format!("list_notes of {prefix:?}")).await;
+    all.sort();
+    all
+}
+
+async fn swap_writes_only_over_the_expected_note(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let name = context.key("a");
+    assert_eq!(read(&two, &name).await, None, "a note that nobody has written");
+    assert_eq!(listed(&two, context.prefix()).await, [], "a read has created a note");
+    let mut present = None;
+    // A loose comparison takes each of these texts for the one before it.
+    let long = "x".repeat(Note::MAX_BYTES - 1);
+    for text in ["run", "RUN", "RUN ", "RÜN ", "1", "1.0", &format!("{long}a"), &format!("{long}b")] {
+        write(&one, &name, present.as_ref(), text).await;
+        for stale in [None, present.as_ref()] {
+            assert!(!swap(&two, &name, stale, "stale").await, "a swap that expected {stale:?} replaced {text:?}");
+        }
+        present = read(&two, &name).await;
+        assert_eq!(present.as_ref().map(|note| note.text.as_str()), Some(text), "another client reads (left)");
+    }
+    // A client that has read a note finds none after a loss of data.
+    let missing = context.key("b");
+    assert!(!swap(&two, &missing, present.as_ref(), "new").await, "a swap expected a note, and succeeded without one");
+    assert_eq!(read(&one, &missing).await, None, "a refused swap has created a note");
+}
+
+async fn one_of_many_swaps_succeeds(context: CaseContext) {
+    let clients: [Client; 3] = context.clients().await;
+    for round in 0..6 {
+        // Every second round creates its note.
+        let name = context.key(&format!("n{}", round / 2));
+        let expected = read(&clients[0], &name).await;
+        let swaps = clients.iter().cycle().take(6).enumerate().map(async |(index, client)| {
+            let text = format!("round {round}, writer {index}");
+            swap(client, &name, expected.as_ref(), &text).await.then_some(text)
+        });
+        let mut written: Vec<_> = join_all(swaps).await.into_iter().flatten().collect();
+        assert_eq!(written.len(), 1, "these swaps expected {expected:?}, and succeeded: {written:?}");
+        assert_eq!(text_of(&clients[1], &name).await, written.pop(), "the text (left) is not that of the winner");
+    }
+}
+
+async fn any_text_is_kept_unchanged(context: CaseContext) {
+    let client = context.client().await;
+    let name = context.key("a");
+    let longest = ["🔒", "\"\\"].map(|part| part.repeat(Note::MAX_BYTES / part.len()));
+    let mut present = None;
+    for text in
+        [" ", "null", r#"{"b": 1.0,  "a": "\u0000"}"#, "'; -- $1 ? %s %41 <&>\u{2028}", &longest[0], &longest[1], "0"]
+    {
+        present = Some(write(&client, &name, present.as_ref(), text).await);
+        assert_eq!(listed(&client, context.prefix()).await, [(name.clone(), text.to_owned())], "list_notes (left)");
+    }
+}
+
+async fn names_that_differ_in_any_byte_are_different_notes(context: CaseContext) {
+    let client = context.client().await;
+    let room = Note::MAX_NAME_BYTES - context.prefix().len();
+    let long = ["1", "2"].map(|end| format!("{}{end}", "x".repeat(room - 1)));
+    let emoji = ["🔒", "🔑"].map(|end| format!("{}{end}", "🔒".repeat(room / 4 - 1)));
+    let mut expected = Vec::new();
+    for part in SIMILAR_KEYS.as_flattened().iter().copied().chain(long.iter().chain(&emoji).map(String::as_str)) {
+        let name = context.key(part);
+        let text = write(&client, &name, None, &format!("of {part}")).await.text;
+        expected.push((name, text));
+    }
+    expected.sort();
+    assert_eq!(listed(&client, context.prefix()).await, expected, "list_notes (left) shows other notes");
+}
+
+async fn list_takes_its_prefix_literally(context: CaseContext) {
+    let client = context.client().await;
+    let parts = ["a_1", "a%1", "a*1", "a?1", "a[b]", "a\\1", "a.1", "ab", "aB", "ab/c/d", "a🔒", "a\u{10ffff}1", "b"];
+    for part in parts {
+        write(&client, &context.key(part), None, part).await;
+    }
+    for prefix in ["a", "a_", "a%", "a*", "a?", "a[b]", "a\\", "a.", "ab", "ab/", "ab/c", "a🔒", "a\u{10ffff}", "c"] {
+        let matching = parts.into_iter().filter(|part| part.starts_with(prefix));
+        let mut expected: Vec<_> = matching.map(|part| (context.key(part), part.to_owned())).collect();
+        expected.sort();
+        assert_eq!(listed(&client, &context.name(prefix)).await, expected, "the notes that begin with {prefix:?}");
+    }
+    let all = listed(&client, &context.harness.key_prefix()).await;
+    let own = all.iter().filter(|(name, _)| name.as_str().starts_with(context.prefix()));
+    assert_eq!(own.count(), parts.len(), "the number of this case's notes in the list of all notes");
+}
+
+async fn list_shows_more_than_a_megabyte(context: CaseContext) {
+    let client = context.client().await;
+    let text = "x".repeat(Note::MAX_BYTES);
+    let names: Vec<_> = (0..140).map(|index| context.key(&format!("n{index:03}"))).collect();
+    for name in &names {
+        assert!(swap(&client, name, None, &text).await, "swap_note did not create {name:?}");
+    }
+    let shown: Vec<_> = listed(&client, context.prefix()).await.into_iter().map(|(name, _)| name).collect();
+    assert_eq!(shown, names, "list_notes (left) does not show each note once");
+}
+
+async fn locks_and_notes_are_separate(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let name = context.key("a");
+    let mut note = write(&one, &name, None, "first").await;
+    assert!(is_unused(&two, &name).await, "inspect shows a note as a lock");
+    assert!(list(&two, context.prefix()).await.is_empty(), "list shows a note as a lock");
+    // A backend may derive the place of a note from its name in these ways.
+    let after = ["", ":note", "/note", ".note", "#note", "-note"].map(|mark| format!("{name}{mark}"));
+    let before = ["note:", "note/", "notes/", "note.", "note#", "note-"].map(|mark| format!("{mark}{name}"));
+    for key in after.into_iter().chain(before).filter(|key| key.starts_with(&context.harness.key_prefix())) {
+        let request = context.request("a").with_key(LockKey::new(&key).expect("a valid key"));
+        let lease = acquire_now(&two, &request).await;
+        note = write(&one, &name, Some(&note), &format!("beside {key}")).await;
+        release(&lease).await;
+    }
+    let broken = acquire_now(&two, &context.request("a")).await;
+    assert!(one.break_lock(&name, &broken.holder()).or_fail("break_lock").await, "break_lock found no holder");
+    let held = acquire_now(&two, &context.request("b")).await;
+    assert_eq!(read(&one, &context.key("b")).await, None, "read_note returned a lock");
+    assert_eq!(listed(&one, context.prefix()).await, [(name, note.text)], "the notes (left) after locks were used");
+    release(&held).await;
+}
+
+async fn note_outlives_its_client(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    context.warm_up(&one).await;
+    let note = write(&one, &context.key("a"), None, "first").await;
+    one.close().or_fail("close").await;
+    assert_eq!(read(&two, &context.key("a")).await, Some(note), "the note (left) after its client was closed");
+}
+
+async fn note_outlives_the_leases_of_a_crashed_client(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let lease = acquire_now(&one, &context.short_request("a")).await;
+    let note = write(&one, &context.key("a"), None, "first").await;
+    drop(lease);
+    context.harness.crash(one).await;
+    sleep(context.expiry_limit(context.short_ttl())).await;
+    assert_eq!(read(&two, &context.key("a")).await, Some(note), "the note (left) after its client has crashed");
+}
+
+async fn note_survives_a_restart(context: CaseContext) {
+    let client = context.client().await;
+    let name = context.key("a");
+    let first = write(&client, &name, None, "first").await;
+    write(&client, &name, Some(&first), "second").await;
+    context.harness.restart().await.expect("the harness restarts the server");
+    let found = super::note_faults::read_after_fault(&client, &name).await;
+    assert_eq!(found.as_ref().map(|note| note.text.as_str()), Some("second"), "the note (left) after a restart");
+    let next = context.client().await;
+    write(&next, &name, found.as_ref(), "third").await;
+    assert!(!swap(&next, &name, Some(&first), "stale").await, "a version from before the restart is in use again");
+}
