@@ -48,14 +48,16 @@ pub(crate) async fn in_time<T>(limit: Duration, what: &str, future: impl Future<
 /// The failure is a delay only if a busy CPU explains it, because a wrong state may also end by itself, when a lease expires.
 pub(crate) async fn eventually(limit: Duration, what: &str, mut done: impl AsyncFnMut() -> bool) {
     let stopwatch = Stopwatch::start();
-    let end = now() + limit;
+    let began = now();
+    let end = began + limit;
     let mut is_late = false;
     while !done().await {
         is_late = now() >= end;
         if now() >= end + overtime(limit) {
             missed(limit, what, false);
         }
-        sleep(Duration::from_millis(if is_late { 100 } else { 2 })).await;
+        // `done` usually sends a request. Without growing pauses, the wait for an expiry would take a whole CPU.
+        sleep((now().since(began) / 8).clamp(Duration::from_millis(2), Duration::from_millis(100))).await;
     }
     if is_late {
         missed(limit, what, stopwatch.stalled() >= now().since(end));

@@ -283,7 +283,7 @@ async fn expired_lock_goes_to_the_first_waiter(context: CaseContext) {
                 let request = request(mode);
                 let attempt = with_retries(|| three.try_acquire(&request)).or_fail("try_acquire").await;
                 assert!(matches!(attempt, Attempt::Held(_)), "after an expiry, try_acquire ({mode}) overtook a waiter");
-                sleep(Duration::from_millis(1)).await;
+                sleep((context.capabilities.lateness / 100).max(Duration::from_millis(1))).await;
             }
         };
         within(PATIENCE, "the waiter gets the expired lock", overtake).await;
