@@ -123,6 +123,7 @@ pub(crate) fn first_id(prefix: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use dlock_core::record::Record;
 
     #[test]
     fn each_key_has_its_own_valid_id() {

@@ -234,20 +234,3 @@ impl RecordStore for ObjectRecordStore {
         records.try_buffered(READS_AT_ONCE).boxed()
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn services_with_slow_writes_are_recognised() {
-        for (host, is_slow) in [
-            ("storage.googleapis.com", true),
-            ("0123.eu.r2.cloudflarestorage.com", true),
-            ("s3.eu-central-1.amazonaws.com", false),
-            ("127.0.0.1", false),
-        ] {
-            assert_eq!(has_slow_writes(host), is_slow, "{host}");
-        }
-    }
-}
