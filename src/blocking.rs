@@ -11,7 +11,7 @@
 
 use crate::{Config, Result};
 pub use dlock_core::blocking::{
-    AllGuard, AllLocks, Changes, Election, Leadership, Lock, LockGuard, Locks, Scope, ScopedGuard,
+    AllGuard, AllLocks, AnyLock, Changes, Election, Job, Leadership, Lock, LockGuard, Locks, Scope, ScopedGuard,
 };
 
 /// Connects to the store that a URL names.

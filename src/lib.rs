@@ -21,9 +21,10 @@
 //!
 //! | to … | use |
 //! |---|---|
-//! | run a job once, although several machines start it | [`Lock::at_least`] |
+//! | run a job once, although several machines start it | [`Locks::job`] |
 //! | elect a leader, or find it | [`Locks::election`] |
 //! | hold several locks at once | [`Locks::all`] |
+//! | take the first free one of several locks | [`Locks::any`] |
 //! | take a lock twice, or detect deadlocks | [`Locks::scope`] |
 //! | hand a held lock to another process | [`LockGuard::into_ticket`] |
 //! | change the store while clients keep running | [`StoreMove`] |
@@ -90,9 +91,10 @@ pub mod blocking;
 pub use dlock_core::*;
 #[doc(inline)]
 pub use dlock_core::{
-    Acquire, AllGuard, AllHeld, AllLocks, BreakLock, Clock, Close, Config, Deadlock, Diagnosis, Effect, Election,
-    Error, ErrorKind, FencingToken, Finding, Held, HolderId, HolderInfo, IntoLock, Leader, Leadership, Lock, LockGuard,
-    LockInfo, LockKey, Locks, LocksBuilder, LostCause, Mode, Moment, Registry, ReleaseLock, Result, Scope, ScopeWait,
+    Acquire, AllGuard, AllHeld, AllLocks, AnyLock, BreakLock, Candidate, Clock, Close, Config, Deadlock, Diagnosis,
+    Effect, Election, Error, ErrorKind, FencingToken, Finding, Finished, Held, HolderId, HolderInfo, IntoLock, Job,
+    JobGuard, JobHistory, JobOutcome, JobRun, Leader, Leadership, Lock, LockGuard, LockInfo, LockKey, Locks,
+    LocksBuilder, LostCause, Mode, Moment, Period, Registry, ReleaseLock, Result, RunState, Scope, ScopeWait,
     ScopedGuard, Severity, StoreMove, StoreUrl, Switch, Ticket, TryAcquire, Ttl, WaiterInfo, backend, fence, memory,
 };
 

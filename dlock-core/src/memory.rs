@@ -1,16 +1,17 @@
 //! [`Memory`]: locks within one process.
 
 use crate::backend::{Note, NoteStore};
-use crate::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
+use crate::record::{Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
 use crate::types::mutex::locked;
 use crate::{
-    Capabilities, Clock, HolderId, InspectFields, Lifetime, LockKey, Moment, Result, TokenSurvives, Ttl, TtlRange, Wake,
+    Capabilities, Clock, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockKey, Moment, Result, TokenSurvives,
+    Ttl, TtlRange, Wake,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Locks within one process, for example for tests. Clones refer to the same client.
@@ -43,7 +44,7 @@ impl RecordBackend<MemoryStore> {
 
     /// Creates a new, empty store that uses this clock.
     pub fn with_clock(clock: Clock) -> Self {
-        Self::with_store(MemoryStore { clock, table: Arc::default(), notifier: WaiterNotifier::default() })
+        Self::with_store(MemoryStore { clock, table: Arc::default(), notifier: WaiterNotifier::with_holders() })
     }
 
     /// Returns the store with this name, which all callers in this process share.
@@ -55,6 +56,27 @@ impl RecordBackend<MemoryStore> {
     #[must_use]
     pub fn another_client(&self) -> Self {
         Self::with_store(self.store().clone())
+    }
+
+    /// Takes a lock from all its holders, which notice it at once. `key` includes the client's prefix. Returns `false` if the lock was
+    /// not held.
+    pub fn lose(&self, key: &str) -> bool {
+        let MemoryStore { clock, table, notifier } = self.store();
+        let Ok(key) = LockKey::new(key) else { return false };
+        let mut table = locked(table);
+        let Ok(Snapshot { mut record, version: Some(_), .. }) = table.snapshot(&key) else { return false };
+        let holders = std::mem::take(&mut record.holders);
+        holders.iter().for_each(|holder| notifier.revoke(&holder.entry.id, clock.now()));
+        table.write(&key, &record);
+        notifier.notify_all();
+        !holders.is_empty()
+    }
+
+    /// Switches the store off or on, for all its clients. It keeps its data. While it is off, calls fail with
+    /// [`Unavailable`](ErrorKind::Unavailable) after their retries, which a short `op_timeout` ends soon.
+    pub fn set_available(&self, is_available: bool) {
+        locked(&self.store().table).is_off = !is_available;
+        self.store().notifier.notify_all();
     }
 
     /// Returns `true` if no lock has a holder or a waiter.
@@ -91,6 +113,7 @@ struct Table {
     /// The version and the encoded record of each lock in use.
     records: BTreeMap<LockKey, (u64, Vec<u8>)>,
     notes: BTreeMap<LockKey, String>,
+    is_off: bool,
     last_version: u64,
     /// The largest fencing token of all removed records.
     last_removed: u64,
@@ -103,6 +126,16 @@ impl Table {
         self.last_version
     }
 
+    /// Returns the new version, or `None` for an idle record, which is removed.
+    fn write(&mut self, key: &LockKey, record: &Record) -> Option<u64> {
+        if !record.is_idle() {
+            return Some(self.put(key, record.encode().into_bytes()));
+        }
+        self.records.remove(key);
+        self.last_removed = self.last_removed.max(record.last_token);
+        None
+    }
+
     fn snapshot(&self, key: &LockKey) -> Result<Snapshot<u64>> {
         let found = self.records.get(key).map(|(version, record)| (*version, record));
         let mut snapshot = Snapshot::decode(found, None)?;
@@ -110,6 +143,17 @@ impl Table {
             snapshot.record.last_token = self.last_removed;
         }
         Ok(snapshot)
+    }
+}
+
+impl MemoryStore {
+    fn reach(&self) -> Result<MutexGuard<'_, Table>> {
+        let table = Some(locked(&self.table)).filter(|table| !table.is_off);
+        table.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the store is switched off"))
+    }
+
+    fn listing<T: Send + 'static>(&self, list: impl FnOnce(&Table) -> Vec<Result<T>>) -> BoxStream<'static, Result<T>> {
+        futures_util::stream::iter(self.reach().map_or_else(|error| vec![Err(error)], |table| list(&table))).boxed()
     }
 }
 
@@ -165,26 +209,19 @@ impl RecordStore for MemoryStore {
     }
 
     async fn read(&self, key: &LockKey, _answer_by: Moment) -> Result<Snapshot<u64>> {
-        locked(&self.table).snapshot(key)
+        self.reach()?.snapshot(key)
     }
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         let Change { key, next, .. } = change;
-        let mut table = locked(&self.table);
+        let mut table = self.reach()?;
         let version = table.records.get(key).map(|(version, _)| *version);
         // A client that was paused before this write may have an outdated token (rule E2).
         let is_outdated = version.is_none() && !next.is_idle() && next.first_token() <= table.last_removed;
         if version != change.expected || is_outdated {
             return Ok(SwapOutcome::Conflict(Some(table.snapshot(key)?)));
         }
-        let version = if next.is_idle() {
-            table.records.remove(key);
-            table.last_removed = table.last_removed.max(next.last_token);
-            None
-        } else {
-            Some(table.put(key, next.encode().into_bytes()))
-        };
-        Ok(SwapOutcome::Written { version, reading: None })
+        Ok(SwapOutcome::Written { version: table.write(key, next), reading: None })
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, at_most: Duration) -> Result<()> {
@@ -194,21 +231,21 @@ impl RecordStore for MemoryStore {
     }
 
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
-        let table = locked(&self.table);
-        let keys = table.records.keys().filter(|key| key.as_str().starts_with(prefix));
-        let found = keys.map(|key| Ok((key.clone(), table.snapshot(key)?))).collect::<Vec<_>>();
-        futures_util::stream::iter(found).boxed()
+        self.listing(|table| {
+            let keys = table.records.keys().filter(|key| key.as_str().starts_with(prefix));
+            keys.map(|key| Ok((key.clone(), table.snapshot(key)?))).collect()
+        })
     }
 }
 
 #[async_trait]
 impl NoteStore for MemoryStore {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
-        Ok(locked(&self.table).notes.get(name).map(|text| Note::new(text, "")))
+        Ok(self.reach()?.notes.get(name).map(|text| Note::new(text, "")))
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
-        let notes = &mut locked(&self.table).notes;
+        let notes = &mut self.reach()?.notes;
         let is_expected = notes.get(name) == expected.map(|note| &note.text);
         if is_expected {
             notes.insert(name.clone(), text.to_owned());
@@ -217,8 +254,9 @@ impl NoteStore for MemoryStore {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        let mut notes = locked(&self.table).notes.clone();
-        notes.retain(|name, _| name.as_str().starts_with(prefix));
-        futures_util::stream::iter(notes).map(Ok).boxed()
+        self.listing(|table| {
+            let notes = table.notes.iter().filter(|(name, _)| name.as_str().starts_with(prefix));
+            notes.map(|(name, text)| Ok((name.clone(), text.clone()))).collect()
+        })
     }
 }

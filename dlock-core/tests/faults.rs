@@ -1,6 +1,10 @@
 //! Tests with a store that rejects requests, or loses or delays its replies.
 #![allow(clippy::unwrap_used)]
 
+// A dependency on the suite would compile all of it for every test of this crate.
+#[path = "../../conformance-tests/src/refusals.rs"]
+#[allow(unreachable_pub)]
+mod refusals;
 mod support;
 
 use dlock_core::{Effect, Error, ErrorKind, HolderId, Locks, Result};
@@ -42,7 +46,7 @@ fn refusing(refuses: &watch::Sender<bool>) -> (Arc<Hooked>, watch::Receiver<usiz
 async fn refused_requests_are_never_reported_as_contention() {
     let (backend, _) = refusing(&watch::Sender::new(true));
     let locks = Locks::builder(backend).op_timeout(SECOND / 5).build().unwrap();
-    let error = dlock_conformance::assert_never_contended(&locks, "no memory").await;
+    let error = refusals::assert_never_contended(&locks, "no memory").await;
     assert!(error.chain().to_string().contains("no memory left"), "the cause is missing: {}", error.chain());
 }
 

@@ -66,12 +66,6 @@ impl LockGuard {
         self.claim
     }
 
-    /// Limits a guard that has no `max_hold` yet.
-    pub(crate) fn start_max_hold(&self, max_hold: Option<Duration>) {
-        // If the lock is already lost, it stays lost.
-        let _ = max_hold.map(|limit| self.held.0.limit(|_, now| now + limit));
-    }
-
     /// Releases the lock. Before the end of [`at_least`](crate::Lock::at_least), the store keeps the lock until that time.
     ///
     /// ```
@@ -138,6 +132,11 @@ impl Held {
     /// The lock's key, including the client's prefix.
     pub fn key(&self) -> &LockKey {
         &self.0.queue.settings.key
+    }
+
+    /// The lock's key as the caller wrote it, without the client's prefix.
+    pub fn name(&self) -> &str {
+        self.store().name_of(self.key())
     }
 
     /// The holder id, which `inspect` also shows.
@@ -354,6 +353,12 @@ impl Held {
                 () = self.0.hold.ended.wait(), if !has_ended => {}
             }
         }
+    }
+
+    /// Ends the hold after `max_hold` from now, unless it ends earlier anyway.
+    pub(crate) fn start_max_hold(&self, max_hold: Option<Duration>) {
+        // If the lock is already lost, it stays lost.
+        let _ = max_hold.map(|limit| self.0.limit(|until, now| until.min(now + limit)));
     }
 
     pub(crate) fn mode(&self) -> Mode {

@@ -4,7 +4,9 @@ use super::acquire::{self, Acquire, TryAcquire};
 use super::guard::{Held, LockGuard};
 use super::options::LockOptions;
 use crate::types::label;
-use crate::{Error, ErrorKind, LostCause, Mode, Result};
+#[cfg(doc)]
+use crate::{Error, ErrorKind};
+use crate::{Finished, LostCause, Mode, Result};
 use futures_util::FutureExt;
 use std::num::NonZeroU32;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -82,7 +84,7 @@ impl Lock {
     }
 
     /// Sets the human-readable label that `inspect` shows for the lock. The default is the client's label. Labels longer than
-    /// [`Request::MAX_LABEL_BYTES`](crate::Request::MAX_LABEL_BYTES) are truncated. dlock marks holders with `[finished]`, `[ticket]`
+    /// [`Request::MAX_LABEL_BYTES`](crate::Request::MAX_LABEL_BYTES) are cut, and end in `…`. dlock marks holders with `[finished]`, `[ticket]`
     /// and `[scope …]`, so it puts a backslash in front of such words in your label.
     ///
     /// Tasks of one client that wait for the same lock share one entry in the store, which has the label of the first task.
@@ -166,7 +168,7 @@ impl Lock {
     ///
     /// The store keeps the lock, so the process may exit after the release, or after [`close`](crate::Locks::close). If the process dies
     /// before, the lock ends after its TTL. A job that is dropped halfway also counts as finished. A job that has failed can call
-    /// [`Held::cancel_at_least`].
+    /// [`Held::cancel_at_least`]. A [`Job`](crate::Job) records its outcome instead, and needs no guessed time.
     ///
     /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning, and `release`
     /// fails. [`run`](Lock::run) still returns the job's output.
@@ -293,8 +295,8 @@ impl Lock {
         async move { run_guarded(acquire.await?, body).await }
     }
 
-    /// Like [`run`](Lock::run), but returns `None` without running `body` if others hold the lock. Use `try_run` when several
-    /// machines start the same job but only one should run it.
+    /// Like [`run`](Lock::run), but returns `None` without running `body` if others hold the lock. For a body that can fail, use
+    /// [`try_run_fallible`](Lock::try_run_fallible): an error inside the `Option` is easy to miss.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -332,9 +334,7 @@ where
     F: FnOnce(Held) -> Fut,
     Fut: Future<Output = T>,
 {
-    let output = until_lost(guard.lost(), body, guard.held()).await;
-    let output = output.map_err(|cause| Error::lost(cause).during("keep", Some(guard.key())))?;
-    after_body(output, guard.release().await)
+    guard.run(body).await?.unless_lost()
 }
 
 /// Runs `body` until it ends or the lock is lost. Catches a panic, which could end the runtime before a release in the background.
@@ -358,8 +358,5 @@ pub(crate) fn after_body<T>(output: std::thread::Result<T>, released: Result<()>
 
 /// Returns the output of a body even if the release failed, because the lock was held until the body finished.
 pub(crate) fn after_release<T>(output: T, released: Result<()>) -> Result<T> {
-    match released {
-        Err(error) if error.kind() == ErrorKind::LeaseLost => Err(error),
-        _ => Ok(output),
-    }
+    Finished::new(output, released).unless_lost()
 }

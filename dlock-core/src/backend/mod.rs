@@ -19,6 +19,7 @@ pub(crate) mod notifier;
 pub(crate) mod parked;
 pub(crate) mod release_state;
 pub(crate) mod request;
+pub(crate) mod shared_attempt;
 pub(crate) mod standing;
 
 pub use crate::connect::hosts::{first_success, healthier_host};
@@ -26,6 +27,7 @@ pub use crate::connect::registry::Driver;
 pub use crate::connect::retry::retry_connect;
 pub use crate::time::backoff::backoff;
 pub use crate::types::mutex::locked;
+pub use crate::types::note::Note;
 pub use crate::url::Host;
 pub use crate::url::table::{Parameter, PathKind, Property, StoreTable};
 #[doc(inline)]
@@ -34,11 +36,12 @@ pub use cancel::Cancel;
 pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
 pub use fork::{Process, random_id};
 pub use lease::{Deadline, Lease, Release, drift, valid_until};
-pub use notes::{Note, NoteStore};
+pub use notes::NoteStore;
 pub use notifier::{Subscription, WaiterNotifier};
 pub use parked::Parked;
 pub use release_state::ReleaseState;
 pub use request::Request;
+pub use shared_attempt::SharedAttempt;
 pub use standing::Standing;
 
 use crate::{Clock, Diagnosis, HolderId, LockInfo, LockKey, Result};

@@ -1,30 +1,9 @@
 //! [`NoteStore`]: facts that outlive every lease.
 
+use crate::types::note::Note;
 use crate::{LockKey, Result};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
-
-/// A short text that a store keeps under a name, without expiry. dlock records a job's runs and a move's switch in notes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Note {
-    /// From 1 to [`MAX_BYTES`](Self::MAX_BYTES) bytes, without ASCII control characters.
-    pub text: String,
-    /// What the store needs for its compare-and-swap, such as a revision or an ETag. Empty if the store compares the text.
-    pub version: String,
-}
-
-impl Note {
-    /// The length of the longest text, in bytes.
-    pub const MAX_BYTES: usize = 8192;
-    /// The length of the longest name, in bytes. This leaves room for a mark that tells a note from a lock.
-    pub const MAX_NAME_BYTES: usize = 200;
-
-    /// Creates a note as the store has returned it.
-    pub fn new(text: impl Into<String>, version: impl Into<String>) -> Self {
-        Self { text: text.into(), version: version.into() }
-    }
-}
 
 /// Keeps [`Note`]s. A backend declares this ability with [`LockBackend::notes`](super::LockBackend::notes).
 ///

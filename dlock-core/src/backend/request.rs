@@ -98,13 +98,12 @@ impl Request {
         self
     }
 
-    /// Sets the label. A label longer than [`Request::MAX_LABEL_BYTES`] is truncated.
+    /// Sets the label. A label longer than [`Request::MAX_LABEL_BYTES`] is cut, and ends in `…`.
     #[must_use]
     pub fn with_label(mut self, label: impl Into<Arc<str>>) -> Self {
         self.label = label.into();
         if self.label.len() > Self::MAX_LABEL_BYTES {
-            let end = (0..=Self::MAX_LABEL_BYTES).rev().find(|end| self.label.is_char_boundary(*end));
-            self.label = self.label[..end.unwrap_or(0)].into();
+            self.label = crate::types::label::cut(&self.label, Self::MAX_LABEL_BYTES).into();
         }
         self
     }

@@ -35,6 +35,11 @@ impl Election {
         Self { election: self.election.margin(margin), ..self }
     }
 
+    /// See [`crate::Election::max_hold`].
+    pub fn max_hold(self, limit: Duration) -> Self {
+        Self { election: self.election.max_hold(limit), ..self }
+    }
+
     /// See [`crate::Election::poll_every`].
     pub fn poll_every(self, interval: Duration) -> Self {
         Self { election: self.election.poll_every(interval), ..self }

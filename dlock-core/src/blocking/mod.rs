@@ -16,17 +16,22 @@
 //! ```
 
 mod all;
+mod any;
 mod election;
+mod job;
 mod scope;
 mod ticket;
 
 pub use all::{AllGuard, AllLocks};
+pub use any::AnyLock;
 pub use election::{Changes, Election, Leadership};
+pub use job::Job;
 pub use scope::{Scope, ScopedGuard};
 
-use crate::api::lock::after_release;
 use crate::client::runtime::{ClientRuntime, runtime_is_gone};
-use crate::{Capabilities, Config, Held, HolderId, IntoLock, LockBackend, LockInfo, LostCause, Registry, Result};
+use crate::{
+    Capabilities, Config, Error, Finished, Held, HolderId, IntoLock, LockBackend, LockInfo, LostCause, Registry, Result,
+};
 use futures_core::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use std::fmt;
@@ -252,7 +257,7 @@ impl Lock {
     /// The same errors as [`acquire`](Self::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost before `body`
     /// returned.
     pub fn run<T>(&self, body: impl FnOnce(Held) -> T) -> Result<T> {
-        self.acquire()?.run(body)
+        self.acquire()?.run(body).unless_lost()
     }
 
     /// Like [`run`](Self::run), but returns `None` without running `body` if others hold the lock.
@@ -260,7 +265,23 @@ impl Lock {
     /// # Errors
     /// The same errors as [`run`](Self::run), except `TimedOut`.
     pub fn try_run<T>(&self, body: impl FnOnce(Held) -> T) -> Result<Option<T>> {
-        self.try_acquire()?.map(|guard| guard.run(body)).transpose()
+        self.try_acquire()?.map(|guard| guard.run(body).unless_lost()).transpose()
+    }
+
+    /// Like [`run`](Self::run), for a body that can fail.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Lock::run_fallible`].
+    pub fn run_fallible<T, E: From<Error>>(&self, body: impl FnOnce(Held) -> Result<T, E>) -> Result<T, E> {
+        self.acquire()?.run_fallible(body)
+    }
+
+    /// Like [`try_run`](Self::try_run), for a body that can fail.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Lock::try_run_fallible`].
+    pub fn try_run_fallible<T, E: From<Error>>(&self, body: impl FnOnce(Held) -> Result<T, E>) -> Result<Option<T>, E> {
+        self.try_acquire()?.map(|guard| guard.run_fallible(body)).transpose()
     }
 }
 
@@ -305,9 +326,13 @@ impl LockGuard {
         self.guard.take().map_or(Ok(()), |guard| block_on(self.held.runtime(), guard.release()))
     }
 
-    fn run<T>(self, body: impl FnOnce(Held) -> T) -> Result<T> {
-        let output = body(self.held());
-        after_release(output, self.release())
+    /// Runs `body`, and releases the lock. The caller gets the output even if the lock was lost.
+    pub fn run<T>(self, body: impl FnOnce(Held) -> T) -> Finished<T> {
+        Finished::new(body(self.held()), self.release())
+    }
+
+    fn run_fallible<T, E: From<Error>>(self, body: impl FnOnce(Held) -> Result<T, E>) -> Result<T, E> {
+        self.run(|held| body(held.clone()).inspect_err(|_| held.cancel_at_least())).flatten()
     }
 }
 

@@ -1,18 +1,16 @@
 //! [`LazyBackend`]: connects to its store when it is first used.
 
-use crate::backend::{NoteStore, Parked};
-use crate::types::mutex::locked;
+use crate::backend::{NoteStore, Parked, SharedAttempt};
 use crate::{
     Attempt, BoxFuture, Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo,
     LockKey, Request, Result,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
-use futures_util::future::Shared;
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 type Connected = Result<Arc<dyn LockBackend>>;
@@ -24,8 +22,7 @@ pub(crate) struct LazyBackend(Arc<Inner>);
 struct Inner {
     name: &'static str,
     connect: Box<dyn Fn() -> BoxFuture<Connected> + Send + Sync>,
-    /// The attempt in flight, for which all callers wait.
-    attempt: Mutex<Option<Shared<BoxFuture<Connected>>>>,
+    attempt: SharedAttempt<Connected>,
     backend: OnceLock<Arc<dyn LockBackend>>,
     is_closed: AtomicBool,
 }
@@ -35,7 +32,7 @@ impl LazyBackend {
     pub(crate) fn new(name: &'static str, connect: impl Fn() -> BoxFuture<Connected> + Send + Sync + 'static) -> Self {
         let connect = Box::new(connect);
         let is_closed = AtomicBool::new(false);
-        Self(Arc::new(Inner { name, connect, attempt: Mutex::default(), backend: OnceLock::new(), is_closed }))
+        Self(Arc::new(Inner { name, connect, attempt: SharedAttempt::default(), backend: OnceLock::new(), is_closed }))
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -45,16 +42,11 @@ impl LazyBackend {
     /// Returns the backend, and connects if necessary. After a failure, the next call tries again.
     pub(crate) async fn connected(&self) -> Result<&Arc<dyn LockBackend>> {
         let Inner { connect, attempt, backend, is_closed, .. } = &*self.0;
-        let own = {
-            let mut attempt = locked(attempt);
-            if let Some(backend) = backend.get() {
-                return Ok(backend);
-            }
-            attempt.get_or_insert_with(|| connect().shared()).clone()
-        };
-        let connected = own.clone().await.map(|connected| backend.get_or_init(|| connected));
-        locked(attempt).take_if(|attempt| attempt.ptr_eq(&own));
-        let connected = connected?;
+        if let Some(backend) = backend.get() {
+            return Ok(backend);
+        }
+        let connected = attempt.reuse(Result::is_ok, connect).await?;
+        let connected = backend.get_or_init(|| connected);
         if is_closed.load(Ordering::SeqCst) {
             connected.close().await?;
             return Err(Error::new(ErrorKind::Closed, "the client was closed"));

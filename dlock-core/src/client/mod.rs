@@ -39,8 +39,8 @@ mod young;
 use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result};
 use call::{Call, Calls};
 use futures_core::stream::BoxStream;
-use futures_util::StreamExt;
 use futures_util::future::join_all;
+use futures_util::{StreamExt, TryStreamExt};
 use lazy::LazyBackend;
 use queue::{Queue, QueueSettings, Queues};
 use runtime::ClientRuntime;
@@ -114,6 +114,18 @@ impl Client {
     }
 
     pub(crate) fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
+        let store = self.store.clone();
+        self.listing(prefix, |prefix| self.store.backend.list(prefix))
+            .map_ok(move |info| store.without_prefix(info))
+            .boxed()
+    }
+
+    /// Lists locks or notes under the client's prefix, with a time limit for each item.
+    pub(crate) fn listing<T: Send + 'static>(
+        &self,
+        prefix: &str,
+        list: impl FnOnce(&str) -> BoxStream<'static, Result<T>>,
+    ) -> BoxStream<'static, Result<T>> {
         if let Err(error) = self.store.check_open() {
             return futures_util::stream::iter([Err(error)]).boxed();
         }
@@ -121,7 +133,7 @@ impl Client {
             "" => prefix.to_owned(),
             own => format!("{own}/{prefix}"),
         };
-        let start = (self.store.clone(), Some(self.store.backend.list(&prefix)));
+        let start = (self.store.clone(), Some(list(&prefix)));
         let locks = futures_util::stream::unfold(start, |(store, locks)| async move {
             let this = store.clone();
             let mut locks = locks?;
@@ -135,7 +147,7 @@ impl Client {
                     let next = next?;
                     // If the error concerns only this lock, continue with the other locks.
                     let goes_on = next.as_ref().err().is_none_or(Error::concerns_one_lock);
-                    Some((next.map(|info| store.without_prefix(info)), (store, goes_on.then_some(locks))))
+                    Some((next, (store, goes_on.then_some(locks))))
                 }
                 Err(closed) => Some((Err(closed), (store, None))),
             }
@@ -151,6 +163,11 @@ impl Client {
         calls.call(async move {
             store.mark_closed();
             let store = &store;
+            // A job keeps its lock until its outcome is recorded. Otherwise, a waiter would repeat the work.
+            store.recordings.close();
+            if store.runtime().check().is_ok() {
+                store.recordings.wait().await;
+            }
             let mut endings = Vec::new();
             for queue in queues.all() {
                 for ending in queue.close().iter().filter_map(|hold| claim::end_hold(&queue, hold, None).1) {

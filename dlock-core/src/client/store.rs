@@ -27,6 +27,8 @@ pub(crate) struct Store {
     pub(super) admission: Admission,
     /// Counts the finished jobs that the client is parking.
     pub(super) finished_jobs: TaskTracker,
+    /// Counts the successes that the client is recording.
+    pub(crate) recordings: TaskTracker,
     withdrawals: Semaphore,
     is_closed: AtomicBool,
     /// The last field, so that the backend is dropped while its runtime still exists.
@@ -63,6 +65,7 @@ impl Store {
             history: History::new(),
             admission: Admission::new(),
             finished_jobs: TaskTracker::new(),
+            recordings: TaskTracker::new(),
             withdrawals: Semaphore::new(MAX_WITHDRAWALS),
             is_closed: AtomicBool::new(false),
             calls: Calls { runtime, tracker: TaskTracker::new(), op_timeout: settings.op_timeout },
@@ -94,10 +97,17 @@ impl Store {
         error.with_backend(self.backend.name()).during(operation, Some(key))
     }
 
+    /// A key without the client's prefix.
+    pub(crate) fn name_of<'a>(&self, key: &'a LockKey) -> &'a str {
+        let own = key.as_str().strip_prefix(&*self.settings.prefix).and_then(|key| key.strip_prefix('/'));
+        own.filter(|_| !self.settings.prefix.is_empty()).unwrap_or(key.as_str())
+    }
+
     /// Removes the client's prefix from the key.
     pub(crate) fn without_prefix(&self, mut info: LockInfo) -> LockInfo {
-        let own = info.key.as_str().strip_prefix(&*self.settings.prefix).and_then(|key| key.strip_prefix('/'));
-        if let Some(Ok(key)) = own.filter(|_| !self.settings.prefix.is_empty()).map(LockKey::new) {
+        if !self.settings.prefix.is_empty()
+            && let Ok(key) = LockKey::new(self.name_of(&info.key))
+        {
             info.key = key;
         }
         info
@@ -119,7 +129,7 @@ impl Store {
     }
 
     /// Repeats a request until the store replies or `until` has passed.
-    pub(super) async fn retry_until<T, F: Future<Output = Result<T>>>(
+    pub(crate) async fn retry_until<T, F: Future<Output = Result<T>>>(
         &self,
         until: Moment,
         mut request: impl FnMut() -> F,

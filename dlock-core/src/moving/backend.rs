@@ -3,9 +3,10 @@
 use super::acquisition::{Acquisition, Halfway};
 use super::adopted::AdoptedLease;
 use super::half::Half;
-use super::pair::{OWN_KEYS, Pair, Side, both, both_changed};
+use super::pair::{Pair, Side, both, both_changed};
 use super::view::merge;
 use crate::backend::{InspectFields, NoteStore, Parked, TokenSurvives, TtlRange, Wake};
+use crate::types::note::MOVE_KEYS;
 use crate::{
     Attempt, Capabilities, Clock, Config, Diagnosis, Error, HolderId, Lease, Lifetime, LockBackend, LockInfo, LockKey,
     Mode, Registry, Request, Result, StoreUrl,
@@ -73,7 +74,7 @@ pub(super) async fn check_different(old: &Side, new: &Side, op_timeout: Duration
     }
     let clock = old.backend.clock();
     let mode = if old.backend.capabilities().shared { Mode::Shared } else { Mode::Exclusive };
-    let request = own_request(LockKey::new(format!("{OWN_KEYS}probe"))?, op_timeout).with_mode(mode);
+    let request = own_request(LockKey::new(format!("{MOVE_KEYS}probe"))?, op_timeout).with_mode(mode);
     // A user who may only read takes no locks, and needs no check.
     let Ok(Attempt::Acquired(lease)) = old.backend.try_acquire(&request).await else { return Ok(()) };
     let seen = new.inspect(request.key(), clock.now() + op_timeout).await;
@@ -142,7 +143,7 @@ impl LockBackend for MovingBackend {
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
-        None
+        self.0.old.backend.notes().and(self.0.new.backend.notes()).map(|_| &*self.0 as _)
     }
 
     fn longest_parking(&self) -> Duration {
@@ -229,7 +230,7 @@ pub(super) async fn list(pair: &Pair, side: &Side, prefix: &str) -> Result<(List
     loop {
         match side.read(pair.read_by(), async { locks.next().await.transpose() }).await {
             Ok(None) => return Ok((found, unreadable)),
-            Ok(Some(info)) if info.key.as_str().starts_with(OWN_KEYS) => {}
+            Ok(Some(info)) if info.key.as_str().starts_with(MOVE_KEYS) => {}
             Ok(Some(info)) => drop(found.insert(info.key.clone(), info)),
             Err(error) if error.concerns_one_lock() => unreadable.push(error),
             Err(error) => return Err(error),

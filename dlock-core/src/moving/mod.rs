@@ -1,4 +1,4 @@
-//! Moves locks to another store while clients keep running. `docs/MOVING.md` describes the steps, and `docs/RULES.md` the rules M1 to M5.
+//! Moves locks to another store while clients keep running. `docs/MOVING.md` describes the steps, and `docs/RULES.md` the rules M1 to M6.
 //!
 //! | module | job |
 //! |---|---|
@@ -7,7 +7,9 @@
 //! | `backend` | the backend of a `move:` URL |
 //! | `acquisition`, `lease`, `adopted`, `half` | take a lock in both stores, and keep it |
 //! | `view` | shows the two states of a lock as one |
+//! | `notes` | keeps each job's note in both stores |
 //! | `pair` | the two stores, and whether the switch was made |
+//! | `switches` | the note in which a store remembers its moves |
 //! | `offset` | adds `token_offset` to the tokens of a store |
 
 mod acquisition;
@@ -16,7 +18,9 @@ pub(crate) mod backend;
 mod half;
 mod lease;
 mod left_behind;
+mod notes;
 pub(crate) mod offset;
 mod pair;
 pub(crate) mod plan;
+mod switches;
 mod view;

@@ -1,20 +1,21 @@
 //! [`Pair`]: the two stores of a move, and whether the switch was made.
 
+use super::switches::{Mark, Switches};
+use crate::types::note::MOVE_KEYS;
 use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result};
 use futures_util::future::join;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// The beginning of the keys that a move uses for itself.
-pub(super) const OWN_KEYS: &str = "dlock-move/";
-
-/// The switch was made if the lock [`Pair::switch_key`] has a holder with this label, in either store. Tools show it as a finished job.
+/// For clients that read no notes, the switch was made if the lock [`Pair::switch_key`] has a holder with this label, in either store.
+/// Tools show it as a finished job.
 pub(super) const SWITCH_LABEL: &str = "[finished] the switch of a move; keep it while any client has a move: URL";
 
 #[derive(Debug)]
 pub(super) struct Pair {
     pub(super) old: Side,
     pub(super) new: Side,
+    pub(super) old_offset: u64,
     /// The `token_offset` of the new store. The old store's tokens are below it, and the new store's are not.
     pub(super) boundary: u64,
     /// The key has both offsets, so that no other move between any stores uses it (rule M3).
@@ -25,11 +26,11 @@ pub(super) struct Pair {
     switch: OnceLock<SeenSwitch>,
 }
 
-/// The holders that mark the switch in each store, as the client first saw them.
+/// When each store got the switch, as the client first saw it.
 #[derive(Debug)]
 pub(super) struct SeenSwitch {
-    old: Option<HolderInfo>,
-    new: Option<HolderInfo>,
+    old: Option<Mark>,
+    new: Option<Mark>,
 }
 
 impl SeenSwitch {
@@ -83,9 +84,9 @@ impl Side {
 impl Pair {
     pub(super) fn new(old: Side, new: Side, offsets: [u64; 2], op_timeout: Duration) -> Result<Self> {
         let [old_offset, boundary] = offsets;
-        let switch_key = LockKey::new(format!("{OWN_KEYS}{old_offset}-{boundary}"))?;
+        let switch_key = LockKey::new(format!("{MOVE_KEYS}{old_offset}-{boundary}"))?;
         let clock = old.backend.clock();
-        Ok(Self { old, new, boundary, switch_key, clock, op_timeout, switch: OnceLock::new() })
+        Ok(Self { old, new, old_offset, boundary, switch_key, clock, op_timeout, switch: OnceLock::new() })
     }
 
     /// The time limit for a read. It ends before the client's own, which can't say which store is silent.
@@ -101,20 +102,29 @@ impl Pair {
         self.switch.get()
     }
 
-    /// Whether the switch was made before this call. Both stores keep the switch if they can, so that it survives the loss of one
+    /// Whether the switch was made before this call. Both stores keep the switch, so that it survives the loss of one
     /// store's data.
     pub(super) async fn is_switched(&self, answer_by: Moment) -> Result<bool> {
         if self.has_seen_switch() {
             return Ok(true);
         }
-        let key = &self.switch_key;
-        let (old, new) = join(self.old.inspect(key, answer_by), self.new.inspect(key, answer_by)).await;
-        let [in_old, in_new] = [&old, &new].map(|info| switch_in(info.as_ref().ok()?).cloned());
+        let (old, new) = join(self.mark_in(&self.old, answer_by), self.mark_in(&self.new, answer_by)).await;
+        let [in_old, in_new] = [&old, &new].map(|mark| *mark.as_ref().ok()?);
         if in_old.is_some() || in_new.is_some() {
             self.switch.get_or_init(|| SeenSwitch { old: in_old, new: in_new });
             return Ok(true);
         }
         both(old, new).map(|_| false)
+    }
+
+    /// Finds the switch in one store: as a note, or as the lock that earlier releases write.
+    pub(super) async fn mark_in(&self, side: &Side, answer_by: Moment) -> Result<Option<Mark>> {
+        let (lock, note) =
+            join(side.inspect(&self.switch_key, answer_by), side.read(answer_by, Switches::read(&*side.backend))).await;
+        let of_lock =
+            lock.as_ref().ok().and_then(switch_in).map(|holder| Mark { token: holder.token, since: holder.since });
+        let of_note = note.as_ref().ok().and_then(|(switches, _)| switches.mark([self.old_offset, self.boundary]));
+        of_note.or(of_lock).map_or_else(|| both(lock, note).map(|_| None), |mark| Ok(Some(mark)))
     }
 
     pub(super) async fn close(&self) -> Result<()> {

@@ -1,10 +1,12 @@
 //! [`StoreMove`]: what an operator does to move locks to another store.
 
 use super::backend::{MovingBackend, check_different, connect_sides, own_request};
-use super::pair::{OWN_KEYS, Pair, SWITCH_LABEL, Side, both, switch_in};
+use super::pair::{Pair, SWITCH_LABEL, Side, both, switch_in};
+use super::switches::{Mark, StoredSwitch, Switches};
+use crate::types::note::MOVE_KEYS;
 use crate::{
-    Attempt, Config, Error, ErrorKind, FencingToken, HolderId, LockBackend, LockGuard, LockInfo, LockKey, Locks,
-    Registry, Result, StoreUrl, Ttl,
+    Attempt, Config, Effect, Error, ErrorKind, FencingToken, HolderId, LockBackend, LockGuard, LockInfo, LockKey,
+    Locks, Registry, Result, StoreUrl, Ttl,
 };
 use futures_util::future::join;
 use std::sync::Arc;
@@ -14,7 +16,7 @@ use std::time::Duration;
 const HEADROOM: u64 = 100_000_000_000_000;
 /// How much of the distance must be left at the switch.
 const LEAST_HEADROOM: u64 = HEADROOM / 10;
-/// How long a store keeps the switch.
+/// How long a store keeps the switch for clients that read no notes.
 const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// Moves locks to another store while clients keep running, as `dlock move` does.
@@ -51,10 +53,10 @@ pub struct StoreMove {
 #[must_use = "some stores keep the switch only while this value exists"]
 #[non_exhaustive]
 pub enum Switch {
-    /// The stores keep the switch for ten years.
+    /// The stores keep the switch.
     Stored,
-    /// Each store is ZooKeeper or Consul, which can't keep a lock that long without a process. Keep this guard until no client has the
-    /// `move:` URL. If the guard is lost, call `switch` again.
+    /// Neither store can keep a lock for years, so clients of releases that read no notes see the switch only through this guard. Keep
+    /// it until none of them has the `move:` URL. If the guard is lost, call `switch` again.
     Held(LockGuard),
 }
 
@@ -150,6 +152,7 @@ impl StoreMove {
 
     /// Makes all clients of both stores use the new store's tokens. Call it only when no client has the old URL alone, because
     /// resources refuse the tokens of such a client from now on. A switch can't be undone, but it can be made again.
+    /// The call also copies the runs of all jobs to the new store.
     ///
     /// # Cancel safety
     /// If the future is dropped, the switch may have been made. Call `switch` again.
@@ -161,8 +164,26 @@ impl StoreMove {
         if !self.is_switched().await? {
             self.check_headroom(next_token(&pair.old, pair.op_timeout).await?)?;
         }
-        // A session of Consul lasts for a day at most.
-        let can_keep = |side: &&Side| side.backend.can_park() && side.backend.name() != "consul";
+        let prefix = self.both.param("prefix").filter(|prefix| !prefix.is_empty());
+        pair.carry_notes(prefix).await.map_err(|error| error.during("copy the runs of the jobs", None))?;
+        // All releases see the lock, so they switch at the same moment.
+        let switch = self.switch_as_lock().await?;
+        for (side, is_new) in [(&pair.new, true), (&pair.old, false)] {
+            let mark = match pair.mark_in(side, pair.read_by()).await? {
+                Some(mark) => mark,
+                None => Mark { token: Some(next_token(side, pair.op_timeout).await?), since: Some(pair.clock.wall()) },
+            };
+            let offsets = [pair.old_offset, pair.boundary];
+            let stored = StoredSwitch { offsets, is_new, prefix: prefix.map(str::to_owned), mark };
+            let added = side.read(pair.read_by(), Switches::add(&*side.backend, stored)).await;
+            added.map_err(|error| error.with_effect(Effect::Unknown).during("make the switch", None))?;
+        }
+        Ok(switch)
+    }
+
+    async fn switch_as_lock(&self) -> Result<Switch> {
+        let pair = &self.pair;
+        let can_keep = |side: &&Side| side.backend.can_park() && side.backend.longest_parking() >= TEN_YEARS;
         let sides: Vec<_> = [&pair.new, &pair.old].into_iter().filter(can_keep).collect();
         for side in &sides {
             self.store_switch(side).await.map_err(|error| side.blame(error).during("make the switch", None))?;
@@ -212,7 +233,7 @@ fn busy() -> Error {
 
 /// Takes and releases a new lock. The tokens of all keys of a store are close to each other, because they count its time or its writes.
 async fn next_token(side: &Side, op_timeout: Duration) -> Result<FencingToken> {
-    let request = own_request(LockKey::new(format!("{OWN_KEYS}{}", HolderId::random()))?, op_timeout);
+    let request = own_request(LockKey::new(format!("{MOVE_KEYS}{}", HolderId::random()))?, op_timeout);
     let token = async {
         let lease = match side.backend.try_acquire(&request).await? {
             Attempt::Acquired(lease) => lease,

@@ -45,8 +45,8 @@ impl Locks {
 #[must_use = "an `Election` does nothing until you campaign or observe"]
 #[non_exhaustive]
 pub struct Election {
-    locks: Locks,
-    lock: Lock,
+    pub(super) locks: Locks,
+    pub(super) lock: Lock,
     poll: Duration,
     /// Whether the store has ever queued or elected this candidate.
     has_campaigned: Arc<AtomicBool>,
@@ -77,6 +77,13 @@ impl Election {
     /// Sets how long before its lease ends a leader is stopped: see [`Lock::margin`].
     pub fn margin(mut self, margin: Duration) -> Self {
         self.lock = self.lock.margin(margin);
+        self
+    }
+
+    /// Ends a term after this time, so that a stuck leader does not lead for ever. A leader that makes progress calls
+    /// [`Held::extend_max_hold`].
+    pub fn max_hold(mut self, limit: Duration) -> Self {
+        self.lock = self.lock.max_hold(limit);
         self
     }
 

@@ -34,7 +34,7 @@ impl<T: IntoLock + Clone> IntoLock for &T {
 }
 
 /// Fails if the lock was made by another client, whose keys may mean other locks.
-pub(super) fn check_client(lock: &Lock, locks: &Locks) -> Result<()> {
+pub(crate) fn check_client(lock: &Lock, locks: &Locks) -> Result<()> {
     if Arc::ptr_eq(&lock.0.client, &locks.0) {
         return Ok(());
     }

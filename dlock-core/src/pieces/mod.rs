@@ -2,6 +2,8 @@
 
 pub(crate) mod all;
 mod announcement;
+pub(crate) mod any;
+pub(crate) mod candidate;
 pub(crate) mod deadlock;
 pub(crate) mod election;
 pub(crate) mod into_lock;

@@ -89,13 +89,15 @@ impl<S: RecordStore> RecordBackend<S> {
 
     /// Creates a lease that expires `ttl` after `sent`. The client sent its last successful request at `sent`.
     fn lease(&self, request: &Request, holder: &Holder, sent: Moment, ttl: Duration) -> Arc<dyn Lease> {
+        let deadline = Deadline::new(self.0.valid_until(holder, sent, ttl));
+        self.0.notifier.add_holder(&holder.entry.id, &deadline);
         Arc::new(RecordLease {
             updater: self.0.clone(),
             key: request.key().clone(),
             holder: holder.clone(),
             is_for_several_tasks: request.tokens() > 1,
             is_bulk: request.is_bulk,
-            deadline: Deadline::new(self.0.valid_until(holder, sent, ttl)),
+            deadline,
             state: ReleaseState::default(),
         })
     }
@@ -265,7 +267,11 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
-        self.remove(key, holder, LocksBuilder::OP_TIMEOUT, Purpose::Remove).await
+        let is_removed = self.remove(key, holder, LocksBuilder::OP_TIMEOUT, Purpose::Remove).await?;
+        if is_removed {
+            self.0.notifier.revoke(holder, self.0.clock.now());
+        }
+        Ok(is_removed)
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {

@@ -24,6 +24,12 @@ pub(super) struct RecordLease<S: RecordStore> {
     pub(super) state: ReleaseState,
 }
 
+impl<S: RecordStore> Drop for RecordLease<S> {
+    fn drop(&mut self) {
+        self.updater.notifier.remove_holder(&self.holder.entry.id);
+    }
+}
+
 impl<S: RecordStore> fmt::Debug for RecordLease<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { key, holder, deadline, .. } = self;

@@ -3,10 +3,11 @@
 use super::SessionStore;
 use super::keep_alive::keep_alive;
 use super::open_session::OpenSession;
+use crate::backend::SharedAttempt;
 use crate::types::mutex::locked;
 use crate::{BoxFuture, Cancel, Clock, Effect, Error, ErrorKind, LostCause, Moment, Result, Ttl};
 use futures_util::FutureExt;
-use futures_util::future::{Shared, join, join_all};
+use futures_util::future::{join, join_all};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
@@ -25,9 +26,8 @@ pub(super) struct SessionPool<S: SessionStore> {
     slots: Mutex<BTreeMap<Duration, Slot<S>>>,
 }
 
-/// Resolves when a session has been opened. All callers wait for the same future. With a mutex, a caller that is no longer polled
-/// would block the others.
-type Slot<S> = Shared<BoxFuture<Result<Arc<OpenSession<S>>>>>;
+type Opened<S> = Result<Arc<OpenSession<S>>>;
+type Slot<S> = SharedAttempt<Opened<S>>;
 
 /// The TTLs of sessions, in seconds. The TTL of a lock is rounded up to one of these values, so that a client needs only a few
 /// sessions.
@@ -84,20 +84,18 @@ impl<S: SessionStore> SessionPool<S> {
             if self.stop.is_fired() {
                 return Err(Error::new(ErrorKind::Closed, "the client was closed"));
             }
-            let slot = slots.get(&session_ttl);
-            if let Some(session) = slot.and_then(open_session) {
-                return Ok(session);
-            }
-            let opening = slot.filter(|slot| slot.peek().is_none()).cloned();
-            let slot = opening.unwrap_or_else(|| self.open(session_ttl));
-            slots.insert(session_ttl, slot.clone());
-            slot
+            let is_open = |opened: &Opened<S>| opened.as_ref().is_ok_and(|session| !session.has_ended());
+            slots.entry(session_ttl).or_default().reuse(is_open, || self.open(session_ttl))
         };
+        if slot.peek().is_none() {
+            // `peek` sees the result only after the future has been polled.
+            self.runtime.spawn(slot.clone().map(drop));
+        }
         slot.await
     }
 
     /// Opens a session in a separate task, because the caller may give up early. The next caller then gets the session.
-    fn open(&self, ttl: Duration) -> Slot<S> {
+    fn open(&self, ttl: Duration) -> BoxFuture<Opened<S>> {
         let store = self.store.clone();
         let clock = self.clock.clone();
         let op_timeout = self.op_timeout;
@@ -113,10 +111,7 @@ impl<S: SessionStore> SessionPool<S> {
             let message = "the tokio runtime of this client has shut down; create a new client";
             Err(Error::new(ErrorKind::Unavailable, message))
         };
-        let slot = opened.map(move |opened| opened.unwrap_or_else(has_no_runtime)).boxed().shared();
-        // `peek` sees the result only after the future has been polled.
-        self.runtime.spawn(slot.clone().map(drop));
-        slot
+        opened.map(move |opened| opened.unwrap_or_else(has_no_runtime)).boxed()
     }
 
     /// Ends all sessions, which releases all locks of this client. No session can be opened afterwards.
@@ -124,7 +119,7 @@ impl<S: SessionStore> SessionPool<S> {
         self.stop.fire();
         let answer_by = self.clock.now() + self.op_timeout;
         let slots = std::mem::take(&mut *locked(&self.slots));
-        let closed = join_all(slots.into_values().map(|slot| async move {
+        let closed = join_all(slots.into_values().filter_map(|slot| slot.latest()).map(|slot| async move {
             let Some(Ok(session)) = self.clock.timeout_at(answer_by, slot).await else { return Ok(()) };
             session.deadline.end(LostCause::SessionEnded);
             session.call(answer_by, session.store.end(&session.handle)).await
@@ -136,7 +131,7 @@ impl<S: SessionStore> SessionPool<S> {
 }
 
 fn open_session<S: SessionStore>(slot: &Slot<S>) -> Option<Arc<OpenSession<S>>> {
-    slot.peek()?.as_ref().ok().filter(|session| !session.has_ended()).cloned()
+    slot.latest()?.peek()?.as_ref().ok().filter(|session| !session.has_ended()).cloned()
 }
 
 impl<S: SessionStore> Drop for SessionPool<S> {

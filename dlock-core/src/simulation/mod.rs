@@ -3,18 +3,20 @@
 //! | module | job |
 //! |---|---|
 //! | `world` | one run: its settings, its processes, and how it ends |
-//! | `work`, `scopes` | what the programs do |
+//! | `work`, `scopes`, `jobs` | what the programs do |
 //! | `operator` | causes faults, moves the locks to another store, and looks at them |
 //! | `model` | judges what the programs have seen |
-//! | `network`, `records`, `sessions` | the two stores, and the requests to them |
+//! | `network`, `records`, `sessions`, `notes` | the two stores, and the requests to them |
 //! | `chance`, `warnings` | the seeded random numbers, and what the library logs |
 //!
 //! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to try, and
 //! `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`.
 
 mod chance;
+mod jobs;
 mod model;
 mod network;
+mod notes;
 mod operator;
 mod records;
 mod scopes;

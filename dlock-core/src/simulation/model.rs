@@ -1,5 +1,6 @@
 //! [`Model`]: judges what the programs have seen. It knows nothing of the stores.
 
+use super::jobs::Success;
 use super::warnings;
 use crate::{Clock, FencingToken, Held, HolderId, LostCause, Mode, Moment, Ticket};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ pub(super) enum Rule {
     OneAdoption,
     CallerGetsOutput,
     BodyRunsOnce,
+    OnlyDoneWorkIsSkipped,
     JobStaysForItsTime,
     JobEndsAtItsTime,
     TicketStaysForItsTime,
@@ -66,6 +68,7 @@ pub(super) struct Model {
     history: History,
     pub(super) holds: Vec<Hold>,
     pub(super) promises: Vec<Promise>,
+    pub(super) successes: Vec<Success>,
     /// The largest token of each key, and the largest exclusive one.
     tokens: BTreeMap<String, [FencingToken; 2]>,
     /// The holders that the operator has tried to break.
@@ -77,8 +80,8 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(clock: Clock) -> Self {
-        let (history, holds, promises, tokens, broken, dead, warnings) = Default::default();
-        Self { began: clock.now(), clock, history, holds, promises, tokens, broken, dead, warnings }
+        let (history, holds, promises, successes, tokens, broken, dead, warnings) = Default::default();
+        Self { began: clock.now(), clock, history, holds, promises, successes, tokens, broken, dead, warnings }
     }
 
     pub(super) fn note(&mut self, step: impl Display) {
@@ -154,12 +157,17 @@ impl Model {
         }
     }
 
+    pub(super) fn was_warned(&self, held: &Held, words: &str) -> bool {
+        let token = format!(" token={} ", held.token());
+        self.warnings.iter().any(|line| line.contains(&token) && line.contains(words))
+    }
+
     pub(super) fn finish(&mut self) -> History {
         self.read_warnings();
+        self.judge_jobs();
         for promise in std::mem::take(&mut self.promises) {
             let Promise { call, process, held, ticket, doubts, .. } = promise;
-            let token = format!(" token={} ", held.token());
-            let is_warned = self.warnings.iter().any(|line| line.contains(&token) && line.contains("at_least"));
+            let is_warned = self.was_warned(&held, "at_least");
             let has_failed =
                 is_warned || self.dead.contains(&process) || held.lost_cause() != Some(LostCause::Released);
             if !(self.broken.contains(&held.holder()) || ticket.is_none() && has_failed) {

@@ -1,6 +1,8 @@
 //! [`Records`]: a remote record store in memory, with the batches and hand-overs of a SQL database.
 
 use super::network::Link;
+use super::notes::Notes;
+use crate::backend::NoteStore;
 use crate::memory::Memory;
 use crate::record::{
     Change, ClockReading, HandOver, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
@@ -42,6 +44,7 @@ impl Table {
 #[derive(Clone, Debug)]
 pub(super) struct Records {
     pub(super) link: Link,
+    pub(super) notes: Notes,
     pub(super) table: Arc<Mutex<Table>>,
 }
 
@@ -53,7 +56,7 @@ impl Records {
         answer_by: Moment,
         statement: impl FnOnce(&mut Table) -> T + Send + 'static,
     ) -> Result<(T, Option<ClockReading>)> {
-        let Self { link, table } = self.clone();
+        let Self { link, table, .. } = self.clone();
         let clock = &self.link.clock;
         let sent = clock.now();
         let request = move || {
@@ -109,6 +112,10 @@ impl RecordStore for Records {
         let own = change.clone();
         let (version, reading) = self.run(Effect::Unknown, change.answer_by, move |table| table.swap(&own)).await?;
         Ok(if version.is_some() { SwapOutcome::Written { version, reading } } else { SwapOutcome::Conflict(None) })
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(&self.notes)
     }
 
     fn can_hand_over(&self) -> bool {

@@ -1,6 +1,8 @@
 //! [`Sessions`]: a remote session store in memory, which behaves like etcd.
 
 use super::network::Link;
+use super::notes::Notes;
+use crate::backend::NoteStore;
 use crate::memory::Memory;
 use crate::session::{EntryMetadata, EntryMove, Queue, QueueEntry, SessionStore, TryEnqueue};
 use crate::{
@@ -102,6 +104,7 @@ pub(super) struct Session {
 #[derive(Clone, Debug)]
 pub(super) struct Sessions {
     pub(super) link: Link,
+    pub(super) notes: Notes,
     pub(super) server: Arc<Mutex<Server>>,
 }
 
@@ -134,7 +137,7 @@ impl Sessions {
             let add = move |server: &mut Server| {
                 Some((server.revision, server.accepts(id, sent_at)?.then(|| request(server, id))))
             };
-            let (revision, added) = self.write(add).await?.ok_or_else(|| session.has_gone())?;
+            let (revision, added) = self.write(add).await?.ok_or_else(|| session.mark_gone())?;
             session.revision.fetch_max(revision, Ordering::Relaxed);
             if let Some(added) = added {
                 return Ok(added);
@@ -144,7 +147,7 @@ impl Sessions {
 }
 
 impl Session {
-    fn has_gone(&self) -> Error {
+    fn mark_gone(&self) -> Error {
         self.gone.fire();
         Error::new(ErrorKind::Unavailable, "there is no such session")
     }
@@ -193,7 +196,7 @@ impl SessionStore for Sessions {
         let id = session.id;
         let keep =
             move || locked(&server).sessions.get_mut(&id).map(|session| session.ends = clock.now() + session.ttl);
-        self.link.read(keep).await?.ok_or_else(|| session.has_gone())
+        self.link.read(keep).await?.ok_or_else(|| session.mark_gone())
     }
 
     async fn ended(&self, session: &Session) {
@@ -293,6 +296,10 @@ impl SessionStore for Sessions {
             server.delete(|stored| stored.entry.id == holder)
         };
         self.write(remove).await
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(&self.notes)
     }
 
     fn can_move_entries(&self) -> bool {

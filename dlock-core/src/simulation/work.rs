@@ -27,10 +27,22 @@ pub(super) enum Kind {
     All,
     Scope,
     Election,
+    Once,
+    Any,
 }
 
-pub(super) const KINDS: &[Kind] =
-    &[Kind::Guard, Kind::Run, Kind::Job, Kind::Ticket, Kind::Permit, Kind::All, Kind::Scope, Kind::Election];
+pub(super) const KINDS: &[Kind] = &[
+    Kind::Guard,
+    Kind::Run,
+    Kind::Job,
+    Kind::Ticket,
+    Kind::Permit,
+    Kind::All,
+    Kind::Scope,
+    Kind::Election,
+    Kind::Once,
+    Kind::Any,
+];
 
 /// The number of the call or of the process that a label names.
 pub(super) fn number_of(label: &str) -> Option<usize> {
@@ -54,6 +66,7 @@ pub(super) async fn task(world: Arc<World>, slot: usize) {
 }
 
 /// One use of the API, from the request to the end of its locks.
+#[derive(Clone)]
 pub(super) struct Call {
     pub(super) number: usize,
     pub(super) world: Arc<World>,
@@ -81,6 +94,9 @@ impl Call {
             }
             Kind::All => self.all().await,
             Kind::Scope => self.scope().await,
+            Kind::Once => self.once().await,
+            Kind::Any => self.any().await,
+            Kind::Election if one_in(3) => self.lead_in_background().await,
             Kind::Election => self.lead().await,
         }
     }
@@ -129,7 +145,7 @@ impl Call {
     }
 
     /// Like [`impatiently`](Self::impatiently), but may also keep the future until the end of the run.
-    async fn wait<T: 'static>(&self, call: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+    pub(super) async fn wait<T: 'static>(&self, call: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
         if !one_in(8) {
             return self.impatiently(call).await;
         }
@@ -224,6 +240,33 @@ impl Call {
         let ran = all.run(body).await;
         self.check_output(&finished, &ran);
         ran
+    }
+
+    async fn any(&self) -> Result<()> {
+        let first = if one_in(4) { self.job(pick(KEYS)) } else { self.lock(pick(KEYS)) };
+        let mut second = first.clone();
+        second.0.key = pick(KEYS).to_owned();
+        let any = self.process.locks.any([&first, &second]);
+        let guard = match one_in(3) {
+            true => self.wait(any.try_acquire()).await?.ok_or_else(dropped)?,
+            false => self.wait(any.acquire()).await?,
+        };
+        self.acquired(&first, &guard);
+        self.work().await;
+        if one_in(6) { self.hand_over(guard).await } else { self.end(guard.held(), guard.release()).await }
+    }
+
+    async fn lead_in_background(&self) -> Result<()> {
+        let lock = self.process.locks.lock(pick(KEYS));
+        let election = self.process.locks.election(&lock.0.key).max_hold(Duration::from_secs(pick(&[1, 60])));
+        let call = self.clone();
+        let mut candidate = election.spawn(format!("call {}", self.number), move |held| {
+            call.acquired(&lock, &held);
+            std::future::pending()
+        });
+        self.impatiently(candidate.changed()).await?;
+        self.work().await;
+        self.impatiently(candidate.resign()).await
     }
 
     async fn hand_over(&self, guard: LockGuard) -> Result<()> {

@@ -3,6 +3,7 @@
 use super::chance::{below, one_in, pick, with_seed};
 use super::model::{History, Model, Rule};
 use super::network::{Condition, LATEST_REQUEST_MILLIS, Link};
+use super::notes::{Notes, Texts};
 use super::records::{Records, Table};
 use super::scopes::WaitGraph;
 use super::sessions::{Server, Sessions};
@@ -60,6 +61,7 @@ pub(super) struct World {
     pub(super) busy_until: Moment,
     pub(super) table: Arc<Mutex<Table>>,
     pub(super) server: Arc<Mutex<Server>>,
+    notes: [Texts; 2],
     pub(super) processes: Mutex<Vec<Process>>,
     /// The futures that their tasks neither poll nor drop.
     pub(super) kept: Mutex<Vec<BoxFuture<()>>>,
@@ -123,6 +125,7 @@ impl World {
             busy_until: clock.now() + BUSY,
             table: Arc::default(),
             server: Arc::default(),
+            notes: Default::default(),
             processes: Mutex::default(),
             kept: Mutex::default(),
             waits: Mutex::default(),
@@ -151,8 +154,11 @@ impl World {
 
     /// The backend of the only or old store, and that of the other one.
     fn backends(&self, [to_records, to_sessions]: [Link; 2]) -> [Arc<dyn LockBackend>; 2] {
-        let records = Arc::new(RecordBackend::with_store(Records { link: to_records, table: self.table.clone() }));
-        let sessions = Sessions { link: to_sessions, server: self.server.clone() };
+        let notes = Notes { link: to_records.clone(), texts: self.notes[0].clone() };
+        let records =
+            Arc::new(RecordBackend::with_store(Records { link: to_records, notes, table: self.table.clone() }));
+        let notes = Notes { link: to_sessions.clone(), texts: self.notes[1].clone() };
+        let sessions = Sessions { link: to_sessions, notes, server: self.server.clone() };
         let sessions = Arc::new(SessionBackend::new(sessions, self.clock.clone(), OP_TIMEOUT));
         match self.settings.stores {
             Stores::Records | Stores::RecordsToSessions => [records, sessions],

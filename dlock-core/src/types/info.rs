@@ -112,17 +112,17 @@ impl WaiterInfo {
     }
 }
 
-fn key_as_text<S: Serializer>(key: &LockKey, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn key_as_text<S: Serializer>(key: &LockKey, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_str(key.as_str())
 }
 
 #[allow(clippy::ref_option, reason = "serde calls it with this type")]
-fn as_millis<S: Serializer>(duration: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn as_millis<S: Serializer>(duration: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
     duration.map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)).serialize(serializer)
 }
 
 #[allow(clippy::ref_option, reason = "serde calls it with this type")]
-fn as_rfc3339<S: Serializer>(time: &Option<SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn as_rfc3339<S: Serializer>(time: &Option<SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
     /// The start of the year 10000. RFC 3339 only supports four-digit years.
     const END: Duration = Duration::from_secs(253_402_300_800);
     let has_form = |time: &SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).is_ok_and(|since| since < END);

@@ -25,6 +25,15 @@ pub(crate) fn unescape(label: &str) -> String {
     label.replace(&format!("\\{SCOPE}"), SCOPE)
 }
 
+/// Cuts a text to at most `bytes` bytes, and marks the cut.
+pub(crate) fn cut(text: &str, bytes: usize) -> String {
+    if text.len() <= bytes {
+        return text.to_owned();
+    }
+    let end = (0..=bytes.saturating_sub('…'.len_utf8())).rev().find(|end| text.is_char_boundary(*end));
+    format!("{}…", &text[..end.unwrap_or(0)])
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

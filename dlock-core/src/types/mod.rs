@@ -3,10 +3,13 @@
 pub(crate) mod error;
 pub(crate) mod holder_id;
 pub(crate) mod info;
+pub(crate) mod job_run;
 pub(crate) mod key;
 pub(crate) mod label;
+pub(crate) mod ledger;
 pub(crate) mod mode;
 pub(crate) mod mutex;
+pub(crate) mod note;
 pub(crate) mod ttl;
 
 /// A hash map with a faster hash function than the standard one. Each acquisition uses several such maps.

@@ -115,5 +115,8 @@ pub(crate) fn timed_out(info: Option<LockInfo>) -> Error {
     if info.holders.len() > names.len() {
         message = format!("{message} and {} more", info.holders.len() - names.len());
     }
+    if info.holders.iter().any(|holder| holder.is_foreign_data) {
+        message += "; the key has another program's value without an expiry, so give the locks a prefix";
+    }
     Error::new(ErrorKind::TimedOut, message).with_lock_info(info)
 }

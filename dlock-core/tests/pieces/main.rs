@@ -1,6 +1,10 @@
-//! Tests elections and scopes over minutes of a manual clock.
+//! Tests what is built on a lock, mostly on a manual clock.
 #![allow(clippy::unwrap_used)]
 
+mod jobs;
+mod moves;
+mod service;
+#[path = "../support/mod.rs"]
 mod support;
 
 use dlock_core::memory::Memory;

@@ -1,0 +1,99 @@
+//! The periods of the calendar, in a time zone.
+
+use crate::types::ledger::{Millis, Occasion};
+use crate::{Error, Result};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ToSpan, ZonedDateTime};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Unit {
+    Hour,
+    Day,
+    Week,
+    Month,
+}
+
+const HOUR_MILLIS: i64 = 3_600_000;
+
+impl Unit {
+    /// Also accepts the words of cron and systemd.
+    pub(super) fn named(text: &str) -> Option<Self> {
+        match text.trim_start_matches('@').to_ascii_lowercase().as_str() {
+            "hour" | "hourly" => Some(Self::Hour),
+            "day" | "daily" => Some(Self::Day),
+            "week" | "weekly" => Some(Self::Week),
+            "month" | "monthly" => Some(Self::Month),
+            _ => None,
+        }
+    }
+
+    pub(super) fn around(self, time: Millis, zone: Option<TimeZone>) -> Result<Occasion> {
+        let zone = zone.map_or_else(local_zone, Ok)?;
+        let start = |later| {
+            let time = Timestamp::from_millisecond(i64::try_from(time).unwrap_or(i64::MAX));
+            let start = time.and_then(|time| self.start(&time.to_zoned_datetime(zone.clone()), later));
+            let message = "the job's time is outside the calendar; correct the clock";
+            start
+                .map(|start| start.max(0).unsigned_abs())
+                .map_err(|error| Error::invalid_config(message).with_source(error))
+        };
+        Ok(Occasion::Period { start: start(0)?, end: start(1)?, next_end: start(2)? })
+    }
+
+    /// When the period begins that comes `later` periods after that of `time`.
+    fn start(self, time: &ZonedDateTime, later: i64) -> Result<i64, jiff::Error> {
+        let date = time.date();
+        let first_day = match self {
+            Self::Hour => {
+                let millis = time.timestamp().as_millisecond();
+                let past = (millis + i64::from(time.offset().seconds()) * 1000).rem_euclid(HOUR_MILLIS);
+                return Ok(millis - past + later * HOUR_MILLIS);
+            }
+            Self::Day => date.checked_add(later.days()),
+            Self::Week => date.checked_add((later * 7 - i64::from(date.weekday().to_monday_zero_offset())).days()),
+            Self::Month => date.first_of_month().checked_add(later.months()),
+        };
+        Ok(first_day?.to_zoned_datetime(time.time_zone().clone())?.timestamp().as_millisecond())
+    }
+}
+
+pub(super) fn named_zone(name: &str) -> Result<TimeZone> {
+    let name = name.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'".contains(c));
+    TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
+        Error::invalid_config(format!("the time zone {name:?} is unknown; write a name such as Europe/Berlin or UTC"))
+    })
+}
+
+/// A machine without a time zone, such as a small container, has UTC.
+fn local_zone() -> Result<TimeZone> {
+    TimeZone::try_system().or_else(|_| match std::env::var("TZ") {
+        Ok(name) => named_zone(&name).map_err(|error| Error::invalid_config(format!("in the variable TZ, {error}"))),
+        Err(_) => Ok(TimeZone::UTC),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn periods_follow_the_clocks_of_their_zone() {
+        let at = |text: &str| text.parse::<Timestamp>().unwrap().as_millisecond().unsigned_abs();
+        for (unit, zone, time, first, hours) in [
+            (Unit::Day, "Europe/Berlin", "2026-03-29T23:59+02", "2026-03-29T00:00+01", 23),
+            (Unit::Day, "europe/berlin\r", "2026-10-25T23:59+01", "2026-10-25T00:00+02", 25),
+            (Unit::Hour, "Europe/Berlin", "2026-10-25T02:30+02", "2026-10-25T02:00+02", 1),
+            (Unit::Hour, "Europe/Berlin", "2026-10-25T02:30+01", "2026-10-25T02:00+01", 1),
+            (Unit::Hour, "Asia/Kolkata", "2026-01-01T10:10+05:30", "2026-01-01T10:00+05:30", 1),
+            // This day has no midnight.
+            (Unit::Day, "America/Sao_Paulo", "2017-10-15T12:00-02", "2017-10-15T01:00-02", 23),
+            (Unit::Week, "UTC", "2027-01-03T23:59Z", "2026-12-28T00:00Z", 7 * 24),
+            (Unit::Month, "UTC", "2028-02-29T12:00Z", "2028-02-01T00:00Z", 29 * 24),
+        ] {
+            let period = unit.around(at(time), Some(named_zone(zone).unwrap())).unwrap();
+            let Occasion::Period { start, end, .. } = period else { panic!("{period:?}") };
+            assert_eq!((start, end - start), (at(first), hours * 3_600_000), "{unit:?} of {time}");
+        }
+        assert!(named_zone("Mars/Olympus").unwrap_err().to_string().contains("\"Mars/Olympus\" is unknown"));
+    }
+}

@@ -1,0 +1,215 @@
+//! [`JobGuard`]: records the beginning and the end of one run.
+
+use super::book::{Book, Decision};
+use super::job::{JobOutcome, Turn};
+use crate::backend::random_id;
+use crate::client::call::Call;
+use crate::types::label;
+use crate::types::ledger::{Run, millis, millis_at};
+use crate::{Error, ErrorKind, Held, LockGuard, LostCause, Moment, Request, Result, RunState};
+use std::fmt;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// A run that has begun: see [`Job::begin`](crate::Job::begin). Dropping this value records the run as cancelled, in the background.
+#[must_use = "call `succeed` or `fail`; dropping the guard cancels the run"]
+#[non_exhaustive]
+pub struct JobGuard {
+    held: Held,
+    /// `None` once the run has ended.
+    open: Option<Box<OpenRun>>,
+}
+
+struct OpenRun {
+    book: Book,
+    run: Run,
+    began: Moment,
+    /// `None` if the caller releases the lock.
+    lock: Option<LockGuard>,
+}
+
+impl JobGuard {
+    /// Looks whether the work is done, and otherwise records that it begins. The caller must not drop this future.
+    pub(super) async fn begin(turn: Turn, held: Held, lock: Option<LockGuard>) -> Result<JobOutcome<Self>> {
+        let Turn { book, occasion, .. } = &turn;
+        let clock = &book.store.clock;
+        let run = Run {
+            number: 0,
+            attempt: u32::try_from(random_id() >> 32).unwrap_or_default(),
+            state: RunState::Running,
+            started: millis_at(clock.wall()),
+            token: held.token(),
+            occasion: occasion.clone(),
+            duration: None,
+            holder: Some(held.holder()),
+            label: Some(label::cut(&label::unescape(&turn.label), Request::MAX_LABEL_BYTES)),
+            detail: None,
+        };
+        let may_be_written = AtomicBool::new(false);
+        let decided = book.change(book.in_op_timeout(), |ledger| {
+            if let Some(done) = turn.done_in(ledger) {
+                return Ok(Decision::Leave(Err(done)));
+            }
+            // The note was read under the lock, so the write fails once a later holder has written (rule N2).
+            held.check()?;
+            may_be_written.store(true, Ordering::Relaxed);
+            ledger.begin(&run);
+            Ok(Decision::Write(Ok(ledger.history(book.name.clone(), true).usual_max_hold())))
+        });
+        let decided = decided.await.map_err(|error| book.store.in_context(error, "begin", &book.name));
+        let mut open = Box::new(OpenRun { book: book.clone(), run, began: clock.now(), lock });
+        if !may_be_written.into_inner()
+            && let Ok(Err(done)) = decided
+        {
+            open.release().await;
+            return Ok(JobOutcome::AlreadyDone(done));
+        }
+        let guard = Self { held, open: Some(open) };
+        Ok(match decided? {
+            Err(done) => JobOutcome::AlreadyDone(done),
+            Ok(max_hold) => {
+                guard.start_max_hold(max_hold.filter(|_| turn.has_max_hold_from_history));
+                JobOutcome::Ran(guard)
+            }
+        })
+    }
+
+    /// Returns a handle with which other tasks can check the lock.
+    pub fn held(&self) -> Held {
+        self.held.clone()
+    }
+
+    /// Records that the work is done, and releases the lock. If the store is away, the call keeps trying until the lease ends.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: the call is completed in the background.
+    ///
+    /// # Errors
+    /// After each error, the job may run again, and the client logs a warning.
+    /// - [`LeaseLost`](ErrorKind::LeaseLost): the lock was lost before this call, or a newer run has begun.
+    /// - The errors of [`Locks::inspect`](crate::Locks::inspect).
+    pub fn succeed(mut self) -> impl Future<Output = Result<()>> + Send + use<> {
+        self.end(RunState::Succeeded, "")
+    }
+
+    /// Records that the work has failed, and releases the lock. The history shows the first 128 bytes of `detail` to everyone who
+    /// can read the store.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: the call is completed in the background.
+    ///
+    /// # Errors
+    /// The errors of [`Locks::inspect`](crate::Locks::inspect). The run then shows as never ended.
+    pub fn fail<D: AsRef<str>>(mut self, detail: D) -> impl Future<Output = Result<()>> + Send + use<D> {
+        self.end(RunState::Failed, detail.as_ref())
+    }
+
+    /// Like dropping the guard, but waits until the run is recorded as cancelled.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: the call is completed in the background.
+    ///
+    /// # Errors
+    /// The same errors as [`fail`](Self::fail).
+    pub fn cancel(mut self) -> impl Future<Output = Result<()>> + Send + use<> {
+        self.end(RunState::Cancelled, "")
+    }
+
+    /// Every run ends here.
+    pub(crate) fn end(&mut self, claimed: RunState, detail: &str) -> Call<()> {
+        let store = self.held.store();
+        let Some(mut open) = self.open.take().filter(|_| store.runtime().is_in_this_process()) else {
+            return store.calls.call(async { Ok(()) });
+        };
+        let lost = self.held.lost_cause();
+        let (state, detail) = match lost {
+            Some(LostCause::Released) if claimed != RunState::Failed => (RunState::Cancelled, String::new()),
+            Some(cause) if detail.is_empty() => (RunState::Failed, Error::lost(cause).to_string()),
+            _ => (claimed, label::cut(detail, Request::MAX_LABEL_BYTES)),
+        };
+        open.run.state = state;
+        open.run.detail = Some(detail).filter(|detail| !detail.is_empty());
+        open.run.duration = Some(millis(store.clock.now().since(open.began)));
+        let is_success = claimed == RunState::Succeeded;
+        let until = open.book.in_op_timeout().max(if is_success { self.held.valid_until() } else { Moment::MIN });
+        let mut unrecorded =
+            Unrecorded { held: self.held(), why: is_success.then(crate::client::runtime::runtime_is_gone) };
+        let in_flight = is_success.then(|| store.recordings.token());
+        let end = async move {
+            let recorded = open.record(until).await;
+            let recorded = lost.filter(|_| is_success).map_or(recorded, |cause| Err(Error::lost(cause)));
+            unrecorded.settle(&recorded);
+            drop(in_flight);
+            open.release().await;
+            recorded.map_err(|error| open.book.store.in_context(error, "record the run of", &open.book.name))
+        };
+        store.calls.call(end).begin().spawn()
+    }
+}
+
+impl OpenRun {
+    async fn record(&self, until: Moment) -> Result<()> {
+        let change = self.book.change(until, |ledger| {
+            // Also if the end is there already: only a confirmed write is in all replicas, and in both stores of a move.
+            if ledger.end(&self.run) {
+                Ok(Decision::Write(()))
+            } else if self.run.state == RunState::Succeeded {
+                Err(Error::new(ErrorKind::LeaseLost, "a newer run has begun, or the store no longer has this run"))
+            } else {
+                Ok(Decision::Leave(()))
+            }
+        });
+        change.await
+    }
+
+    /// The note says how the run went, so a failed release changes nothing for the caller.
+    async fn release(&mut self) {
+        if let Some(lock) = self.lock.take() {
+            let _ = lock.release().await;
+        }
+    }
+}
+
+/// Warns when it is dropped, so also if the runtime shuts down before the record is written.
+struct Unrecorded {
+    held: Held,
+    why: Option<Error>,
+}
+
+impl Unrecorded {
+    fn settle(&mut self, recorded: &Result<()>) {
+        self.why = recorded.clone().err();
+    }
+}
+
+impl Drop for Unrecorded {
+    fn drop(&mut self) {
+        if let Some(error) = &self.why {
+            let key = self.held.key();
+            let token = self.held.token();
+            tracing::warn!(%key, %token, error = %error.chain(), "the outcome of the job was not recorded, so it may run again");
+        }
+    }
+}
+
+impl Drop for JobGuard {
+    fn drop(&mut self) {
+        if self.open.is_some() {
+            drop(self.end(RunState::Cancelled, ""));
+        }
+    }
+}
+
+impl Deref for JobGuard {
+    type Target = Held;
+
+    fn deref(&self) -> &Held {
+        &self.held
+    }
+}
+
+impl fmt::Debug for JobGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("JobGuard").field(&self.held).finish()
+    }
+}

@@ -1,0 +1,131 @@
+//! Keeps each job's note in both stores of a move (rule M6).
+
+use super::pair::{Pair, Side, both};
+use crate::backend::{Note, NoteStore};
+use crate::types::ledger::Ledger;
+use crate::types::note::{MOVE_KEYS, decode};
+use crate::{Effect, Error, ErrorKind, LockKey, Result};
+use async_trait::async_trait;
+use futures_core::stream::BoxStream;
+use futures_util::future::join;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
+
+impl Side {
+    fn notes(&self) -> Result<&dyn NoteStore> {
+        let message = "this store keeps no notes, so jobs that are done would run again; use another store";
+        self.backend.notes().ok_or_else(|| self.blame(Error::new(ErrorKind::Unsupported, message)))
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        let this = self.clone();
+        let notes = self.backend.notes().map(|notes| notes.list_notes(prefix));
+        stream::iter(notes).flatten().map_err(move |error| this.blame(error)).boxed()
+    }
+}
+
+/// The text that says all that both stores know.
+fn merge(old: Option<&str>, new: Option<&str>) -> Option<String> {
+    let Some((old, new)) = old.zip(new).filter(|(old, new)| old != new) else { return old.or(new).map(str::to_owned) };
+    Some(match (decode::<Ledger>(old), decode::<Ledger>(new)) {
+        (Ok(old), Ok(new)) => old.merge(new).into_text(),
+        // The caller must see what it can't read, so that it does not overwrite it (rule E8).
+        (Ok(_), Err(_)) => new.to_owned(),
+        (Err(_), _) => old.to_owned(),
+    })
+}
+
+fn text_of(note: Option<&Note>) -> Option<&str> {
+    note.map(|note| note.text.as_str())
+}
+
+impl Pair {
+    async fn read_both(&self, name: &LockKey) -> Result<(Option<Note>, Option<Note>)> {
+        let by = self.read_by();
+        let old = self.old.read(by, self.old.notes()?.read_note(name));
+        let (old, new) = join(old, self.new.read(by, self.new.notes()?.read_note(name))).await;
+        both(old, new)
+    }
+
+    /// Adds what the old store knows to the note in the new one. Returns whether both then have the same text.
+    async fn carry(&self, name: &LockKey) -> Result<bool> {
+        loop {
+            let (old, new) = self.read_both(name).await?;
+            let Some(text) = merge(text_of(old.as_ref()), text_of(new.as_ref())) else { return Ok(true) };
+            let is_there = text_of(new.as_ref()) == Some(&text);
+            if is_there || self.new.read(self.read_by(), self.new.notes()?.swap_note(name, new.as_ref(), &text)).await?
+            {
+                return Ok(text_of(old.as_ref()) == Some(&text));
+            }
+        }
+    }
+
+    /// Carries all notes over, because a switch applies to every prefix. A user with fewer rights carries those under `prefix`.
+    pub(super) async fn carry_notes(&self, prefix: Option<&str>) -> Result<()> {
+        match (self.carry_under("").await, prefix) {
+            (Err(error), Some(prefix)) if error.kind() == ErrorKind::Unauthorized => {
+                tracing::warn!(prefix, error = %error.chain(), "only the jobs under the prefix are copied");
+                self.carry_under(&format!("{prefix}/")).await
+            }
+            (carried, _) => carried,
+        }
+    }
+
+    async fn carry_under(&self, prefix: &str) -> Result<()> {
+        let mut notes = self.old.list_notes(prefix);
+        let mut names = Vec::new();
+        while let Some((name, _)) = self.old.read(self.read_by(), notes.try_next()).await? {
+            names.push(name);
+        }
+        names.retain(|name| !name.as_str().starts_with(MOVE_KEYS));
+        for name in names {
+            self.carry(&name).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The version of a merged note is this, as JSON: the text and the version in each store.
+type Halves = [Option<(String, String)>; 2];
+
+#[async_trait]
+impl NoteStore for Pair {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        let (old, new) = self.read_both(name).await?;
+        let text = merge(text_of(old.as_ref()), text_of(new.as_ref()));
+        let halves: Halves = [old, new].map(|note| note.map(|note| (note.text, note.version)));
+        Ok(text.map(|text| Note::new(text, serde_json::to_string(&halves).unwrap_or_default())))
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        let Ok(halves) = expected.map_or(Ok(Halves::default()), |note| serde_json::from_str(&note.version)) else {
+            return Ok(false);
+        };
+        let [old, new] = halves.map(|half| half.map(|(text, version)| Note::new(text, version)));
+        if !self.old.call(self.old.notes()?.swap_note(name, old.as_ref(), text)).await? {
+            return Ok(false);
+        }
+        let second = async {
+            if self.new.call(self.new.notes()?.swap_note(name, new.as_ref(), text)).await? || self.carry(name).await? {
+                return Ok(true);
+            }
+            // The caller has decided without that change, and must look again.
+            Err(Error::new(ErrorKind::Unavailable, "another client has changed the note in the new store"))
+        };
+        second.await.map_err(|error| error.with_effect(Effect::Unknown))
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        let [old, new] = [&self.old, &self.new].map(|side| side.list_notes(prefix).try_collect::<BTreeMap<_, _>>());
+        let merged = async {
+            let (old, new) = join(old, new).await;
+            let (old, mut all) = both(old, new)?;
+            for (name, text) in old {
+                let merged = merge(Some(&text), all.get(&name).map(String::as_str));
+                all.insert(name, merged.unwrap_or(text));
+            }
+            Ok::<_, Error>(stream::iter(all).map(Ok))
+        };
+        stream::once(merged).try_flatten().boxed()
+    }
+}

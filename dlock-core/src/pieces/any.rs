@@ -1,0 +1,147 @@
+//! [`AnyLock`]: the first free one of several locks.
+
+use super::into_lock::{IntoLock, check_client};
+use crate::api::lock::run_guarded;
+use crate::client::machine::FIRST_ANSWER;
+use crate::client::watchdog::while_polled;
+use crate::{Error, ErrorKind, Held, Lock, LockGuard, Locks, Moment, Result};
+use futures_util::future::select_all;
+use std::time::Duration;
+
+impl Locks {
+    /// Returns a choice of locks, of which a call takes the first free one. Each is a key, or a [`Lock`] with its settings.
+    /// [`Held::name`] says which one the call got.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let gpus = locks.any(["gpu/0", "gpu/1"]);
+    /// let first = gpus.acquire().await?;
+    /// let second = gpus.acquire().await?;
+    /// assert_eq!((first.name(), second.name()), ("gpu/0", "gpu/1"));
+    /// assert!(gpus.try_acquire().await?.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn any(&self, locks: impl IntoIterator<Item: IntoLock>) -> AnyLock {
+        AnyLock { locks: self.clone(), choices: locks.into_iter().map(|lock| lock.into_lock(self)).collect() }
+    }
+}
+
+/// A choice of locks: see [`Locks::any`].
+#[derive(Clone, Debug)]
+#[must_use = "`AnyLock` does nothing until you acquire it"]
+#[non_exhaustive]
+pub struct AnyLock {
+    pub(crate) locks: Locks,
+    choices: Vec<Lock>,
+}
+
+impl AnyLock {
+    /// The maximum number of locks in one call. A waiting call has a queue entry for each.
+    pub const MAX_LOCKS: usize = 256;
+
+    /// See [`Lock::wait_at_most`]. If the locks have limits of their own, the shortest counts.
+    pub fn wait_at_most(mut self, limit: Duration) -> Self {
+        self.choices = self.choices.into_iter().map(|lock| lock.wait_at_most(limit)).collect();
+        self
+    }
+
+    /// Tries the locks in their order. If all are held, waits in all their queues, takes the first grant, and leaves the others.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
+    ///
+    /// # Errors
+    /// The same errors as [`Lock::acquire`]. No locks, more than [`MAX_LOCKS`](Self::MAX_LOCKS), or a lock of another client are
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig).
+    pub fn acquire(&self) -> impl Future<Output = Result<LockGuard>> + Send + use<> {
+        let this = self.clone();
+        async move {
+            let clock = this.locks.clock();
+            let asked = clock.now();
+            let limit = this.choices.iter().filter_map(|lock| lock.0.wait_at_most).min();
+            if limit.is_some_and(|limit| limit.is_zero()) {
+                return this.try_acquire().await?.ok_or_else(|| this.timed_out());
+            }
+            // Waiting for all at once would take every free lock for a moment, and others would find none.
+            let tried_by = limit.map_or(Moment::MAX, |limit| asked + (limit / 2).max(FIRST_ANSWER));
+            match clock.timeout_at(tried_by, this.try_acquire()).await {
+                Some(Ok(Some(guard))) => return Ok(guard),
+                Some(Err(error)) if !error.is_retryable() => return Err(error),
+                _ => {}
+            }
+            // A limit of zero would mean one attempt, whose refusal could overtake a grant.
+            let left = limit.map(|limit| (asked + limit).since(clock.now()).max(Duration::from_millis(1)));
+            let waits = this.choices.iter().cloned().map(|mut lock| {
+                lock.0.wait_at_most = left;
+                lock.acquire()
+            });
+            select_all(waits).await.0.map_err(|error| match error.lock_info().cloned() {
+                Some(info) if error.kind() == ErrorKind::TimedOut => {
+                    this.timed_out().with_lock_info(info).with_source(error)
+                }
+                _ => error,
+            })
+        }
+    }
+
+    /// Takes the first lock that is free now, and returns `None` if there is none.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a dropped future leaves no lock behind.
+    ///
+    /// # Errors
+    /// The same errors as [`acquire`](Self::acquire), except `TimedOut`.
+    pub fn try_acquire(&self) -> impl Future<Output = Result<Option<LockGuard>>> + Send + use<> {
+        let this = self.clone();
+        async move {
+            loop {
+                if let Some(tried) = while_polled(&this.locks.0.store, this.clone().try_each()).await {
+                    return tried;
+                }
+            }
+        }
+    }
+
+    /// Waits for one of the locks, runs `body`, and releases the lock.
+    ///
+    /// # Cancel safety
+    /// The same as for [`Lock::run`].
+    ///
+    /// # Errors
+    /// The same errors as [`Lock::run`].
+    pub fn run<F, Fut, T>(&self, body: F) -> impl Future<Output = Result<T>> + use<F, Fut, T>
+    where
+        F: FnOnce(Held) -> Fut,
+        Fut: Future<Output = T>,
+    {
+        let acquire = self.acquire();
+        async move { run_guarded(acquire.await?, body).await }
+    }
+
+    async fn try_each(self) -> Result<Option<LockGuard>> {
+        let count = self.choices.len();
+        if !(1..=Self::MAX_LOCKS).contains(&count) {
+            return Err(Error::invalid_config(format!(
+                "can't choose among {count} locks; name 1 to {}",
+                Self::MAX_LOCKS
+            )));
+        }
+        self.choices.iter().try_for_each(|lock| check_client(lock, &self.locks))?;
+        self.locks.0.connect().await?;
+        self.choices.iter().try_for_each(|lock| lock.requested_ttl().map(drop))?;
+        for lock in &self.choices {
+            if let Some(guard) = lock.try_acquire().await? {
+                return Ok(Some(guard));
+            }
+        }
+        Ok(None)
+    }
+
+    fn timed_out(&self) -> Error {
+        let message = format!("others held all {} locks until the time limit was reached", self.choices.len());
+        Error::new(ErrorKind::TimedOut, message)
+    }
+}

@@ -1,0 +1,92 @@
+//! [`JobRun`] and [`JobHistory`]: what the store remembers of a job.
+
+use super::info::{as_millis, as_rfc3339, key_as_text};
+use crate::{FencingToken, LockKey};
+use serde::{Deserialize, Serialize, Serializer};
+use std::fmt;
+use std::time::{Duration, SystemTime};
+
+/// The recorded runs of a [`Job`](crate::Job). In JSON, times are RFC 3339 timestamps.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct JobHistory {
+    /// The job's key without the client's prefix.
+    #[serde(serialize_with = "key_as_text")]
+    pub key: LockKey,
+    /// The last runs, newest first: up to twenty, and the older successes that the job must remember.
+    pub runs: Vec<JobRun>,
+    /// The newest run that has succeeded.
+    pub last_success: Option<JobRun>,
+    /// The end of the first period after the last success. Without a success, the end of the first recorded period. `None` if the job
+    /// has no period.
+    #[serde(serialize_with = "as_rfc3339")]
+    pub overdue_at: Option<SystemTime>,
+}
+
+impl JobHistory {
+    /// The time after which a run is probably stuck: three times the longest recorded success, and at least a minute. `None` with
+    /// fewer than three successes.
+    pub fn usual_max_hold(&self) -> Option<Duration> {
+        let successes = self.runs.iter().filter(|run| run.state == RunState::Succeeded).filter_map(|run| run.duration);
+        let longest = successes.clone().max().filter(|_| successes.count() >= 3)?;
+        Some(longest.saturating_mul(3).max(Duration::from_secs(60)))
+    }
+}
+
+/// One run of a job. Its times come from the wall clock of the machine that ran it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct JobRun {
+    /// The label of the run's lock. Empty if an old run had to make room.
+    pub label: String,
+    /// The run's fencing token.
+    pub token: FencingToken,
+    /// The id from [`once_for`](crate::Job::once_for).
+    pub id: Option<String>,
+    /// The beginning of the period from [`once_per`](crate::Job::once_per).
+    #[serde(serialize_with = "as_rfc3339")]
+    pub period: Option<SystemTime>,
+    /// When the run began.
+    #[serde(serialize_with = "as_time")]
+    pub started: SystemTime,
+    /// How long the run took. `None` if no end was recorded. In JSON, the field is `duration_ms`.
+    #[serde(rename = "duration_ms", serialize_with = "as_millis")]
+    pub duration: Option<Duration>,
+    /// How the run went.
+    pub state: RunState,
+    /// Why the run failed, if it has said so.
+    pub detail: Option<String>,
+}
+
+fn as_time<S: Serializer>(time: &SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
+    as_rfc3339(&Some(*time), serializer)
+}
+
+/// How a run went. Only a success makes a job done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum RunState {
+    /// The run still holds its lock. After a crash, that lasts for one TTL.
+    Running,
+    /// The work has succeeded while its lock was valid.
+    Succeeded,
+    /// The work has failed or panicked, or has lost its lock.
+    Failed,
+    /// The caller has dropped the run, or has closed the client.
+    Cancelled,
+    /// The run has lost its lock without recording an end. Its process has crashed, or could not reach the store.
+    NeverEnded,
+}
+
+impl fmt::Display for RunState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::Running => "running",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+            Self::NeverEnded => "started and never ended",
+        })
+    }
+}

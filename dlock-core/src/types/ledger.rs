@@ -1,0 +1,286 @@
+//! [`Ledger`]: the text of a job's note, and the rules for changing it. It does no I/O.
+
+use super::note::{Note, decode, encode};
+use crate::{FencingToken, HolderId, JobHistory, JobRun, LockKey, Result, RunState};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+/// How many runs the history shows, if they fit.
+const RECENT_RUNS: usize = 20;
+/// This many ids of the greatest length fit into a note.
+pub(crate) const REMEMBERED_IDS: usize = 32;
+pub(crate) const MAX_ID_BYTES: usize = 100;
+
+/// Milliseconds since the Unix epoch.
+pub(crate) type Millis = u64;
+
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn millis_at(time: SystemTime) -> Millis {
+    millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+}
+
+pub(crate) fn time_at(millis: Millis) -> SystemTime {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(millis)).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+/// What a run is for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(crate) enum Occasion {
+    Id(String),
+    Period { start: Millis, end: Millis, next_end: Millis },
+}
+
+/// The stored names are short, so that many runs fit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Run {
+    /// Orders the runs. It follows the wall clock but never goes back, so it also orders the runs of two stores. A token would go back
+    /// after a restore.
+    #[serde(rename = "n")]
+    pub(crate) number: u64,
+    /// A random number, by which a caller finds its run after a lost reply.
+    #[serde(rename = "a")]
+    pub(crate) attempt: u32,
+    #[serde(rename = "s")]
+    pub(crate) state: RunState,
+    #[serde(rename = "t")]
+    pub(crate) started: Millis,
+    #[serde(rename = "f")]
+    pub(crate) token: FencingToken,
+    #[serde(rename = "o", skip_serializing_if = "Option::is_none")]
+    pub(crate) occasion: Option<Occasion>,
+    #[serde(rename = "d", skip_serializing_if = "Option::is_none")]
+    pub(crate) duration: Option<u64>,
+    /// Only until the run has ended.
+    #[serde(rename = "h", skip_serializing_if = "Option::is_none")]
+    pub(crate) holder: Option<HolderId>,
+    #[serde(rename = "l", skip_serializing_if = "Option::is_none")]
+    pub(crate) label: Option<String>,
+    #[serde(rename = "e", skip_serializing_if = "Option::is_none")]
+    pub(crate) detail: Option<String>,
+}
+
+impl Run {
+    fn identity(&self) -> (u32, FencingToken) {
+        (self.attempt, self.token)
+    }
+
+    /// The beginning and the end of the run's period, and the end of the next one.
+    fn period(&self) -> Option<[Millis; 3]> {
+        let Some(Occasion::Period { start, end, next_end }) = self.occasion else { return None };
+        Some([start, end, next_end])
+    }
+
+    pub(crate) fn public(&self) -> JobRun {
+        JobRun {
+            label: self.label.clone().unwrap_or_default(),
+            token: self.token,
+            id: if let Some(Occasion::Id(id)) = &self.occasion { Some(id.clone()) } else { None },
+            period: self.period().map(|[start, ..]| time_at(start)),
+            started: time_at(self.started),
+            duration: self.duration.map(Duration::from_millis),
+            state: self.state,
+            detail: self.detail.clone(),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ledger {
+    /// The runs up to this number were forgotten, and must not come back from the other store of a move.
+    forgotten: u64,
+    /// Newest first.
+    runs: Vec<Run>,
+}
+
+impl Ledger {
+    pub(crate) fn of(note: Option<&Note>) -> Result<Self> {
+        note.map_or(Ok(Self::default()), |note| decode(&note.text))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    fn successes(&self) -> impl Iterator<Item = &Run> {
+        self.runs.iter().filter(|run| run.state == RunState::Succeeded)
+    }
+
+    /// The success for the latest period. Without one, the run for the earliest period, which says since when the job is overdue.
+    fn deciding_period(&self) -> Option<&Run> {
+        let latest = self.successes().filter(|run| run.period().is_some());
+        let earliest = || self.runs.iter().filter(|run| run.period().is_some()).min_by_key(|run| run.period());
+        latest.max_by_key(|run| (run.period().map(|[start, ..]| start), run.number)).or_else(earliest)
+    }
+
+    /// The run that has done this work. A success also counts for all earlier periods (rule N3).
+    pub(crate) fn done(&self, occasion: &Occasion) -> Option<&Run> {
+        self.successes().find(|run| match occasion {
+            Occasion::Id(_) => run.occasion.as_ref() == Some(occasion),
+            Occasion::Period { start, .. } => run.period().is_some_and(|[done, ..]| done >= *start),
+        })
+    }
+
+    /// Adds a run as the newest. A repeated call replaces it.
+    pub(crate) fn begin(&mut self, run: &Run) {
+        let number = run.started.max(self.last_number().saturating_add(1));
+        self.runs.retain(|other| other.identity() != run.identity());
+        self.runs.insert(0, Run { number, ..run.clone() });
+    }
+
+    /// Records the end of a run. Returns `false` if the run is unknown, or if it claims a success after a newer run has begun (rule N2).
+    pub(crate) fn end(&mut self, ended: &Run) -> bool {
+        let Some(index) = self.runs.iter().position(|run| run.identity() == ended.identity()) else { return false };
+        let run = &mut self.runs[index];
+        if index > 0 && ended.state == RunState::Succeeded && run.state != RunState::Succeeded {
+            return false;
+        }
+        *run = Run { number: run.number, holder: None, ..ended.clone() };
+        true
+    }
+
+    pub(crate) fn forget(&mut self) {
+        *self = Self { forgotten: self.last_number(), runs: Vec::new() };
+    }
+
+    fn last_number(&self) -> u64 {
+        self.runs.first().map_or(self.forgotten, |run| run.number)
+    }
+
+    /// All that either ledger knows (rule M6).
+    pub(crate) fn merge(mut self, other: Self) -> Self {
+        self.forgotten = self.forgotten.max(other.forgotten);
+        self.runs.extend(other.runs);
+        self.runs.retain(|run| run.number > self.forgotten);
+        self.runs.sort_by_key(|run| (run.identity(), run.state == RunState::Running, Reverse(run.number)));
+        self.runs.dedup_by_key(|run| run.identity());
+        self.runs.sort_by_key(|run| Reverse(run.number));
+        self
+    }
+
+    /// The holder of the newest run, unless that has ended.
+    pub(crate) fn running(&self) -> Option<&HolderId> {
+        self.runs.first()?.holder.as_ref()
+    }
+
+    /// `is_held` says whether the holder from [`running`](Self::running) still has the lock.
+    pub(crate) fn history(&self, key: LockKey, is_held: bool) -> JobHistory {
+        let mut runs: Vec<_> = self.runs.iter().map(Run::public).collect();
+        for run in runs.iter_mut().skip(usize::from(is_held)).filter(|run| run.state == RunState::Running) {
+            run.state = RunState::NeverEnded;
+        }
+        // The newest success knows the present length of the period.
+        let deciding = self.successes().find(|run| run.period().is_some()).or(self.deciding_period());
+        let overdue_at = deciding.and_then(|run| {
+            run.period().map(|[_, end, next_end]| if run.state == RunState::Succeeded { next_end } else { end })
+        });
+        JobHistory {
+            key,
+            runs,
+            last_success: self.successes().next().map(Run::public),
+            overdue_at: overdue_at.map(time_at),
+        }
+    }
+
+    /// The runs without which the job could be repeated, or would not be reported as overdue.
+    fn essential(&self) -> BTreeSet<(u32, FencingToken)> {
+        let mut ids = BTreeSet::new();
+        let for_ids = self.successes().filter(|run| matches!(&run.occasion, Some(Occasion::Id(id)) if ids.insert(id)));
+        let others = [self.runs.first(), self.successes().next(), self.deciding_period()];
+        for_ids.take(REMEMBERED_IDS).chain(others.into_iter().flatten()).map(Run::identity).collect()
+    }
+
+    /// The text of the note. The oldest runs make room: an essential one gives up its label, and any other goes.
+    pub(crate) fn into_text(mut self) -> String {
+        let essential = self.essential();
+        let mut index = 0..;
+        self.runs.retain(|run| index.next() < Some(RECENT_RUNS) || essential.contains(&run.identity()));
+        let mut text = encode(&self);
+        for oldest in (0..self.runs.len()).rev() {
+            if text.len() <= Note::MAX_BYTES {
+                break;
+            }
+            let run = &mut self.runs[oldest];
+            (run.label, run.detail) = (None, None);
+            if !essential.contains(&run.identity()) {
+                self.runs.remove(oldest);
+            }
+            text = encode(&self);
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(attempt: u32, occasion: Occasion, state: RunState) -> Run {
+        Run {
+            number: 0,
+            attempt: u32::MAX - attempt,
+            state,
+            started: 1_800_000_000_000,
+            token: FencingToken(u64::MAX / 2),
+            occasion: Some(occasion),
+            duration: Some(9_999_999_999),
+            holder: None,
+            label: Some("\"".repeat(128)),
+            detail: Some("\u{1}".repeat(128)),
+        }
+    }
+
+    fn id(number: u32) -> Occasion {
+        Occasion::Id(format!("{number:0MAX_ID_BYTES$}"))
+    }
+
+    #[test]
+    fn longest_ids_and_the_last_period_outlast_any_number_of_failures() {
+        let period = Occasion::Period { start: 1_800_000_000_000, end: 1_800_000_001_000, next_end: 1_800_000_002_000 };
+        let mut ledger = Ledger::default();
+        ledger.begin(&run(1_000, period.clone(), RunState::Succeeded));
+        for number in 0..70 {
+            ledger.begin(&run(number, id(number), if number < 40 { RunState::Succeeded } else { RunState::Failed }));
+            let text = ledger.into_text();
+            assert!(text.len() <= Note::MAX_BYTES, "{} bytes", text.len());
+            ledger = decode(&text).unwrap();
+        }
+        let remembered: Vec<_> = (0..70).filter(|number| ledger.done(&id(*number)).is_some()).collect();
+        assert_eq!(remembered, (8..40).collect::<Vec<_>>());
+        assert!(ledger.done(&period).is_some());
+    }
+
+    #[test]
+    fn merge_keeps_each_end_and_brings_nothing_forgotten_back() {
+        let mut old = Ledger::default();
+        old.begin(&run(1, id(1), RunState::Running));
+        let mut new = old.clone();
+        assert!(old.end(&run(1, id(1), RunState::Succeeded)));
+        new.begin(&run(2, id(2), RunState::Succeeded));
+        let merged = old.clone().merge(new.clone());
+        assert_eq!(merged, new.clone().merge(old.clone()));
+        assert!(merged.done(&id(1)).is_some() && merged.done(&id(2)).is_some());
+        new.forget();
+        assert!(old.merge(new).is_empty());
+    }
+
+    #[test]
+    fn first_format_stays_readable() {
+        let text = r#"{"v":1,"write":"9f","forgotten":0,"runs":[
+            {"n":3001,"a":8,"s":"failed","t":3000,"f":12,"o":"schema-42","d":5,"l":"b","e":"exit status 3"},
+            {"n":1500,"a":7,"s":"succeeded","t":1500,"f":11,"o":{"start":1000,"end":2000,"next_end":3000},"d":20,"l":"a"}]}"#;
+        let history = decode::<Ledger>(text).unwrap().history(LockKey::new("job").unwrap(), false);
+        assert_eq!((history.runs[0].id.as_deref(), history.runs[0].state), (Some("schema-42"), RunState::Failed));
+        assert_eq!(
+            (history.last_success.unwrap().period, history.overdue_at),
+            (Some(time_at(1000)), Some(time_at(3000)))
+        );
+        assert_eq!(decode::<Ledger>(r#"{"v":2}"#).unwrap_err().kind(), crate::ErrorKind::Unsupported);
+        assert!(!decode::<Ledger>(r#""secret""#).unwrap_err().chain().contains("secret"));
+    }
+}
