@@ -1,29 +1,23 @@
-//! Every instance of a service starts with the migration, and it runs once: `cargo run --example migration`
+//! Every instance of a service starts with the migration, and it succeeds once: `cargo run --example migration`
 
-use dlocks::Locks;
-use std::sync::atomic::{AtomicU32, Ordering};
+use dlocks::{JobOutcome, Locks};
 
-/// Stands for the version that the database stores.
-static SCHEMA: AtomicU32 = AtomicU32::new(1);
+type AppError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Returns whether this instance has migrated. The others wait, so that none starts with the old schema.
-async fn migrate(locks: &Locks) -> dlocks::Result<bool> {
+/// The other instances wait, so that none starts with the old schema. If this one fails, the next one takes over.
+async fn migrate(locks: &Locks) -> Result<JobOutcome<()>, AppError> {
     let migrate = async |_| {
-        // The lock keeps two migrations apart. Only the database knows whether one has already run, so ask it under the lock.
-        let is_old = SCHEMA.load(Ordering::SeqCst) < 2;
-        if is_old {
-            println!("migrating to version 2");
-            SCHEMA.store(2, Ordering::SeqCst);
-        }
-        is_old
+        // A crash just before the record repeats this, so write `IF NOT EXISTS`.
+        println!("migrating to version 42");
+        Ok(())
     };
-    locks.lock("migration").run(migrate).await
+    locks.job("migration").once_for("schema-42").wait().run(migrate).await
 }
 
 #[tokio::main]
-async fn main() -> dlocks::Result<()> {
+async fn main() -> Result<(), AppError> {
     let locks = dlocks::connect("memory:").await?;
     let (one, two) = tokio::try_join!(migrate(&locks), migrate(&locks))?;
-    assert!(one != two);
-    locks.close().await
+    assert!((one == JobOutcome::Ran(())) != (two == JobOutcome::Ran(())));
+    Ok(locks.close().await?)
 }

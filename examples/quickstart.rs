@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+type AppError = Box<dyn std::error::Error + Send + Sync>;
+
 #[tokio::main]
-async fn main() -> dlocks::Result<()> {
+async fn main() -> Result<(), AppError> {
     // To use another store, enable its cargo feature and change this URL, for example to redis://127.0.0.1:6379.
     let locks = dlocks::connect("memory:").await?;
 
@@ -22,8 +24,11 @@ async fn main() -> dlocks::Result<()> {
     // `release` returns an error if the lock was lost before this call.
     guard.release().await?;
 
-    // `run` acquires the lock, runs the closure, and releases the lock. If the lock is lost, `run` cancels the closure's future.
-    let sum = locks.lock("invoices/42").run(async |_held| 40 + 2).await?;
-    println!("computed under the lock: {sum}");
-    locks.close().await
+    println!("computed under the lock: {}", add(&locks, "40").await?);
+    Ok(locks.close().await?)
+}
+
+/// Acquires the lock, runs the closure, and releases the lock. If the lock is lost, the closure's future is dropped.
+async fn add(locks: &dlocks::Locks, amount: &str) -> Result<u32, AppError> {
+    locks.lock("invoices/42").run_fallible(async |_held| Ok(amount.parse::<u32>()? + 2)).await
 }

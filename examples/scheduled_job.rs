@@ -1,32 +1,31 @@
-//! Several machines start the same job at about the same time, and only one of them runs it: `cargo run --example scheduled_job`
+//! Several machines start the same job, and it succeeds once a day: `cargo run --example scheduled_job`
 
-use dlocks::{Held, Locks, memory::Memory};
+use dlocks::{JobOutcome, Locks, memory::Memory};
 use std::time::Duration;
 
-/// Longer than the machines' timers differ, and shorter than the interval between two runs.
-const AT_LEAST: Duration = Duration::from_secs(300);
+type AppError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Each machine calls this function at the scheduled time, and may exit afterwards. Returns whether this machine has done the job.
-async fn run_nightly(locks: Locks, job: Result<(), &str>) -> dlocks::Result<bool> {
-    // After a failure, the lock is free at once, so that another machine tries.
-    let job = async |held: Held| job.inspect_err(|_| held.cancel_at_least());
-    let result = locks.lock("nightly-report").at_least(AT_LEAST).try_run(job).await?;
-    println!(
-        "{}",
-        result.map_or("another machine runs the job, or has run it".to_owned(), |result| format!(
-            "the job gave {result:?}"
-        ))
-    );
-    locks.close().await?;
-    Ok(result == Some(Ok(())))
+/// From midnight UTC. `Period::DAY` follows a time zone.
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+fn send_report(has_disk: bool) -> Result<(), AppError> {
+    if has_disk { Ok(()) } else { Err("the disk is full".into()) }
 }
 
 #[tokio::main]
-async fn main() -> dlocks::Result<()> {
+async fn main() -> Result<(), AppError> {
     let store = Memory::new();
-    let machine = || Locks::new(store.another_client());
-    assert!(!run_nightly(machine()?, Err("the disk is full")).await?);
-    assert!(run_nightly(machine()?, Ok(())).await?);
-    assert!(!run_nightly(machine()?, Ok(())).await?);
+    // The first machine fails, so the second one tries. The third one finds the work done.
+    for has_disk in [false, true, true] {
+        let locks = Locks::new(store.another_client())?;
+        match locks.job("nightly-report").once_per(DAY).run(async |_| send_report(has_disk)).await {
+            Ok(JobOutcome::Ran(())) => println!("sent the report"),
+            Ok(JobOutcome::AlreadyDone(run)) => println!("{} has already sent it", run.label),
+            Ok(_) => println!("another machine is sending it"),
+            Err(error) => println!("the job has failed: {error}"),
+        }
+        locks.close().await?;
+    }
+    assert!(Locks::new(store)?.job("nightly-report").history().await?.last_success.is_some());
     Ok(())
 }
