@@ -1,6 +1,6 @@
 //! Measures how much time `dlock run` on `local:` adds to a command, next to `flock`.
 //!
-//! Run it with `cargo bench -p dlock-cli`. To measure another build, set `DLOCK` to its path.
+//! Run it with `cargo bench -p dlock-cli --bench overhead`. To measure another build, set `DLOCK` to its path.
 
 use std::io;
 use std::process::Command;
