@@ -88,7 +88,10 @@ impl DynamoStore {
             this.client.scan().table_name(&this.settings.table).consistent_read(true).set_exclusive_start_key(start);
         if !prefix.is_empty() {
             let prefix = AttributeValue::S(prefix.to_owned());
-            scan = scan.filter_expression("begins_with(#k, :p)").expression_attribute_values(":p", prefix);
+            scan = scan
+                .filter_expression("begins_with(#k, :p)")
+                .expression_attribute_names("#k", KEY)
+                .expression_attribute_values(":p", prefix);
         }
         let send = |timing| scan.clone().customize().interceptor(timing).send();
         let reply = this.requester.send(self.default_answer_by(), send).await?;
