@@ -1,16 +1,18 @@
 //! [`RedisBackend`].
 
-use crate::RedisBuilder;
 use crate::call::{Call, IfHeld, Operation};
+use crate::catalog::Catalog;
 use crate::connection::Connection;
 use crate::lease::RedisLease;
+use crate::list::Lister;
+use crate::notes::Notes;
 use crate::releases::Released;
 use crate::reply::Answer;
 use async_trait::async_trait;
-use dlock_core::backend::{Lease, Parked};
+use dlock_core::backend::{Lease, NoteStore, Parked};
 use dlock_core::{
     Attempt, Capabilities, Clock, Diagnosis, HolderId, InspectFields, LockBackend, LockInfo, LockKey, LocksBuilder,
-    Moment, Request, Result, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
+    Moment, Request, Result, TokenSurvives, Ttl, TtlRange, Wake,
 };
 use futures_core::stream::BoxStream;
 use redis::Value;
@@ -21,6 +23,8 @@ use std::time::Duration;
 #[derive(Clone, Debug)]
 pub struct RedisBackend {
     connection: Arc<Connection>,
+    lister: Lister,
+    notes: Notes,
 }
 
 // The trait objects for TLS hide that a caller's panic leaves the connection usable.
@@ -33,6 +37,7 @@ const ASK_AGAIN: Duration = Duration::from_secs(5);
 const ASK_AGAIN_FOREIGN: Duration = Duration::from_secs(1);
 /// Stands for the unknown age of a queue entry that the client removes.
 const USUAL_WAIT: Duration = Duration::from_millis(100);
+const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 impl RedisBackend {
     /// What this backend supports.
@@ -49,34 +54,10 @@ impl RedisBackend {
         ..Capabilities::BASE
     };
 
-    /// Connects to a server, a cluster, or the primary that Sentinels name. The [crate documentation](crate#url) lists the forms of the URL.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// - [`Unavailable`](dlock_core::ErrorKind::Unavailable): the server does not reply within the URL's `op_timeout`.
-    /// - [`Unauthorized`](dlock_core::ErrorKind::Unauthorized): the server rejects the credentials, or the user may not subscribe,
-    ///   publish or run scripts.
-    /// - [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig): the URL is wrong, or leads to a replica or another wrong kind of server.
-    /// - [`Unsupported`](dlock_core::ErrorKind::Unsupported): the server lacks RESP3 or scripts.
-    pub async fn connect(url: &StoreUrl) -> Result<Self> {
-        RedisBuilder::from_url(url)?.connect().await
-    }
-
-    /// Connects with the settings of a program's own client. [`RedisBuilder`] has more options.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    ///
-    /// # Errors
-    /// The same errors as [`RedisBackend::connect`].
-    pub async fn from_client(client: &redis::Client) -> Result<Self> {
-        RedisBuilder::from_client(client)?.connect().await
-    }
-
-    pub(crate) fn new(connection: Connection) -> Self {
-        Self { connection: Arc::new(connection) }
+    pub(crate) fn new(connection: Connection, catalog: Option<Arc<Catalog>>) -> Self {
+        let connection = Arc::new(connection);
+        let lister = Lister { connection: connection.clone(), catalog };
+        Self { notes: Notes { connection: connection.clone(), lister: lister.clone() }, connection, lister }
     }
 
     async fn ask(&self, request: &Request, if_held: IfHeld, answer_by: Moment) -> Result<Answer> {
@@ -192,7 +173,7 @@ impl LockBackend for RedisBackend {
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
-        crate::list::list(self.connection.clone(), prefix)
+        self.lister.locks(prefix)
     }
 
     async fn diagnose(&self) -> Result<Diagnosis> {
@@ -210,6 +191,14 @@ impl LockBackend for RedisBackend {
 
     fn can_park(&self) -> bool {
         true
+    }
+
+    fn longest_parking(&self) -> Duration {
+        TEN_YEARS
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(&self.notes)
     }
 
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {

@@ -1,15 +1,19 @@
-//! [`Batcher`]: combines concurrent calls into one request.
+//! Combines concurrent calls into one request.
+//!
+//! If no call is in flight on a connection, a new call is sent at once. Otherwise, the calls of all tasks that are ready to run are
+//! sent together. The failure of a call reaches only its own task.
 
-use crate::call::{Call, Form, command};
+use crate::call::{Call, Form, Operation, command};
 use crate::error::{is_about_a_key, is_unknown_script, no_answer, runtime_ended, unreplicated};
-use crate::keys;
 use crate::link::Link;
+use crate::outbox::Waiting;
+use crate::snapshot;
 use crate::unsent::publish_unsent;
 use dlock_core::{Moment, locked};
 use redis::{ErrorKind, RedisError, RedisResult, Value};
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use tokio::sync::oneshot;
 
@@ -20,23 +24,6 @@ const FEWEST_IN_A_HALF: usize = 8;
 /// `WAIT` may take this share of `op_timeout`. A call may wait for an earlier `WAIT`, for its own, and for one more before its undo.
 const WAIT_SHARE: u32 = 5;
 
-/// If no call is in flight on a connection, a new call is sent at once. Otherwise, the calls of all tasks that are ready to run are
-/// sent together. The failure of a call reaches only its own task.
-#[derive(Default)]
-pub(crate) struct Batcher {
-    waiting: Mutex<Vec<Waiting>>,
-    in_flight: AtomicUsize,
-    /// Locked while a `WAIT` is in flight. A `WAIT` blocks everything behind it, so several of them would add up their time limits.
-    wait_in_flight: tokio::sync::Mutex<()>,
-}
-
-struct Waiting {
-    call: Arc<Call>,
-    form: Form,
-    answer_by: Moment,
-    reply: oneshot::Sender<RedisResult<Value>>,
-}
-
 /// The calls of one run of the script.
 type Batch = Vec<Waiting>;
 
@@ -45,19 +32,22 @@ type Batch = Vec<Waiting>;
 /// # Cancel safety
 /// If the future is dropped, the server may still carry out the call.
 pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_by: Moment) -> RedisResult<Value> {
-    let Link { batcher, context, .. } = &**link;
-    let others = batcher.in_flight.fetch_add(1, Ordering::Relaxed);
-    let _in_flight = InFlight(&batcher.in_flight);
+    let Link { outbox, context, .. } = &**link;
+    if context.is_read_only && matches!(call.operation, Operation::Inspect) {
+        return Box::pin(look(link, call, form)).await;
+    }
+    let others = outbox.in_flight.fetch_add(1, Ordering::Relaxed);
+    let _in_flight = InFlight(&outbox.in_flight);
     if others == 0 && context.wait_replicas == 0 && form != Form::Asking {
         // Boxed to keep the futures of all other calls small.
         match Box::pin(send_alone(link, call, form)).await {
-            Err(error) if is_unknown_script(&error) => Box::pin(load_script(link)).await?,
+            Err(error) if is_unknown_script(&error) => Box::pin(load_scripts(link)).await?,
             reply => return reply,
         }
     }
     let (reply, answer) = oneshot::channel();
     let count = {
-        let mut waiting = locked(&batcher.waiting);
+        let mut waiting = locked(&outbox.waiting);
         waiting.push(Waiting { call: call.clone(), form, answer_by, reply });
         waiting.len()
     };
@@ -71,9 +61,19 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
 }
 
 async fn send_alone(link: &Link, call: &Call, form: Form) -> RedisResult<Value> {
-    let command = command(link, form, std::iter::once(call));
+    let command = command(&link.context, link.is_cluster(), form, std::iter::once(call));
     let reply = link.connection().send_packed_command(&command).await?;
     publish_unsent(link, reply).await.extract_error()
+}
+
+/// Returns the replies to [`snapshot::request`].
+async fn look(link: &Link, call: &Call, form: Form) -> RedisResult<Value> {
+    let request = snapshot::request(&call.key, form);
+    let mut replies = link.connection().send_packed_commands(&request, 0, request.len()).await?;
+    if let Some(time @ Value::ServerError(_)) = replies.last_mut() {
+        *time = Value::Nil;
+    }
+    Value::Array(replies).extract_error()
 }
 
 /// Sends all waiting calls. If `gathers` is `true`, ready tasks first get a chance to add theirs.
@@ -81,9 +81,9 @@ async fn flush(link: Arc<Link>, gathers: bool) {
     if gathers {
         yield_to_all().await;
     }
-    let Link { batcher, context, .. } = &*link;
-    let _turn = if context.wait_replicas > 0 { Some(batcher.wait_in_flight.lock().await) } else { None };
-    let waiting = std::mem::take(&mut *locked(&batcher.waiting));
+    let Link { outbox, context, .. } = &*link;
+    let _turn = if context.wait_replicas > 0 { Some(outbox.wait_in_flight.lock().await) } else { None };
+    let waiting = std::mem::take(&mut *locked(&outbox.waiting));
     let answer_by = waiting.iter().map(|one| one.answer_by).fold(context.answer_by(), Moment::max);
     let mut batches = batches(&link, waiting);
     let sent = context.clock.timeout_at(answer_by, send_batches(&link, &mut batches)).await;
@@ -94,9 +94,11 @@ async fn flush(link: Arc<Link>, gathers: bool) {
 
 /// Divides the calls into requests. In a cluster, all keys of a request must be in one slot.
 fn batches(link: &Link, mut waiting: Vec<Waiting>) -> Vec<Batch> {
-    let slot = |one: &Waiting| if link.is_cluster() { keys::slot(one.call.key.as_str()) } else { 0 };
-    let can_share = |one: &Waiting| one.call.declares_all_keys(link, one.form);
-    waiting.sort_by_cached_key(slot);
+    let slot = |one: &Waiting| if link.is_cluster() { one.call.slot() } else { 0 };
+    let can_share = |one: &Waiting| one.call.declares_all_keys(link.is_cluster(), one.form);
+    if link.is_cluster() {
+        waiting.sort_by_cached_key(slot);
+    }
     let mut batches: Vec<Batch> = Vec::new();
     for one in waiting {
         let fits = |batch: &&mut Batch| {
@@ -147,7 +149,7 @@ async fn send_batches(link: &Link, batches: &mut Vec<Batch>) -> RedisResult<()> 
             }
         }
         if must_load {
-            load_script(link).await?;
+            load_scripts(link).await?;
             has_loaded = true;
         }
     }
@@ -161,10 +163,17 @@ async fn exchange(link: &Link, batches: &[Batch]) -> RedisResult<(Vec<Value>, Re
         if batch[0].form == Form::Asking {
             pipeline.cmd("ASKING");
         }
-        pipeline.add_command(command(link, batch[0].form, batch.iter().map(|one| &*one.call)));
+        pipeline.add_command(command(
+            &link.context,
+            link.is_cluster(),
+            batch[0].form,
+            batch.iter().map(|one| &*one.call),
+        ));
     }
     // `WAIT` confirms only the earlier writes of its own connection (rule D5).
-    let waits = context.wait_replicas > 0 && batches.iter().flatten().any(|one| one.call.may_extend_a_lease());
+    let waits = context.wait_replicas > 0
+        && !context.is_read_only
+        && batches.iter().flatten().any(|one| one.call.may_need_replicas());
     if waits {
         let limit = (context.op_timeout / WAIT_SHARE).as_millis().max(1);
         pipeline.cmd("WAIT").arg(context.wait_replicas).arg(u64::try_from(limit).unwrap_or(u64::MAX));
@@ -183,10 +192,10 @@ async fn exchange(link: &Link, batches: &[Batch]) -> RedisResult<(Vec<Value>, Re
 
 fn answer(batch: Batch, replies: Vec<Value>, replication: &RedisResult<()>) {
     for (one, reply) in batch.into_iter().zip(replies) {
-        // The script answers a grant or a renewal with the lease's tokens, and everything else with another type.
-        let has_extended = one.call.may_extend_a_lease() && !matches!(reply, Value::Nil | Value::Array(_));
+        // Every reply that grants nothing, and confirms no note, is nil or a list.
+        let needs_replicas = one.call.may_need_replicas() && !matches!(reply, Value::Nil | Value::Array(_));
         let reply = reply.extract_error();
-        let _ = one.reply.send(if has_extended && reply.is_ok() { replication.clone().and(reply) } else { reply });
+        let _ = one.reply.send(if needs_replicas && reply.is_ok() { replication.clone().and(reply) } else { reply });
     }
 }
 
@@ -196,8 +205,9 @@ fn fail(batch: Batch, error: &RedisError) {
     }
 }
 
-async fn load_script(link: &Link) -> RedisResult<()> {
-    link.context.script.load_async(&mut link.connection()).await.map(drop)
+async fn load_scripts(link: &Link) -> RedisResult<()> {
+    let load = async |script: &redis::Script| script.load_async(&mut link.connection()).await;
+    tokio::try_join!(load(&link.context.script), load(&link.context.note_script)).map(drop)
 }
 
 /// Counts a call as in flight until this value is dropped.

@@ -1,12 +1,13 @@
-//! [`RedisBuilder`].
+//! [`RedisBuilder`], and the other ways to connect, which build on it.
 
-use crate::RedisBackend;
+use crate::backend::RedisBackend;
+use crate::catalog::Catalog;
 use crate::connection::{Connection, Entry};
 use crate::context::Context;
 use crate::credentials::{Credentials, Login};
 use crate::dialer::Dialer;
 use crate::sentinel::Sentinels;
-use dlock_core::{Error, LocksBuilder, Result, StoreUrl};
+use dlock_core::{Config, Driver, Error, LockBackend, LocksBuilder, Result, StoreUrl};
 use futures_util::{FutureExt, TryFutureExt};
 use redis::Client;
 use std::error::Error as StdError;
@@ -17,33 +18,40 @@ use std::time::Duration;
 /// Connects a [`RedisBackend`] with settings that a URL can't hold: a program's own `redis` client, or a function that supplies passwords.
 ///
 /// ```no_run
-/// use dlock_core::Locks;
+/// use dlock_core::Registry;
 /// use dlock_redis::{Credentials, RedisBuilder};
 ///
 /// # async fn fetch_token() -> std::io::Result<String> { Ok(String::new()) }
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let client = dlock_redis::redis::Client::open("redis://app@cache.internal")?;
-/// let backend = RedisBuilder::from_client(&client)?
+/// let driver = RedisBuilder::from_client(&client)?
 ///     .credentials(|| async { fetch_token().await.map(Credentials::new) })
-///     .wait_replicas(2)
-///     .connect()
-///     .await?;
-/// let locks = Locks::new(backend)?;
+///     .into_driver();
+/// let locks = Registry::new().with(driver).connect("redis://cache.internal?prefix=shop").await?;
 /// # Ok(())
 /// # }
 /// ```
 #[must_use]
 #[non_exhaustive]
 pub struct RedisBuilder {
-    pub(crate) dialer: Dialer,
-    pub(crate) entry: Entry,
-    pub(crate) op_timeout: Duration,
-    pub(crate) wait_replicas: u16,
+    dialer: Dialer,
+    entry: Entry,
+    op_timeout: Duration,
+    wait_replicas: u16,
+    is_read_only: bool,
+    pub(crate) catalog: Option<Arc<Catalog>>,
 }
 
 impl RedisBuilder {
-    pub(crate) fn new(dialer: Dialer, entry: Entry) -> Self {
-        Self { dialer, entry, op_timeout: LocksBuilder::OP_TIMEOUT, wait_replicas: 0 }
+    fn new(dialer: Dialer, entry: Entry) -> Self {
+        Self {
+            dialer,
+            entry,
+            op_timeout: LocksBuilder::OP_TIMEOUT,
+            wait_replicas: 0,
+            is_read_only: false,
+            catalog: None,
+        }
     }
 
     /// Takes the settings from a URL, and reads the certificate files that it names.
@@ -51,7 +59,9 @@ impl RedisBuilder {
     /// # Errors
     /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the URL or a file is wrong.
     pub fn from_url(url: &StoreUrl) -> Result<Self> {
-        crate::config::read(url)
+        let (dialer, entry, wait_replicas) = crate::config::read(driver(), url)?;
+        let op_timeout = Config::op_timeout_of(url)?;
+        Ok(Self { op_timeout, wait_replicas, is_read_only: url.is_read_only(), ..Self::new(dialer, entry) })
     }
 
     /// Takes the address, the database, the credentials and the TLS settings from a client of the `redis` crate. The address may be any
@@ -102,6 +112,30 @@ impl RedisBuilder {
         self
     }
 
+    /// Returns a driver that uses this builder's login, TLS, Sentinels and `wait_replicas` for each URL that names one of its servers.
+    /// See [`driver_with`].
+    pub fn into_driver(self) -> Driver {
+        driver_that(move |of_url| Ok(self.apply_to(of_url)))
+    }
+
+    fn apply_to(&self, mut of_url: Self) -> Self {
+        if self.entry.overlaps(&of_url.entry) {
+            if self.dialer.database() != 0 && of_url.dialer.database() == 0 {
+                tracing::warn!("the locks are in the URL's database 0, and not in that of the program's own client");
+            }
+            of_url.dialer = self.dialer.completed_by(of_url.dialer);
+            of_url.wait_replicas = of_url.wait_replicas.max(self.wait_replicas);
+            if matches!(self.entry, Entry::Sentinels(_)) {
+                of_url.entry = self.entry.clone();
+            }
+        } else {
+            tracing::warn!(
+                "the URL names another Redis server than the program's own client, so only the URL's settings apply"
+            );
+        }
+        of_url
+    }
+
     /// Connects.
     ///
     /// # Cancel safety
@@ -113,8 +147,8 @@ impl RedisBuilder {
         if self.op_timeout.is_zero() {
             return Err(Error::invalid_config("op_timeout is zero; use a time such as 5s"));
         }
-        let context = Context::new(self.dialer, self.op_timeout, self.wait_replicas);
-        Ok(RedisBackend::new(Connection::open(context, self.entry).await?))
+        let context = Context::new(self.dialer, self.op_timeout, self.wait_replicas, self.is_read_only);
+        Ok(RedisBackend::new(Connection::open(context, self.entry).await?, self.catalog))
     }
 }
 
@@ -123,4 +157,54 @@ impl fmt::Debug for RedisBuilder {
         let mut debug = f.debug_struct("RedisBuilder");
         debug.field("op_timeout", &self.op_timeout).field("wait_replicas", &self.wait_replicas).finish_non_exhaustive()
     }
+}
+
+impl RedisBackend {
+    /// Connects to a server, a cluster, or the primary that Sentinels name. The [crate documentation](crate#url) lists the forms of the URL.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// - [`Unavailable`](dlock_core::ErrorKind::Unavailable): the server does not reply within the URL's `op_timeout`.
+    /// - [`Unauthorized`](dlock_core::ErrorKind::Unauthorized): the server rejects the credentials, or the user may not subscribe,
+    ///   publish or run scripts.
+    /// - [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig): the URL is wrong, or leads to a replica or another wrong kind of server.
+    /// - [`Unsupported`](dlock_core::ErrorKind::Unsupported): the server lacks RESP3 or scripts.
+    pub async fn connect(url: &StoreUrl) -> Result<Self> {
+        RedisBuilder::from_url(url)?.connect().await
+    }
+
+    /// Connects with the settings of a program's own client. [`RedisBuilder`] has more options.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The same errors as [`RedisBackend::connect`].
+    pub async fn from_client(client: &redis::Client) -> Result<Self> {
+        RedisBuilder::from_client(client)?.connect().await
+    }
+}
+
+/// The driver for Redis and Valkey URLs. The schemes that begin with `rediss` need the cargo feature `tls` or `tls-no-provider`.
+pub fn driver() -> Driver {
+    driver_that(Ok)
+}
+
+/// Like [`driver`], but with the login, the TLS settings and the TCP settings of a program's own client.
+///
+/// The URL alone selects the locks, also the database. The client's settings apply only if the URL has the client's host and port, so the
+/// other server of a move never gets its password.
+pub fn driver_with(client: Client) -> Driver {
+    driver_that(move |of_url| Ok(RedisBuilder::from_client(&client)?.apply_to(of_url)))
+}
+
+pub(crate) fn driver_that(adjusts: impl Fn(RedisBuilder) -> Result<RedisBuilder> + Send + Sync + 'static) -> Driver {
+    let adjusts = Arc::new(adjusts);
+    crate::table::driver(move |url| {
+        let adjusts = adjusts.clone();
+        async move { Ok(Arc::new(adjusts(RedisBuilder::from_url(&url)?)?.connect().await?) as Arc<dyn LockBackend>) }
+            .boxed()
+    })
 }

@@ -1,7 +1,7 @@
-//! [`Call`]: one call to the `lock.lua` script.
+//! [`Call`]: one operation on a lock or a note.
 
+use crate::context::Context;
 use crate::keys;
-use crate::link::Link;
 use dlock_core::{HolderId, LockKey, Mode, Request};
 use redis::{Cmd, RedisWrite};
 use std::borrow::Cow;
@@ -37,6 +37,12 @@ pub(crate) enum Operation {
         ignore_for: Duration,
     },
     Inspect,
+    ReadNote,
+    /// The arguments of `note.lua`.
+    SwapNote {
+        expected: String,
+        value: String,
+    },
 }
 
 /// What an acquisition does if the lock is already held.
@@ -56,7 +62,7 @@ pub(crate) enum Form {
     Usual,
     /// For a cluster with several shards, which needs all keys of a lock in one slot.
     Sharded,
-    /// A renewal that uses only the lock's own key, because the slot is moving.
+    /// A call that uses only one key, because the slot is moving.
     OwnKey,
     /// The same, sent to the server to which the slot is moving.
     Asking,
@@ -69,33 +75,64 @@ impl Form {
 }
 
 impl Call {
-    /// Whether a successful reply moves a lease's deadline.
-    pub(crate) fn may_extend_a_lease(&self) -> bool {
-        matches!(self.operation, Operation::Acquire { .. } | Operation::Renew { .. } | Operation::Transfer { .. })
+    pub(crate) fn without_id(key: &LockKey, operation: Operation) -> Self {
+        Self { key: key.clone(), id: HolderId::from_store(""), operation }
+    }
+
+    /// Whether a reply may count only if the replicas have it (rule D5). A caller reads a note to learn whether its write has succeeded,
+    /// so that read must wait too.
+    pub(crate) fn may_need_replicas(&self) -> bool {
+        !matches!(self.operation, Operation::Remove { .. } | Operation::Inspect)
+    }
+
+    fn is_for_note(&self) -> bool {
+        matches!(self.operation, Operation::ReadNote | Operation::SwapNote { .. })
+    }
+
+    /// Only such a call can run while its slot moves.
+    pub(crate) fn needs_one_key(&self) -> bool {
+        self.is_for_note() || matches!(self.operation, Operation::Renew { .. })
+    }
+
+    fn own_key(&self) -> Cow<'_, str> {
+        if self.is_for_note() { format!("{}{}", self.key, keys::NOTE).into() } else { self.key.as_str().into() }
+    }
+
+    pub(crate) fn slot(&self) -> u16 {
+        keys::slot(&self.own_key())
     }
 
     /// If `false`, the call needs a request of its own, which declares only the lock's own key. A cluster refuses to declare keys of
     /// several slots, but with one shard it lets the script use them.
-    pub(crate) fn declares_all_keys(&self, link: &Link, form: Form) -> bool {
-        form == Form::Sharded || form == Form::Usual && (!link.is_cluster() || keys::has_one_slot(self.key.as_str()))
+    pub(crate) fn declares_all_keys(&self, is_cluster: bool, form: Form) -> bool {
+        let has_one_slot = || !is_cluster || keys::has_one_slot(self.key.as_str());
+        !self.is_for_note() && (form == Form::Sharded || form == Form::Usual && has_one_slot())
     }
 }
 
 /// Builds the command that runs the script for these calls.
-pub(crate) fn command<'a>(link: &Link, form: Form, calls: impl ExactSizeIterator<Item = &'a Call> + Clone) -> Cmd {
+pub(crate) fn command<'a>(
+    context: &Context,
+    is_cluster: bool,
+    form: Form,
+    calls: impl ExactSizeIterator<Item = &'a Call> + Clone,
+) -> Cmd {
     const KEYS_PER_CALL: usize = 1 + keys::HELPERS.len();
     const BYTES_PER_CALL: usize = 384;
-    let channel = link.context.channel.as_str();
+    if let Some(call) = calls.clone().next().filter(|call| call.is_for_note()) {
+        return note_command(context, call);
+    }
+    let channel = context.channel.as_str();
     let mut command = Cmd::with_capacity(4 + (KEYS_PER_CALL + 2) * calls.len(), 64 + BYTES_PER_CALL * calls.len());
-    command.arg("EVALSHA").arg(link.context.script.get_hash());
+    command.arg("EVALSHA").arg(context.script.get_hash());
     match calls.clone().next() {
-        Some(first) if first.declares_all_keys(link, form) => {
-            command.arg(KEYS_PER_CALL * calls.len() + usize::from(link.is_cluster()));
+        Some(first) if first.declares_all_keys(is_cluster, form) => {
+            command.arg(KEYS_PER_CALL * calls.len() + usize::from(is_cluster));
             for call in calls.clone() {
                 command.arg(call.key.as_str());
                 keys::write_helpers(&mut command, call.key.as_str(), &keys::HELPERS, form == Form::Sharded);
             }
-            if link.is_cluster() {
+            if is_cluster {
                 keys::write_helpers(&mut command, first.key.as_str(), &[keys::ABSENT], form == Form::Sharded);
             }
         }
@@ -124,6 +161,7 @@ pub(crate) fn command<'a>(link: &Link, form: Form, calls: impl ExactSizeIterator
                 let name = if form.is_for_moving_slot() { "keep" } else { "renew" };
                 command.write_arg_fmt(format_args!("{name}|{}", millis(*ttl)));
             }
+            Operation::Remove { ignore_for: Duration::ZERO } => command.write_arg(b"remove|0"),
             Operation::Remove { ignore_for } => command.write_arg_fmt(format_args!("remove|{}", millis(*ignore_for))),
             Operation::Transfer { request, from, ignore_for } => {
                 let ttl = request.ttl().as_millis();
@@ -131,7 +169,18 @@ pub(crate) fn command<'a>(link: &Link, form: Form, calls: impl ExactSizeIterator
                 command.write_arg_fmt(format_args!("transfer|{ttl}|{}|{from}|{label}", millis(*ignore_for)));
             }
             Operation::Inspect => command.write_arg(b"inspect|0"),
+            Operation::ReadNote | Operation::SwapNote { .. } => unreachable!("a note has a request of its own"),
         }
     }
     command
+}
+
+fn note_command(context: &Context, call: &Call) -> Cmd {
+    let key = &*call.own_key();
+    match &call.operation {
+        Operation::SwapNote { expected, value } => {
+            redis::cmd("EVALSHA").arg(&[context.note_script.get_hash(), "1", key, expected, value]).take()
+        }
+        _ => redis::cmd("GET").arg(key).take(),
+    }
 }

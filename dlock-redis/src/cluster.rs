@@ -4,17 +4,15 @@
 //! It also can't keep a `WAIT` on the connection of the write. This client repeats only requests that a server has refused.
 
 use crate::address::Address;
-use crate::call::{Call, Form, Operation};
+use crate::call::{Call, Form};
 use crate::context::Context;
-use crate::error::{Failure, from_redis, most_telling, needs_reconnect, runtime_ended, unreachable_node};
-use crate::keys;
+use crate::error::{Failure, from_redis, most_telling, needs_reconnect, unreachable_node};
 use crate::link::Link;
 use crate::node::{Node, Target};
 use crate::slot_map::SlotMap;
-use dlock_core::backend::first_success;
-use dlock_core::{Error, ErrorKind, LockKey, Moment, Result, locked};
+use dlock_core::backend::{SharedAttempt, first_success};
+use dlock_core::{Error, ErrorKind, Moment, Result, locked};
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Shared};
 use redis::{RedisError, Value};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -32,27 +30,29 @@ pub(crate) struct Cluster {
     /// The addresses in the URL.
     seeds: Vec<Address>,
     state: Mutex<State>,
+    refresh: SharedAttempt<Result<()>>,
 }
 
 struct State {
     map: Arc<SlotMap>,
     nodes: HashMap<Address, Arc<Node>>,
-    /// The request for a new map that is in flight.
-    refresh: Option<Refresh>,
     refreshed_at: Moment,
     /// Each refresh begins with the next server, so that one with an outdated map can't mislead the client for long.
     refreshes: usize,
 }
-
-type Refresh = Shared<BoxFuture<'static, Result<()>>>;
 
 impl Cluster {
     /// `seeds` are the nodes for the addresses in the URL.
     pub(crate) fn new(context: &Arc<Context>, seeds: Vec<(Address, Arc<Node>)>, map: SlotMap) -> Arc<Self> {
         let addresses = seeds.iter().map(|(address, _)| address.clone()).collect();
         let nodes = seeds.into_iter().collect();
-        let state = State { map: Arc::new(map), nodes, refresh: None, refreshed_at: Moment::MIN, refreshes: 0 };
-        Arc::new(Self { context: context.clone(), seeds: addresses, state: Mutex::new(state) })
+        let state = State { map: Arc::new(map), nodes, refreshed_at: Moment::MIN, refreshes: 0 };
+        Arc::new(Self {
+            context: context.clone(),
+            seeds: addresses,
+            state: Mutex::new(state),
+            refresh: SharedAttempt::default(),
+        })
     }
 
     pub(crate) fn map(&self) -> Arc<SlotMap> {
@@ -69,17 +69,17 @@ impl Cluster {
         node
     }
 
-    /// The primary of a key's slot. If the slot has none, any server can say so.
-    fn primary_of(&self, key: &LockKey) -> Arc<Node> {
+    /// The primary of a slot. If the slot has none, any server can say so.
+    fn primary_of(&self, slot: u16) -> Arc<Node> {
         let map = self.map();
-        self.node(map.primary_of(keys::slot(key.as_str())).or(map.primaries.first()).unwrap_or(&self.seeds[0]))
+        self.node(map.primary_of(slot).or(map.primaries.first()).unwrap_or(&self.seeds[0]))
     }
 
     /// Returns the reply to a call. Follows redirects, and waits while the slot moves or fails over.
     pub(crate) async fn call(self: &Arc<Self>, call: &Arc<Call>, answer_by: Moment) -> Result<Value, Failure> {
         let clock = &self.context.clock;
         let give_up_at = if answer_by == Moment::MAX { self.context.answer_by() } else { answer_by };
-        let mut node = self.primary_of(&call.key);
+        let mut node = self.primary_of(call.slot());
         let mut form = self.usual_form();
         let mut redirects = 0;
         let mut pause = PAUSES.0;
@@ -89,7 +89,7 @@ impl Cluster {
                 Ok((link, Err(error))) => (link, error),
                 // The server may be gone. Nothing was sent, so the call can go to its successor.
                 Err(error) => {
-                    let successor = self.primary_after_refresh(&call.key, answer_by).await;
+                    let successor = self.primary_after_refresh(call.slot(), answer_by).await;
                     if Arc::ptr_eq(&successor, &node) || !error.is_retryable() || clock.now() >= give_up_at {
                         return Err(Failure::NotSent(self.naming_the_node(&node, error)));
                     }
@@ -107,11 +107,10 @@ impl Cluster {
                 return Err(Failure::Sent(error));
             }
             redirects += 1;
-            let is_renewal = matches!(call.operation, Operation::Renew { .. });
             match (error.code(), redirect(&link, &error).filter(|_| redirects <= QUICK_REDIRECTS)) {
                 // While a slot moves, only a request with a single key can run. A renewal needs no more, so holders keep their locks.
-                _ if is_moving && is_renewal && !form.is_for_moving_slot() => form = Form::OwnKey,
-                (Some("ASK"), Some(address)) if is_renewal => {
+                _ if is_moving && call.needs_one_key() && !form.is_for_moving_slot() => form = Form::OwnKey,
+                (Some("ASK"), Some(address)) if call.needs_one_key() => {
                     node = self.node(&address);
                     form = Form::Asking;
                 }
@@ -119,7 +118,7 @@ impl Cluster {
                 (Some("MOVED"), _)
                     if self.map().primaries.len() == 1 && node.replace_refused(&link) && redirects == 1 =>
                 {
-                    node = self.primary_after_refresh(&call.key, answer_by).await;
+                    node = self.primary_after_refresh(call.slot(), answer_by).await;
                 }
                 (Some("MOVED"), Some(address)) => {
                     drop(self.refresh());
@@ -136,7 +135,7 @@ impl Cluster {
                     }
                     clock.sleep(pause).await;
                     pause = (pause * 2).min(PAUSES.1);
-                    node = self.primary_of(&call.key);
+                    node = self.primary_of(call.slot());
                     form = self.usual_form();
                     redirects = 0;
                 }
@@ -156,36 +155,29 @@ impl Cluster {
         if self.map().primaries.len() > 1 { Form::Sharded } else { Form::Usual }
     }
 
-    async fn primary_after_refresh(self: &Arc<Self>, key: &LockKey, answer_by: Moment) -> Arc<Node> {
+    async fn primary_after_refresh(self: &Arc<Self>, slot: u16, answer_by: Moment) -> Arc<Node> {
         self.context.clock.timeout_at(answer_by, self.refresh()).await;
-        self.primary_of(key)
+        self.primary_of(slot)
     }
 
-    /// Checks the connection and the map after a request for this key has timed out.
-    pub(crate) fn report_overdue(self: &Arc<Self>, key: &LockKey, sent: Moment) {
-        self.primary_of(key).report_overdue(sent);
+    /// Checks the connection and the map after a request for this slot has timed out.
+    pub(crate) fn report_overdue(self: &Arc<Self>, slot: u16, sent: Moment) {
+        self.primary_of(slot).report_overdue(sent);
         drop(self.refresh());
     }
 
     /// Reads the slot map again in the background. The returned future only waits for the result.
-    pub(crate) fn refresh(self: &Arc<Self>) -> Refresh {
-        let mut state = locked(&self.state);
-        if let Some(refresh) = &state.refresh {
-            return refresh.clone();
-        }
+    pub(crate) fn refresh(self: &Arc<Self>) -> impl Future<Output = Result<()>> + Send + use<> {
         let this = self.clone();
-        let begin_at = state.refreshed_at + REFRESH_PAUSE;
-        let task = self.context.runtime.spawn(async move {
-            this.context.clock.sleep_until(begin_at).await;
-            let refreshed = this.read_map().await.map(|map| this.set_map(map));
-            let mut state = locked(&this.state);
-            state.refresh = None;
-            state.refreshed_at = this.context.clock.now();
-            refreshed
-        });
-        let refresh = async move { task.await.unwrap_or_else(|_| Err(from_redis(runtime_ended()))) }.boxed().shared();
-        state.refresh = Some(refresh.clone());
-        refresh
+        self.context.detached(async move { this.refresh.join(|| this.clone().replace_map().boxed()).await })
+    }
+
+    async fn replace_map(self: Arc<Self>) -> Result<()> {
+        let begin_at = locked(&self.state).refreshed_at + REFRESH_PAUSE;
+        self.context.clock.sleep_until(begin_at).await;
+        let refreshed = self.read_map().await.map(|map| self.set_map(map));
+        locked(&self.state).refreshed_at = self.context.clock.now();
+        refreshed
     }
 
     async fn read_map(&self) -> Result<SlotMap> {

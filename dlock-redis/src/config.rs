@@ -6,133 +6,19 @@ use crate::credentials::{Credentials, Login};
 use crate::dialer::Dialer;
 use crate::error::from_redis;
 use crate::sentinel::Sentinels;
+use crate::table::{PORT, SENTINEL_PORT};
 use crate::tls::Tls;
-use crate::{RedisBackend, RedisBuilder};
-use dlock_core::input::Secret;
-use dlock_core::{Config, Driver, Error, LockBackend, Result, StoreUrl};
-use futures_util::FutureExt;
+use dlock_core::backend::input::Secret;
+use dlock_core::{Driver, Error, Result, StoreUrl};
 use redis::{ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo};
-use std::sync::Arc;
 
-const PORT: u16 = 6379;
-const SENTINEL_PORT: u16 = 26379;
-
-/// The schemes with TLS come last.
-const SCHEMES: &[&str] = &[
-    "redis",
-    "redis+sentinel",
-    "redis-sentinel",
-    "sentinel",
-    "redis+cluster",
-    "redis+unix",
-    "redis+socket",
-    "redis-socket",
-    "unix",
-    "rediss",
-    "rediss+sentinel",
-    "rediss-sentinel",
-    "rediss+cluster",
-];
-const SCHEMES_WITH_TLS: usize = 4;
-
-const PARAMETERS: &[&str] = &[
-    "db",
-    "wait_replicas",
-    "ca",
-    "cert",
-    "key",
-    "domain",
-    "service",
-    "sentinel_username",
-    "sentinel_password",
-    "sentinel_password_file",
-    "sentinel_tls",
-];
-
-/// The names of redis-py, Celery, go-redis, rueidis, Lettuce, fred and Symfony.
-const ALIASES: &[(&str, &str)] = &[
-    ("database", "db"),
-    ("dbindex", "db"),
-    ("virtual_host", "db"),
-    ("service_name", "service"),
-    ("master_name", "service"),
-    ("master_set", "service"),
-    ("redis_sentinel", "service"),
-    ("sentinel_master_id", "service"),
-    ("sentinel_service_name", "service"),
-    ("sentinel_user", "sentinel_username"),
-    ("sentinel_username", "sentinel_username"),
-    ("sentinel_password", "sentinel_password"),
-];
-
-/// Other clients' settings for pools, time limits and encodings.
-const IGNORED: &[&str] = &[
-    "abort_connect",
-    "client_name",
-    "conn_max_idle_time",
-    "conn_max_lifetime",
-    "connect_timeout",
-    "decode_responses",
-    "dial_timeout",
-    "encoding",
-    "family",
-    "health_check_interval",
-    "library_name",
-    "library_version",
-    "max_active_conns",
-    "max_connections",
-    "max_idle_conns",
-    "max_redirects",
-    "max_retries",
-    "max_retry_backoff",
-    "min_idle_conns",
-    "min_retry_backoff",
-    "pool_fifo",
-    "pool_size",
-    "pool_timeout",
-    "protocol",
-    "read_timeout",
-    "redis_cluster",
-    "retry_on_timeout",
-    "socket_connect_timeout",
-    "socket_keepalive",
-    "socket_timeout",
-    "timeout",
-    "write_timeout",
-];
-
-const REFUSED: &[(&str, &str)] = &[
-    ("addr", "list all hosts in front of the path, as in redis://h1:6379,h2:6379"),
-    ("node", "list all hosts in front of the path, as in redis://h1:6379,h2:6379"),
-    ("namespace", "write prefix=name"),
-    ("key_prefix", "write prefix=name"),
-];
-
-/// The driver for Redis and Valkey URLs. The schemes that begin with `rediss` need the `tls` cargo feature.
-pub fn driver() -> Driver {
-    let schemes = if cfg!(feature = "tls") { SCHEMES } else { &SCHEMES[..SCHEMES.len() - SCHEMES_WITH_TLS] };
-    let driver = Driver::new("redis", schemes, PARAMETERS, |url| {
-        async move { Ok(Arc::new(RedisBackend::connect(&url).await?) as Arc<dyn LockBackend>) }.boxed()
-    });
-    driver
-        .with_login()
-        .with_aliases(ALIASES)
-        .with_ignored(IGNORED)
-        .with_refused(REFUSED)
-        .with_tls("redis", "rediss", PORT)
-        .with_tls("redis+cluster", "rediss+cluster", PORT)
-        .with_tls("redis+sentinel", "rediss+sentinel", SENTINEL_PORT)
-        .with_tls("redis-sentinel", "rediss-sentinel", SENTINEL_PORT)
-        .with_tls("sentinel", "rediss+sentinel", SENTINEL_PORT)
-}
-
-/// Parses a URL, and reads the files that it refers to.
-pub(crate) fn read(given: &StoreUrl) -> Result<RedisBuilder> {
-    let url = &driver().translate(given)?;
+/// Parses a URL, and reads the files that it refers to. The number is `wait_replicas`.
+pub(crate) fn read(driver: Driver, given: &StoreUrl) -> Result<(Dialer, Entry, u16)> {
+    let url = &driver.translate(given)?;
     let is_socket = url.hosts().is_empty();
     let is_sentinel = url.scheme().contains("sentinel") || url.param("service").is_some();
     if !is_socket && !is_sentinel && url.param("db").is_some_and(|database| database != "0") {
-        driver().with_registry_only(&["db"]).translate(given)?;
+        driver.with_registry_only(&["db"]).translate(given)?;
     }
     let tls = url.scheme().starts_with("rediss").then(|| Tls::from_url(url)).transpose()?;
     let path = url.path().trim_matches('/');
@@ -155,7 +41,7 @@ pub(crate) fn read(given: &StoreUrl) -> Result<RedisBuilder> {
             "the parameter wait_replicas is not a number of replicas; write wait_replicas=2, for example",
         )
     })?;
-    Ok(RedisBuilder::new(dialer, entry).op_timeout(Config::op_timeout_of(url)?).wait_replicas(wait_replicas))
+    Ok((dialer, entry, wait_replicas))
 }
 
 fn addresses(url: &StoreUrl, port: u16) -> Vec<Address> {

@@ -4,7 +4,7 @@ use crate::address::Address;
 use crate::call::{Call, Operation};
 use crate::cluster::Cluster;
 use crate::context::Context;
-use crate::error::{Failure, from_redis, is_unreplicated, lacks_command, most_telling, runtime_ended};
+use crate::error::{Failure, from_redis, is_unreplicated, lacks_command, most_telling};
 use crate::link::Link;
 use crate::node::{Node, Target};
 use crate::releases::Released;
@@ -14,7 +14,7 @@ use crate::task::Task;
 use dlock_core::backend::first_success;
 use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result, backoff};
 use futures_util::future::{join_all, try_join_all};
-use redis::{Script, Value};
+use redis::Value;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -24,10 +24,22 @@ pub(crate) const NO_SLOT_MAP: &str =
     "the user may not run CLUSTER SLOTS, so only the locks on this node work; grant +cluster|slots";
 
 /// Where a client begins its search for the servers.
+#[derive(Clone)]
 pub(crate) enum Entry {
     /// One server, or some servers of a cluster.
     Seeds(Vec<Address>),
     Sentinels(Sentinels),
+}
+
+impl Entry {
+    /// Whether both name a common server.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Seeds(own), Self::Seeds(other)) => own.iter().any(|address| other.contains(address)),
+            (Self::Sentinels(own), Self::Sentinels(other)) => own.overlaps(other),
+            _ => false,
+        }
+    }
 }
 
 pub(crate) struct Connection {
@@ -169,19 +181,11 @@ impl Connection {
         }
     }
 
-    /// Runs `work` on the client's runtime. The work continues if this future is dropped.
-    pub(crate) async fn detached<T: Send + 'static>(
-        &self,
-        work: impl Future<Output = Result<T>> + Send + 'static,
-    ) -> Result<T> {
-        self.context.runtime.spawn(work).await.unwrap_or_else(|_| Err(from_redis(runtime_ended())))
-    }
-
     /// Checks the connection after a request for this key has timed out. `sent` is when that request was sent.
     pub(crate) fn report_overdue(&self, key: &LockKey, sent: Moment) {
         match &self.servers {
             Servers::One(node) => node.report_overdue(sent),
-            Servers::Cluster(cluster) => cluster.report_overdue(key, sent),
+            Servers::Cluster(cluster) => cluster.report_overdue(crate::keys::slot(key.as_str()), sent),
         }
     }
 
@@ -211,7 +215,7 @@ async fn find_servers(context: &Arc<Context>, entry: Entry) -> Result<Servers> {
         Entry::Seeds(addresses) => addresses,
         Entry::Sentinels(sentinels) => {
             let node = Node::new(context, Target::Primary(sentinels.watch(context)));
-            check_commands(&*node.link(Moment::MAX).await?).await?;
+            node.link(Moment::MAX).await?;
             return Ok(Servers::One(node));
         }
     };
@@ -225,7 +229,6 @@ async fn find_servers(context: &Arc<Context>, entry: Entry) -> Result<Servers> {
             "the URL has several hosts, but they are not a cluster; name only the primary, or write redis+sentinel://";
         return Err(Error::invalid_config(message));
     }
-    check_commands(&link).await?;
     if link.is_cluster() {
         match SlotMap::ask(&link, true).await {
             Ok(map) => return Ok(Servers::Cluster(Cluster::new(context, seeds, map))),
@@ -236,27 +239,4 @@ async fn find_servers(context: &Arc<Context>, entry: Entry) -> Result<Servers> {
         }
     }
     Ok(Servers::One(seeds.swap_remove(0).1))
-}
-
-/// Checks that the server has the commands that locks need, and that the user may run them.
-async fn check_commands(link: &Link) -> Result<()> {
-    const SCRIPT: &str = "return 0";
-    let channel = &link.context.channel;
-    let mut commands = redis::pipe();
-    // Without publish permission, waiters would notice a grant only after several seconds.
-    commands.cmd("PUBLISH").arg(channel).arg("");
-    commands.cmd("SCRIPT").arg("LOAD").arg(SCRIPT);
-    // Some services refuse a script without keys. A refusal of this key says nothing about the keys of the locks.
-    commands.cmd("EVALSHA").arg(Script::new(SCRIPT).get_hash()).arg(1).arg(channel);
-    if link.context.wait_replicas > 0 {
-        commands.cmd("WAIT").arg(0).arg(1);
-    }
-    let replies = link.connection().send_packed_commands(&commands, 0, commands.len()).await.map_err(from_redis)?;
-    for (at, reply) in replies.into_iter().enumerate() {
-        match reply.extract_error() {
-            Err(error) if at == 0 || lacks_command(&error) => return Err(from_redis(error)),
-            _ => {}
-        }
-    }
-    Ok(())
 }

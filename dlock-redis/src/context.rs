@@ -1,7 +1,7 @@
 //! [`Context`]: what all connections of a client share.
 
 use crate::dialer::Dialer;
-use crate::error::{from_redis, no_answer};
+use crate::error::{from_redis, no_answer, runtime_ended};
 use crate::releases::Releases;
 use dlock_core::backend::random_id;
 use dlock_core::{Clock, Effect, Moment, Result, WaiterNotifier};
@@ -19,6 +19,9 @@ pub(crate) struct Context {
     /// How many replicas must have a grant or a renewal before it counts.
     pub(crate) wait_replicas: u16,
     pub(crate) script: Script,
+    pub(crate) note_script: Script,
+    /// Whether the client only looks, so that its user needs neither scripts nor channels.
+    pub(crate) is_read_only: bool,
     /// The channel on which the servers notify this client's waiters.
     pub(crate) channel: String,
     pub(crate) waiters: WaiterNotifier,
@@ -26,11 +29,12 @@ pub(crate) struct Context {
     /// Whether `connect` has succeeded. From then on, a server that is not fit for locks counts as an outage.
     pub(crate) has_connected: AtomicBool,
     pub(crate) has_warned_of_eviction: AtomicBool,
+    pub(crate) has_advised_prefix: AtomicBool,
     pub(crate) is_closed: AtomicBool,
 }
 
 impl Context {
-    pub(crate) fn new(dialer: Dialer, op_timeout: Duration, wait_replicas: u16) -> Self {
+    pub(crate) fn new(dialer: Dialer, op_timeout: Duration, wait_replicas: u16, is_read_only: bool) -> Self {
         Self {
             dialer,
             clock: Clock::system(),
@@ -38,11 +42,14 @@ impl Context {
             op_timeout,
             wait_replicas,
             script: Script::new(include_str!("scripts/lock.lua")),
+            note_script: Script::new(include_str!("scripts/note.lua")),
+            is_read_only,
             channel: format!("dlock:{:016x}", random_id()),
             waiters: WaiterNotifier::default(),
             releases: Releases::default(),
             has_connected: AtomicBool::new(false),
             has_warned_of_eviction: AtomicBool::new(false),
+            has_advised_prefix: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         }
     }
@@ -50,6 +57,15 @@ impl Context {
     /// The time limit of a request that begins now.
     pub(crate) fn answer_by(&self) -> Moment {
         self.clock.now() + self.op_timeout
+    }
+
+    /// Starts `work` on the client's runtime. The work continues if the returned future is dropped.
+    pub(crate) fn detached<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Result<T>> + Send + use<T, F> {
+        let task = self.runtime.spawn(work);
+        async move { task.await.unwrap_or_else(|_| Err(from_redis(runtime_ended()))) }
     }
 
     /// Runs `work`, which changes no lock, until `answer_by`.

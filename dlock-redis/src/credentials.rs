@@ -1,6 +1,6 @@
 //! [`Credentials`]: the user and the password for one connection.
 
-use dlock_core::input::Secret;
+use dlock_core::backend::input::Secret;
 use dlock_core::{Error, ErrorKind, Result};
 use futures_util::future::BoxFuture;
 use redis::RedisConnectionInfo;

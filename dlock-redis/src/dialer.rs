@@ -3,10 +3,9 @@
 use crate::address::Address;
 use crate::credentials::Login;
 use crate::error::from_redis;
-use crate::task::Task;
+use crate::socket::Socket;
 use crate::tls::Tls;
 use dlock_core::{Error, Result};
-use redis::aio::MultiplexedConnection;
 use redis::io::tcp::socket2::TcpKeepalive;
 use redis::{AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ProtocolVersion, PushInfo, RedisResult};
 use std::convert::Infallible;
@@ -27,13 +26,6 @@ pub(crate) struct Dialer {
     pub(crate) if_password_is_needed: Option<Box<Dialer>>,
 }
 
-/// An open connection. It closes when this value is dropped.
-pub(crate) struct Socket {
-    pub(crate) connection: MultiplexedConnection,
-    /// Reads and writes a TLS stream. The `redis` crate runs this task for the streams that it opens itself.
-    pub(crate) _driver: Option<Task>,
-}
-
 impl Dialer {
     pub(crate) fn new(settings: ConnectionInfo, tls: Option<Tls>, login: Login) -> Self {
         // Notifications arrive on the connection that carries the requests, which only RESP3 allows.
@@ -52,7 +44,7 @@ impl Dialer {
         let address = match settings.addr().clone() {
             ConnectionAddr::Tcp(host, port) => Address::Tcp { host, port },
             ConnectionAddr::TcpTls { host, port, .. } => {
-                crate::tls::choose_provider();
+                crate::tls::choose_provider()?;
                 Address::Tcp { host, port }
             }
             ConnectionAddr::Unix(path) => Address::Unix(path),
@@ -65,6 +57,24 @@ impl Dialer {
     pub(crate) fn with_login_of(&self, other: &Self) -> Self {
         let redis = other.settings.redis_settings().clone().set_db(0);
         Self::new(self.settings.clone().set_redis_settings(redis), self.tls.clone(), other.login.clone())
+    }
+
+    pub(crate) fn database(&self) -> i64 {
+        self.settings.redis_settings().db()
+    }
+
+    /// Returns a copy for the database of a URL. If this dialer has no login or no TLS, the copy has those of the URL.
+    pub(crate) fn completed_by(&self, of_url: Self) -> Self {
+        let has_login = !matches!(self.login, Login::InSettings) || self.settings.redis_settings().password().is_some();
+        let mut dialer = if has_login { self.clone() } else { self.with_login_of(&of_url) };
+        let redis = dialer.settings.redis_settings().clone().set_db(of_url.database());
+        dialer.settings = dialer.settings.set_redis_settings(redis);
+        dialer.if_password_is_needed =
+            of_url.if_password_is_needed.as_deref().map(|second| Box::new(self.completed_by(second.clone())));
+        if !matches!(dialer.settings.addr(), ConnectionAddr::TcpTls { .. }) {
+            dialer.tls = dialer.tls.or(of_url.tls);
+        }
+        dialer
     }
 
     /// Connects and logs in, without a time limit. `on_push` receives the server's messages.

@@ -14,12 +14,15 @@ pub(crate) enum Failure {
 
 /// The code of the error for a write that too few replicas have confirmed.
 const UNREPLICATED: &str = "DLOCKREPLICAS";
+/// The codes of the errors of `lock.lua`.
+pub(crate) const CORRUPT: &str = "DLOCKCORRUPT";
+pub(crate) const NEWER: &str = "DLOCKNEWER";
 
 /// Classifies an error, and determines whether the server may have run the script.
 fn classify(error: &RedisError) -> (ErrorKind, Effect) {
     match (error.kind(), error.code()) {
-        (_, Some("WRONGTYPE" | "DLOCKCORRUPT")) => (ErrorKind::Corrupt, Effect::NotApplied),
-        (_, Some("DLOCKNEWER" | "NOPROTO")) => (ErrorKind::Unsupported, Effect::NotApplied),
+        (_, Some("WRONGTYPE" | CORRUPT)) => (ErrorKind::Corrupt, Effect::NotApplied),
+        (_, Some(NEWER | "NOPROTO")) => (ErrorKind::Unsupported, Effect::NotApplied),
         (_, Some(UNREPLICATED)) => (ErrorKind::Unavailable, Effect::Unknown),
         _ if unknown_command(error).is_some() => (ErrorKind::Unsupported, Effect::NotApplied),
         _ if is_about_the_database(error) => (ErrorKind::InvalidConfig, Effect::NotApplied),
@@ -132,7 +135,7 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
             "the server refused the credentials, or the user lacks a permission; locks need their keys (~), \
              the channels &dlock:* and the commands +@scripting +@read +@write +@fast +@pubsub +@connection +scan +cluster|slots"
         }
-        ErrorKind::Unsupported if error.code() == Some("DLOCKNEWER") => {
+        ErrorKind::Unsupported if error.code() == Some(NEWER) => {
             "a newer version of dlock has written this lock in a format that this version can't read; upgrade this client"
         }
         ErrorKind::Unsupported => NO_RESP3,

@@ -116,7 +116,7 @@ impl Lease for RedisLease {
             }
         };
         // The renewal continues in the background after `answer_by`. On a slow connection, a late reply can then still extend the lease.
-        let Some(renewed) = clock.timeout_at(answer_by, self.connection.detached(renewal)).await else {
+        let Some(renewed) = clock.timeout_at(answer_by, self.connection.context.detached(renewal)).await else {
             self.connection.report_overdue(&self.key, begun);
             return Err(from_redis(no_answer()));
         };

@@ -4,12 +4,13 @@ use crate::address::Address;
 use crate::batcher;
 use crate::call::{Call, Form, Operation};
 use crate::context::Context;
-use crate::error::{Failure, from_redis, needs_reconnect, no_answer, runtime_ended};
+use crate::error::{Failure, needs_reconnect, no_answer};
+use crate::heartbeat::IDLE;
 use crate::link::Link;
 use crate::sentinel::Watch;
+use dlock_core::backend::SharedAttempt;
 use dlock_core::{Error, ErrorKind, Moment, Result, locked};
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, Shared};
+use futures_util::{FutureExt, TryFutureExt};
 use redis::{RedisResult, Value};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
@@ -19,9 +20,6 @@ use std::time::Duration;
 /// The minimum age at which a connection is replaced when the server refuses writes. This limits the client to four reconnects
 /// per second.
 const REPLACE_REFUSED_AFTER: Duration = Duration::from_millis(250);
-/// A gateway may have dropped a connection that was silent for this long. The client then checks the connection before it sends a call.
-/// Repeating the call on a new connection would not be safe, because the first request could still arrive after the release (rule R3).
-const IDLE: Duration = Duration::from_secs(1);
 /// The least time that a doubtful connection gets to answer before the client opens a new one.
 const HEAD_START: Duration = Duration::from_millis(20);
 /// How much longer a doubtful connection may take to answer if no new connection can be opened.
@@ -40,22 +38,21 @@ pub(crate) struct Node {
     context: Arc<Context>,
     target: Target,
     state: Mutex<State>,
+    attempt: SharedAttempt<Result<Arc<Link>>>,
 }
 
 #[derive(Default)]
 struct State {
     link: Option<Arc<Link>>,
-    /// The connection attempt in progress. Every call that needs a connection waits for this attempt.
-    attempt: Option<Attempt>,
+    /// The former `link`, until the next attempt checks it.
+    doubtful: Option<Arc<Link>>,
     attempts: u64,
 }
-
-type Attempt = Shared<BoxFuture<'static, Result<Arc<Link>>>>;
 
 impl Node {
     /// Creates a node that connects when it is first used.
     pub(crate) fn new(context: &Arc<Context>, target: Target) -> Arc<Self> {
-        Arc::new(Self { context: context.clone(), target, state: Mutex::default() })
+        Arc::new(Self { context: context.clone(), target, state: Mutex::default(), attempt: SharedAttempt::default() })
     }
 
     pub(crate) fn address(&self) -> Option<&Address> {
@@ -100,10 +97,14 @@ impl Node {
         answer_by: Moment,
     ) -> Result<(Arc<Link>, RedisResult<Value>)> {
         // A renewal that gets no reply is repeated in time, so it does not pay for a check of the connection.
-        let idle = if matches!(call.operation, Operation::Renew { .. }) { Duration::MAX } else { IDLE };
+        let is_renewal = matches!(call.operation, Operation::Renew { .. });
+        let idle = if is_renewal { Duration::MAX } else { IDLE };
         let link = self.link_unless_idle(idle, answer_by).await?;
         let clock = &self.context.clock;
         let sent = clock.now();
+        if !is_renewal {
+            link.heartbeat.keep_warm(sent);
+        }
         let reply = {
             let reply = pin!(batcher::send(&link, call, form, answer_by));
             clock.timeout_at(answer_by, reply).await.unwrap_or_else(|| Err(no_answer()))
@@ -111,7 +112,7 @@ impl Node {
         match &reply {
             Err(error) if error.is_timeout() => self.report_overdue(sent),
             Err(error) if error.is_unrecoverable_error() => self.drop_link(link.number),
-            _ => link.record_reply(clock.now()),
+            _ => link.heartbeat.record_reply(clock.now()),
         }
         Ok((link, reply))
     }
@@ -132,41 +133,46 @@ impl Node {
     }
 
     async fn working_link(self: &Arc<Self>, idle: Duration, answer_by: Moment) -> Result<Arc<Link>> {
-        let attempt = {
+        {
             let mut state = locked(&self.state);
             if self.context.is_closed.load(Ordering::Relaxed) {
                 return Err(Error::new(ErrorKind::Closed, "the client was closed"));
             }
-            match (&state.link, &state.attempt) {
-                (Some(link), _) if link.silent_for(self.context.clock.now()) < idle => return Ok(link.clone()),
-                (_, Some(attempt)) => attempt.clone(),
-                (_, None) => self.begin_attempt(&mut state),
+            match &state.link {
+                Some(link) if link.heartbeat.silent_for(self.context.clock.now()) < idle => return Ok(link.clone()),
+                Some(_) => state.doubtful = state.link.take(),
+                None => {}
             }
-        };
-        self.context.within(answer_by, attempt).await
+        }
+        self.context.within(answer_by, self.join_attempt()).await
     }
 
-    /// Starts opening a connection. If the server replies on the current connection first, the node keeps that connection.
-    fn begin_attempt(self: &Arc<Self>, state: &mut State) -> Attempt {
-        state.attempts += 1;
+    /// Gets a connection in the background. The returned future only waits for the result.
+    fn join_attempt(self: &Arc<Self>) -> impl Future<Output = Result<Arc<Link>>> + Send + use<> {
         let this = self.clone();
-        let number = state.attempts;
-        let doubtful = state.link.take();
-        let task = self.context.runtime.spawn(async move {
-            let link = match doubtful {
-                Some(old) => this.first_to_answer(old, number).await,
-                None => this.connect(number).await,
-            };
-            let mut state = locked(&this.state);
-            state.attempt = None;
-            if !this.context.is_closed.load(Ordering::Relaxed) {
-                state.link = link.as_ref().ok().cloned();
+        self.context.detached(async move { this.attempt.join(|| this.clone().reconnect().boxed()).await })
+    }
+
+    /// Opens a connection. If the server replies on the doubtful one first, the node keeps that connection.
+    async fn reconnect(self: Arc<Self>) -> Result<Arc<Link>> {
+        let (doubtful, number) = {
+            let mut state = locked(&self.state);
+            // Another attempt may have just ended.
+            if let Some(link) = &state.link {
+                return Ok(link.clone());
             }
-            link
-        });
-        let attempt = async move { task.await.unwrap_or_else(|_| Err(from_redis(runtime_ended()))) }.boxed().shared();
-        state.attempt = Some(attempt.clone());
-        attempt
+            state.attempts += 1;
+            (state.doubtful.take(), state.attempts)
+        };
+        let link = match doubtful {
+            Some(old) => self.first_to_answer(old, number).await?,
+            None => self.connect(number).await?,
+        };
+        let mut state = locked(&self.state);
+        if !self.context.is_closed.load(Ordering::Relaxed) {
+            state.link = Some(link.clone());
+        }
+        Ok(link)
     }
 
     async fn connect(self: &Arc<Self>, number: u64) -> Result<Arc<Link>> {
@@ -179,7 +185,9 @@ impl Node {
             }
         };
         let opening = match &self.target {
-            Target::Server(address) => Link::open(context, address, number, drop_link).boxed(),
+            Target::Server(address) => {
+                Link::open(context, address, number, drop_link).map_err(|unfit| unfit.error).boxed()
+            }
             Target::Primary(sentinels) => sentinels.open_primary(number, drop_link).boxed(),
         };
         let link = context.within(context.answer_by(), opening).await.map_err(|error| self.as_outage(error))?;
@@ -227,7 +235,8 @@ impl Node {
     pub(crate) fn report_overdue(self: &Arc<Self>, sent: Moment) {
         let mut state = locked(&self.state);
         if state.link.as_ref().is_some_and(|link| link.opened_at <= sent) {
-            drop(self.begin_attempt(&mut state));
+            state.doubtful = state.link.take();
+            drop(self.join_attempt());
         }
     }
 
@@ -255,7 +264,10 @@ impl Node {
 
     /// Closes the connection once the calls in flight have ended.
     pub(crate) fn disconnect(&self) {
-        let link = locked(&self.state).link.take();
-        drop(link);
+        let links = {
+            let mut state = locked(&self.state);
+            [state.link.take(), state.doubtful.take()]
+        };
+        drop(links);
     }
 }

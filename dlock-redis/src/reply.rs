@@ -23,7 +23,7 @@ pub(crate) enum Answer {
 }
 
 /// A holder's id, remaining time, token and label. A non-dlock client has no token and no label.
-type Holder = (Vec<u8>, Option<u64>, Option<u64>, Option<String>);
+type Holder = (String, Option<u64>, Option<u64>, Option<String>);
 /// A waiter's id, mode, arrival time and label.
 type Waiter = (String, String, u64, String);
 
@@ -34,7 +34,10 @@ impl Answer {
 
     fn parse(key: &LockKey, reply: &Value) -> Option<Self> {
         let Value::Array(parts) = reply else {
-            let tokens: String = parse(reply)?;
+            let tokens = match reply {
+                Value::BulkString(tokens) => std::str::from_utf8(tokens).ok()?,
+                other => &parse::<String>(other)?,
+            };
             let mut tokens = tokens.split('|').map(|token| token.parse().ok().map(FencingToken));
             let token = tokens.next()??;
             return Some(Answer::Granted { token, last_token: tokens.next().unwrap_or(Some(token))? });
@@ -65,11 +68,11 @@ pub(crate) fn read_lock(key: &LockKey, reply: &Value) -> Result<LockInfo> {
     parse().ok_or_else(|| not_understood("state of a lock"))
 }
 
-fn parse<T: FromRedisValue>(value: &Value) -> Option<T> {
+pub(crate) fn parse<T: FromRedisValue>(value: &Value) -> Option<T> {
     T::from_redis_value_ref(value).ok()
 }
 
-fn parse_mode(text: &str) -> Option<Mode> {
+pub(crate) fn parse_mode(text: &str) -> Option<Mode> {
     match text {
         "exclusive" => Some(Mode::Exclusive),
         "shared" => Some(Mode::Shared),
@@ -89,9 +92,9 @@ fn parse_lock(key: &LockKey, parts: &[Value]) -> Option<LockInfo> {
     Some(info)
 }
 
-fn holder_info(mode: Option<Mode>, (id, left, token, label): Holder) -> HolderInfo {
-    // A non-dlock client's id might not be valid UTF-8.
-    let mut holder = HolderInfo::new(HolderId::from_store(String::from_utf8_lossy(&id)));
+pub(crate) fn holder_info(mode: Option<Mode>, (id, left, token, label): Holder) -> HolderInfo {
+    let mut holder = HolderInfo::new(HolderId::from_store(id));
+    holder.is_foreign_data = token.is_none() && left.is_none();
     holder.mode = mode;
     holder.remaining = left.map(Duration::from_millis);
     holder.token = token.map(FencingToken);
@@ -101,7 +104,7 @@ fn holder_info(mode: Option<Mode>, (id, left, token, label): Holder) -> HolderIn
     holder
 }
 
-fn waiter_info((id, mode, since, label): Waiter) -> WaiterInfo {
+pub(crate) fn waiter_info((id, mode, since, label): Waiter) -> WaiterInfo {
     let mut waiter = WaiterInfo::new(HolderId::from_store(id));
     waiter.mode = parse_mode(&mode);
     waiter.since = Some(SystemTime::UNIX_EPOCH + Duration::from_millis(since));

@@ -7,10 +7,11 @@ mod reports;
 
 use crate::address::Address;
 use crate::context::Context;
-use crate::dialer::{Dialer, Socket};
+use crate::dialer::Dialer;
 use crate::error::from_redis;
-use crate::link::{IS_A_REPLICA, Link};
+use crate::link::{Link, Unfit};
 use crate::server_info::{Hello, ServerMode};
+use crate::socket::Socket;
 use crate::task::Task;
 use dlock_core::{Error, ErrorKind, Moment, Result};
 use futures_util::future::join_all;
@@ -30,6 +31,7 @@ const ASK_SOON: Duration = Duration::from_millis(100);
 const PATIENCE_SHARE: u32 = 5;
 
 /// The Sentinels that a URL or a program names.
+#[derive(Clone)]
 pub(crate) struct Sentinels {
     service: String,
     servers: Vec<(Dialer, Address)>,
@@ -52,6 +54,11 @@ struct Shared {
 impl Sentinels {
     pub(crate) fn new(service: String, servers: Vec<(Dialer, Address)>) -> Self {
         Self { service, servers }
+    }
+
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let is_common = |own: &Address| other.servers.iter().any(|(_, address)| address == own);
+        self.service == other.service && self.servers.iter().any(|(_, address)| is_common(address))
     }
 
     pub(crate) fn watch(self, context: &Arc<Context>) -> Watch {
@@ -91,12 +98,11 @@ impl Watch {
                 link = opening => link,
                 never = self.doubt_after(context.op_timeout / 2) => match never {},
             };
-            return link.map_err(|error| {
+            return link.map_err(|Unfit { error, is_replica }| {
                 self.shared.change(Reports::forget_silent);
                 self.shared.polls.send_replace(());
                 // During a failover, the Sentinels may still name a server that has become a replica.
-                let is_passing = error.to_string().contains(IS_A_REPLICA);
-                let kind = if is_passing { ErrorKind::Unavailable } else { error.kind() };
+                let kind = if is_replica { ErrorKind::Unavailable } else { error.kind() };
                 Error::new(kind, format!("the primary that the Sentinels name, {primary}, can't be used"))
                     .with_source(error)
             });

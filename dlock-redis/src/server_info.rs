@@ -5,7 +5,7 @@ use redis::{FromRedisValue, InfoDict, RedisResult, Value};
 use std::collections::HashMap;
 
 /// The reply to `HELLO`, which every user may send.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hello {
     /// The product and its version, such as `Redis 7.2.4`.
     pub(crate) product: String,

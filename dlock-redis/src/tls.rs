@@ -1,16 +1,16 @@
 //! [`Tls`]: opens TLS connections with the settings of a URL.
 
-#[cfg(not(feature = "tls"))]
+#[cfg(not(feature = "tls-no-provider"))]
 pub(crate) use missing::{Tls, choose_provider};
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 pub(crate) use present::{Tls, choose_provider};
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-no-provider")]
 mod present {
-    use crate::dialer::Socket;
+    use crate::socket::Socket;
     use crate::task::Task;
     use dlock_core::backend::first_success;
-    use dlock_core::input::TlsOptions;
+    use dlock_core::backend::input::{TlsOptions, crypto_provider};
     use dlock_core::{Clock, Result, StoreUrl};
     use redis::aio::MultiplexedConnection;
     use redis::io::tcp::socket2::SockRef;
@@ -85,15 +85,16 @@ mod present {
         }
     }
 
-    /// A program's own client uses the process's crypto provider. If a program links several, rustls panics unless one is chosen.
-    pub(crate) fn choose_provider() {
-        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    /// For a program's own client, the `redis` crate uses the process's crypto provider, and panics if it can't tell which that is.
+    pub(crate) fn choose_provider() -> Result<()> {
+        let _ = (*crypto_provider()?).clone().install_default();
+        Ok(())
     }
 }
 
-#[cfg(not(feature = "tls"))]
+#[cfg(not(feature = "tls-no-provider"))]
 mod missing {
-    use crate::dialer::Socket;
+    use crate::socket::Socket;
     use dlock_core::{Error, ErrorKind, Result, StoreUrl};
     use redis::{AsyncConnectionConfig, ConnectionInfo, RedisResult};
 
@@ -116,5 +117,7 @@ mod missing {
         }
     }
 
-    pub(crate) fn choose_provider() {}
+    pub(crate) fn choose_provider() -> Result<()> {
+        Ok(())
+    }
 }

@@ -145,7 +145,8 @@ async fn each_call_gets_its_own_answer() {
     for key in ["list", "fence"] {
         corrupt(answer(key));
     }
-    for (key, holder) in [("held", held.holder().as_str().to_owned()), ("foreign", "another client's".to_owned())] {
+    for (key, holder) in [("held", held.holder().as_str().to_owned()), ("foreign", "other-429bd279891d22eb".to_owned())]
+    {
         let Attempt::Held(info) = answer(key).unwrap() else { panic!("{key} was free") };
         assert_eq!(info.holders[0].id.as_str(), holder);
     }

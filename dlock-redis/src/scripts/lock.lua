@@ -34,6 +34,7 @@
 --
 -- A later format must begin the value of the lock's key or of its fence key with "~v", its number and "|". This script then refuses the
 -- lock. The script of format 2 without this check takes such a value for a non-dlock holder or a corrupt fence, and changes neither.
+-- On an old server, a listing finds such a lock only if it has a fence key, or an expiry and a value of more than 44 bytes.
 
 -- How long the server remembers a token after a release, and after its clock has passed the token, in milliseconds. Tokens keep
 -- increasing if the clock is set back by less than this time.
@@ -108,7 +109,8 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
       leases = decoded
     else
       held_as = 'unknown'
-      leases[value] = {expiry = expiry}
+      -- The value may be an application's data, so no reply contains it. A caller that knows the value may still use it as the id.
+      leases[name == 'remove' and id == value and id or 'other-' .. string.sub(redis.sha1hex(value), 1, 16)] = {expiry = expiry}
     end
   end
   for holder, lease in pairs(leases) do

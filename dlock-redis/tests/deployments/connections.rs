@@ -112,3 +112,42 @@ async fn only_a_client_with_wait_through_outages_waits_longer_than_op_timeout() 
     server.expect_ok(&["CONFIG", "SET", "maxmemory", "0"]);
     waiter.await.unwrap().unwrap().release().await.unwrap();
 }
+
+#[tokio::test]
+async fn own_client_gives_its_login_only_to_its_own_server() {
+    let [server, other] = [(); 2].map(|()| RedisServer::start_with(&with_password()));
+    let registry = Registry::new().with(dlock_redis::driver_with(redis::Client::open(server.url()).unwrap()));
+    let locks =
+        registry.connect(&format!("redis://127.0.0.1:{}/2?prefix=shop&lazy=true", server.port())).await.unwrap();
+    check_same_locks(&locks, &format!("{}/2?prefix=shop", server.url())).await;
+    let refusal = registry.connect(&format!("redis://127.0.0.1:{}", other.port())).await.unwrap_err();
+    check_error(&refusal, ErrorKind::Unauthorized, "credentials");
+    check_same_locks(&registry.connect(&other.url()).await.unwrap(), &other.url()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_call_after_a_pause_does_not_wait_for_a_greeting() {
+    let server = RedisServer::start();
+    let gateway = Relay::recording(server.port());
+    let locks = connect(&gateway.url(&server.url())).await;
+    // A check in the background may come at the same moment, or be late on a busy machine.
+    eventually("a call needs no greeting", async || {
+        be_idle().await;
+        let before = gateway.sent().len();
+        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        !String::from_utf8_lossy(&gateway.sent()[before..]).contains("hello")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn connecting_takes_two_round_trips() {
+    let server = RedisServer::start();
+    let gateway = Relay::slow(server.port(), Duration::from_millis(100));
+    // A stall can split a round trip in two.
+    eventually("the checks travel together", async || {
+        connect(&gateway.url(&server.url())).await;
+        gateway.take_round_trips() == 2
+    })
+    .await;
+}

@@ -123,8 +123,12 @@ async fn a_newer_format_is_recognised_and_kept() {
     let backend = backend(&server).await;
     let mut raw = raw(&server);
     // The second value is as long as a token.
-    for (key, value) in [("k", "~v3|anything"), ("{k}\tfence", "~v3|000000000000"), ("{k}\tfence", "~v12|")] {
-        let () = raw.set(key, value).unwrap();
+    for (key, value) in [
+        ("k", "~v3|anything that is as long as the value of a lock"),
+        ("{k}\tfence", "~v3|000000000000"),
+        ("{k}\tfence", "~v12|"),
+    ] {
+        let () = raw.set_ex(key, value, 600).unwrap();
         for mode in [Mode::Exclusive, Mode::Shared] {
             check_error(&backend.acquire(&request("k", mode)).await.unwrap_err(), ErrorKind::Unsupported, "upgrade");
         }

@@ -4,6 +4,8 @@
 mod cluster;
 mod connections;
 mod format;
+mod neighbours;
+mod notes;
 mod replicas;
 mod sentinel;
 mod servers;

@@ -104,3 +104,18 @@ async fn concurrent_calls_share_a_wait() {
         statistics.split_once("cmdstat_wait:calls=").unwrap().1.split(',').next().unwrap().parse().unwrap();
     assert!(waits < 150, "{waits} WAIT commands");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_note_counts_only_when_the_replica_has_it() {
+    let pair = Pair::start().await;
+    let backend = pair.backend("wait_replicas=1&op_timeout=10s").await;
+    let notes = backend.notes().unwrap();
+    let [first, second] = ["a", "b"].map(|name| LockKey::new(name).unwrap());
+    assert!(notes.swap_note(&first, None, "done").await.unwrap());
+    assert_eq!(pair.replica.command(&["GET", "a\tnote"]), "note|done");
+    pair.replication.forget_connections();
+    let error = notes.swap_note(&second, None, "done").await.unwrap_err();
+    assert_eq!(error.effect(), Effect::Unknown);
+    check_error(&error, ErrorKind::Unavailable, "wait_replicas");
+    check_error(&notes.read_note(&second).await.unwrap_err(), ErrorKind::Unavailable, "wait_replicas");
+}

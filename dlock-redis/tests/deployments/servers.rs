@@ -7,7 +7,7 @@ use futures_util::TryStreamExt;
 use std::sync::{Arc, Mutex};
 
 /// The permissions that the README lists.
-const RIGHTS: &str =
+pub(crate) const RIGHTS: &str =
     "~billing/* ~{billing/* resetchannels &dlock:* +@scripting +@read +@write +@fast +@pubsub +@connection +scan";
 
 fn without(command: &str) -> RedisServer {

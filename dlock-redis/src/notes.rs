@@ -1,0 +1,69 @@
+//! Keeps each note in a key of its own, without an expiry.
+
+use crate::call::{Call, Operation};
+use crate::connection::Connection;
+use crate::list::Lister;
+use async_trait::async_trait;
+use dlock_core::backend::{Note, NoteStore};
+use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
+use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use redis::Value;
+use std::sync::Arc;
+
+/// Begins the value of each note. Releases 1 and 2 recognise a lock by its value alone.
+const MARK: &str = "note|";
+const READ_AT_ONCE: usize = 100;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Notes {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) lister: Lister,
+}
+
+#[async_trait]
+impl NoteStore for Notes {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        Ok(read(&self.connection, name).await?.map(|text| Note::new(text, "")))
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        let expected = expected.map(|note| format!("{MARK}{}", note.text)).unwrap_or_default();
+        let operation = Operation::SwapNote { expected, value: format!("{MARK}{text}") };
+        Ok(call(&self.connection, name, operation).await? != Value::Nil)
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        let connection = self.connection.clone();
+        let reads = self.lister.notes(prefix).map_ok(move |name| {
+            let connection = connection.clone();
+            async move {
+                match read(&connection, &name).await {
+                    Ok(text) => Ok(text.map(|text| (name, text))),
+                    Err(error) => Err(error.during("list", Some(&name))),
+                }
+            }
+        });
+        reads.try_buffered(READ_AT_ONCE).filter_map(|note| std::future::ready(note.transpose())).boxed()
+    }
+}
+
+async fn read(connection: &Connection, name: &LockKey) -> Result<Option<String>> {
+    let reply = call(connection, name, Operation::ReadNote).await;
+    let Value::BulkString(value) = reply.map_err(|error| error.with_effect(Effect::NotApplied))? else {
+        return Ok(None);
+    };
+    let text = std::str::from_utf8(&value).ok().and_then(|value| value.strip_prefix(MARK));
+    Ok(Some(text.ok_or_else(not_a_note)?.to_owned()))
+}
+
+async fn call(connection: &Connection, name: &LockKey, operation: Operation) -> Result<Value> {
+    let reply = connection.call(Call::without_id(name, operation), Moment::MAX).await;
+    reply.map_err(|error| if error.kind() == ErrorKind::Corrupt { not_a_note() } else { error })
+}
+
+fn not_a_note() -> Error {
+    let message =
+        "the key of this note, which ends with a tab and `note`, has other data; delete it if it is not needed";
+    Error::new(ErrorKind::Corrupt, message)
+}
