@@ -2,11 +2,11 @@
 
 use super::lock::Lock;
 use super::options::LockOptions;
-use crate::client::Client;
 use crate::client::call::public_call;
 use crate::client::lazy::LazyBackend;
 use crate::client::runtime::ClientRuntime;
 use crate::client::settings::Settings;
+use crate::client::{Client, HeldLocks};
 use crate::types::label;
 use crate::{Capabilities, Clock, Error, ErrorKind, HolderId, LockBackend, LockInfo, Result, Ttl};
 use futures_core::stream::BoxStream;
@@ -219,7 +219,34 @@ impl Locks {
     /// Fails if a lock could not be released or kept, or if a session could not be closed. The affected locks become free when their TTL
     /// expires.
     pub fn close(&self) -> Close {
-        Close(self.0.close())
+        Close(self.0.close(HeldLocks::Release))
+    }
+
+    /// Like [`close`](Locks::close), but held locks stay valid until their guards end. Use it if tasks may still be working when the
+    /// process exits: their locks then expire, as after a crash.
+    ///
+    /// If a lock is held, the connections stay open until the client is dropped or closed again.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let guard = locks.lock("invoices/42").acquire().await?;
+    /// locks.close_keeping_held().await?;
+    /// assert!(guard.is_valid());
+    /// assert!(locks.lock("invoices/43").acquire().await.is_err());
+    /// guard.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a call that has started is completed in the background.
+    ///
+    /// # Errors
+    /// Fails if a session could not be closed.
+    pub fn close_keeping_held(&self) -> Close {
+        Close(self.0.close(HeldLocks::Keep))
     }
 
     /// What the backend supports. Until a [lazy](crate::Config::lazy) client has connected, the result is [`Capabilities::BASE`].

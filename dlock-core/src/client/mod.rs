@@ -51,6 +51,13 @@ use store::Store;
 use tokio_util::task::TaskTracker;
 use waits::Waits;
 
+/// What closing a client does to the locks that it holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HeldLocks {
+    Release,
+    Keep,
+}
+
 pub(crate) struct Client {
     pub(crate) store: Arc<Store>,
     pub(crate) waits: Waits,
@@ -155,7 +162,7 @@ impl Client {
         locks.boxed()
     }
 
-    pub(crate) fn close(&self) -> Call<()> {
+    pub(crate) fn close(&self, held: HeldLocks) -> Call<()> {
         let store = self.store.clone();
         let queues = self.queues.clone();
         // `close` waits for all calls in the client's tracker, so it must not be one of them.
@@ -169,8 +176,14 @@ impl Client {
                 store.recordings.wait().await;
             }
             let mut endings = Vec::new();
+            let mut keeps_locks = false;
             for queue in queues.all() {
-                for ending in queue.close().iter().filter_map(|hold| claim::end_hold(&queue, hold, None).1) {
+                let holds = queue.close();
+                if held == HeldLocks::Keep {
+                    keeps_locks |= !holds.is_empty();
+                    continue;
+                }
+                for ending in holds.iter().filter_map(|hold| claim::end_hold(&queue, hold, None).1) {
                     let key = queue.settings.key.clone();
                     let ended = ending.carry_out(store.clone());
                     endings.push(async move { ended.await.map_err(|error| store.in_context(error, "release", &key)) });
@@ -187,6 +200,10 @@ impl Client {
             // If a call is still running after `op_timeout`, leave its entry in the store to expire.
             store.calls.tracker.close();
             store.clock.timeout_at(store.clock.now() + store.settings.op_timeout, store.calls.tracker.wait()).await;
+            if keeps_locks {
+                // The renewals need the connections, and closing a session would free its locks.
+                return Ok(());
+            }
             let closed = store.backend.close().await;
             failed.map_or(closed.map_err(|error| error.with_backend(store.backend.name()).during("close", None)), Err)
         })
