@@ -1,0 +1,105 @@
+"""One run of a `with` or `async with` block under a lock."""
+
+import asyncio
+import weakref
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
+
+from . import _log
+from ._errors import Error, LeaseLost
+from ._native import Call, Slot
+from ._waiting import asyncio_dispatcher, wait, wait_async
+
+
+class _LossWatch:
+    """Cancels the current task when its lock is lost, as `asyncio.timeout` does when its time is up."""
+
+    def __init__(self, slot: Slot, task: asyncio.Task[object]) -> None:
+        self._slot = slot
+        self._task = task
+        self._earlier_cancellations = task.cancelling()
+        self._has_cancelled = False
+        self._held = slot.held()
+        self._lost = self._held.lost(None)
+        self._dispatcher = asyncio_dispatcher()
+        self._dispatcher.callbacks[id(self._lost)] = self._poll
+        # The loop polls only while the task is suspended, so a cancellation always arrives inside the block.
+        self._first_poll = task.get_loop().call_soon(self._poll)
+
+    def _poll(self) -> None:
+        if self._lost.poll(self._dispatcher.bell, id(self._lost)):
+            del self._dispatcher.callbacks[id(self._lost)]
+            self._has_cancelled = self._slot.is_filled() and self._task.cancel()
+
+    def stop(self, error: BaseException | None) -> None:
+        """Raises `LeaseLost` if the loss alone has cancelled the block."""
+        self._first_poll.cancel()
+        self._dispatcher.callbacks.pop(id(self._lost), None)
+        self._lost.cancel()
+        is_only_cause = self._has_cancelled and self._task.uncancel() <= self._earlier_cancellations
+        if is_only_cause and isinstance(error, asyncio.CancelledError):
+            self._slot.abandon()
+            self._held.check()
+
+
+class Block:
+    """Ends the lock in `slot` according to how the block has ended."""
+
+    def __init__(self, slot: Slot) -> None:
+        self.slot = slot
+        # Refers to the object that only the `with` statement has. The slot is abandoned when that object goes.
+        self.statement: weakref.ref[object] | None = None
+        self._watch: _LossWatch | None = None
+
+    def cancel_task_on_loss(self) -> None:
+        task = asyncio.current_task()
+        if task and self.slot.is_filled():
+            self._watch = _LossWatch(self.slot, task)
+
+    def leave(self, error: BaseException | None) -> None:
+        with _reporting(error):
+            wait(self._ending(error))
+
+    def leave_async(self, error: BaseException | None) -> Coroutine[None, None, None]:
+        if self._watch:
+            self._watch.stop(error)
+        if isinstance(error, GeneratorExit):
+            # A coroutine that is being closed must not await, and its loop may be gone.
+            self.slot.abandon()
+            return _finish(None, error)
+        ending = self._ending(error)
+        # Take the guard out of the slot now, because the statement lets go before it awaits the result.
+        ending.poll(asyncio_dispatcher().bell, id(ending))
+        return _finish(ending, error)
+
+    def _ending(self, error: BaseException | None) -> Call:
+        if error is None:
+            return self.slot.release()
+        # Even `sys.exit(0)` is no success, because signal handlers call it in the middle of the work.
+        # The store gets only the exception's class, because its text could contain a secret.
+        return self.slot.give_up(type(error).__name__ if isinstance(error, Exception) else None)
+
+
+def _looks_successful(error: BaseException) -> bool:
+    return isinstance(error, SystemExit) and error.code in (None, 0)
+
+
+async def _finish(ending: Call | None, error: BaseException | None) -> None:
+    if ending:
+        with _reporting(error):
+            await wait_async(ending)
+
+
+@contextmanager
+def _reporting(error: BaseException | None) -> Iterator[None]:
+    """Like Rust's `run`: the block's own error comes first, and a release that fails does not undo finished work."""
+    try:
+        yield
+    except LeaseLost as loss:
+        # A forked child may leave its parent's block with `sys.exit()`.
+        if error is None or (_looks_successful(error) and loss.lost_cause != "forked"):
+            raise
+        if not isinstance(error, LeaseLost):
+            error.add_note(str(loss))
+    except Error as failure:
+        _log.logger.warning("the block has ended, but its lock may stay held until it expires: %s", failure)

@@ -1,0 +1,116 @@
+"""One leader among many processes."""
+
+from functools import partial
+from typing import Self, cast
+
+from . import _guard, _info, _native
+from ._arguments import Duration, duration, optional, text
+from ._connection import Connection
+from ._guard import Leadership
+from ._held import Held
+from ._lock import Settings
+from ._waiting import wait, wait_async
+
+
+class Candidate:
+    """Campaigns in the background, and again after each loss. `Election.spawn` creates it.
+
+    It leaves the election at `resign`, at the end of `with candidate:`, or when it is dropped.
+    """
+
+    def __init__(self, connection: Connection, candidate: _native.Candidate) -> None:
+        self._connection = connection
+        self._candidate = candidate
+        self._seen: int | None = None
+        connection.candidates.add(candidate)
+
+    @property
+    def held(self) -> Held | None:
+        """The lock of the current term, if this candidate is the leader."""
+        held = self._candidate.held()
+        return Held(held) if held else None
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this candidate is the leader now. This sends no request."""
+        return self.held is not None
+
+    @property
+    def token(self) -> int | None:
+        """The fencing token of the current term, if this candidate is the leader."""
+        held = self.held
+        return held.token if held else None
+
+    def changed(self, wait_at_most: Duration | None = None) -> int | None:
+        """Waits until `token` differs from this method's last result, or until the time is up, and returns `token`.
+
+        Raises an `Error` if the candidate has left the election.
+        """
+        self._seen = cast(int | None, wait(self._changed(wait_at_most)))
+        return self._seen
+
+    async def changed_async(self, wait_at_most: Duration | None = None) -> int | None:
+        """Like `changed`, for asyncio."""
+        self._seen = cast(int | None, await wait_async(self._changed(wait_at_most)))
+        return self._seen
+
+    def _changed(self, wait_at_most: Duration | None) -> _native.Call:
+        return self._candidate.changed(self._seen, optional(duration, "wait_at_most", wait_at_most))
+
+    def resign(self) -> None:
+        """Leaves the election. Stop the leader's work first."""
+        self._connection.candidates.discard(self._candidate)
+        wait(self._candidate.resign())
+
+    async def resign_async(self) -> None:
+        """Like `resign`, for asyncio."""
+        self._connection.candidates.discard(self._candidate)
+        await wait_async(self._candidate.resign())
+
+    def __enter__(self) -> Self:
+        self._connection.candidates.discard(self._candidate)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.resign()
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.resign_async()
+
+
+class Election:
+    """An election, from `Locks.election`. An `address` is any text by which others find the leader."""
+
+    def __init__(self, connection: Connection, settings: Settings) -> None:
+        self._connection = connection
+        self._key = settings.key
+        self._lock = _native.LockSettings(*settings)
+
+    def spawn(self, address: str) -> Candidate:
+        """Starts a candidate in the background. It belongs to this process, so call `spawn` after a fork."""
+        return Candidate(self._connection, self._connection.client().spawn(self._lock, text("address", address)))
+
+    def campaign(self, address: str) -> Leadership:
+        """Waits until this process is the leader, also through outages of the store."""
+        return _guard.acquire(self._connection, partial(self._campaign, address), Leadership)
+
+    async def campaign_async(self, address: str) -> Leadership:
+        """Like `campaign`, for asyncio."""
+        return await _guard.acquire_async(self._connection, partial(self._campaign, address), Leadership)
+
+    def _campaign(self, address: str, slot: _native.Slot) -> _native.Call:
+        return self._connection.client().campaign(self._lock, text("address", address), slot)
+
+    def leader(self) -> _info.Leader | None:
+        """Asks the store for the current leader."""
+        return _info.leader(wait(self._connection.client().leader(self._lock)))
+
+    async def leader_async(self) -> _info.Leader | None:
+        """Like `leader`, for asyncio."""
+        return _info.leader(await wait_async(self._connection.client().leader(self._lock)))
+
+    def __repr__(self) -> str:
+        return f"<dlocks.Election {self._key!r}>"

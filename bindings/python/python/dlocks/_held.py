@@ -1,0 +1,103 @@
+"""Shows whether locks are still held."""
+
+from collections.abc import Iterator
+from datetime import timedelta
+from functools import cached_property
+from typing import NoReturn, cast
+
+from . import _native
+from ._arguments import Duration, duration, optional
+from ._errors import LostCause
+from ._waiting import wait, wait_async
+
+
+class Validity:
+    """What `Held` and `AllHeld` have in common."""
+
+    def __init__(self, held: _native.Held) -> None:
+        self._held = held
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the lock is still held. This sends no request."""
+        return self._held.lost_cause() is None
+
+    @property
+    def lost_cause(self) -> LostCause | None:
+        """Why the lock is no longer held."""
+        return self._held.lost_cause()
+
+    def check(self) -> None:
+        """Raises `LeaseLost` if the lock is no longer held. This sends no request."""
+        self._held.check()
+
+    def lost(self, wait_at_most: Duration | None = None) -> LostCause | None:
+        """Waits until the lock is lost or released, and returns the cause. Returns `None` if the time is up first."""
+        return cast(LostCause | None, wait(self._lost(wait_at_most)))
+
+    async def lost_async(self, wait_at_most: Duration | None = None) -> LostCause | None:
+        """Like `lost`, for asyncio."""
+        return cast(LostCause | None, await wait_async(self._lost(wait_at_most)))
+
+    def _lost(self, wait_at_most: Duration | None) -> _native.Call:
+        return self._held.lost(optional(duration, "wait_at_most", wait_at_most))
+
+    def extend_max_hold(self, limit: Duration) -> None:
+        """Lets a lock with `max_hold` be held for at least `limit` from now."""
+        self._held.extend_max_hold(duration("limit", limit))
+
+    def cancel_at_least(self) -> None:
+        """Makes the release free the lock at once, despite `at_least`."""
+        self._held.cancel_at_least()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a held lock can't be copied or pickled; pass its token, or a ticket from into_ticket()")
+
+
+class Held(Validity):
+    """A lock that was acquired. Other threads and tasks can use this object to watch the lock."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is larger than those of all earlier holders."""
+        return self._held.token()
+
+    @property
+    def fence_floor(self) -> int | None:
+        """What the holder of a shared lock or a permit sends to a resource instead of its token."""
+        return self._held.fence_floor()
+
+    @property
+    def name(self) -> str:
+        """The key without the client's prefix."""
+        return self._held.name()
+
+    @property
+    def key(self) -> str:
+        """The key in the store, with the client's prefix."""
+        return self._held.key()
+
+    @property
+    def remaining(self) -> timedelta:
+        """How long the lock stays valid without another renewal."""
+        return self._held.remaining()
+
+    def __repr__(self) -> str:
+        return f"<dlocks.{type(self).__name__} {self.name!r} token={self.token} {self.lost_cause or 'valid'}>"
+
+
+class AllHeld(Validity):
+    """Several locks, which count as lost if one is. `held[key]` is one of them, and iteration yields the keys."""
+
+    @cached_property
+    def _parts(self) -> dict[str, Held]:
+        return {part.name(): Held(part) for part in self._held.parts()}
+
+    def __getitem__(self, key: str) -> Held:
+        return self._parts[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._parts)
+
+    def __repr__(self) -> str:
+        return f"<dlocks.{type(self).__name__} {list(self)!r} {self.lost_cause or 'valid'}>"

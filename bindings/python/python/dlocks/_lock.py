@@ -1,0 +1,115 @@
+"""Locks that can be acquired: one, all of several, or any of several."""
+
+from abc import abstractmethod
+from datetime import timedelta
+from functools import partial
+from typing import Any, Generic, NamedTuple, Self, TypeVar
+
+from . import _guard
+from ._connection import Connection
+from ._context import Context
+from ._guard import AllGuard, LockGuard
+from ._held import AllHeld, Held, Validity
+from ._info import Json
+from ._native import Call, LockSettings, Slot, Target
+
+H = TypeVar("H", bound=Validity)
+G = TypeVar("G", bound=_guard.Guard[Any])
+
+
+class Settings(NamedTuple):
+    """The arguments of `LockSettings`, in a form that can be pickled."""
+
+    key: str
+    ttl: timedelta | None
+    wait_at_most: timedelta | None
+    shared: bool
+    permits: int | None
+    max_hold: timedelta | None
+    at_least: timedelta | None
+    margin: timedelta | None
+    label: str | None
+
+
+class Acquirable(Context[H], Generic[H, G]):
+    """What `Lock`, `AllLocks` and `AnyLock` have in common."""
+
+    _held_type: type[H]
+    _guard_type: type[G]
+
+    def __init__(self, connection: Connection, parts: list[Settings]) -> None:
+        self._connection = connection
+        self._parts = parts
+        self._wanted = self._combine([LockSettings(*part) for part in parts])
+
+    @abstractmethod
+    def _combine(self, parts: list[LockSettings]) -> Target: ...
+
+    def acquire(self) -> G:
+        """Waits for the lock, and returns the guard that releases it. Prefer a `with` block.
+
+        Raises:
+            TimedOut: Others held the lock for longer than `wait_at_most`.
+            Unavailable: The store did not answer.
+        """
+        return _guard.acquire(self._connection, self._fill, self._guard_type)
+
+    async def acquire_async(self) -> G:
+        """Like `acquire`, for asyncio. A cancelled call leaves no lock and no queue entry behind."""
+        return await _guard.acquire_async(self._connection, self._fill, self._guard_type)
+
+    def try_acquire(self) -> G | None:
+        """Acquires the lock if it is free, and returns `None` otherwise."""
+        fill = partial(self._connection.client().try_acquire, self._wanted)
+        return _guard.acquire(self._connection, fill, self._guard_type._if_filled)
+
+    async def try_acquire_async(self) -> G | None:
+        """Like `try_acquire`, for asyncio."""
+        fill = partial(self._connection.client().try_acquire, self._wanted)
+        return await _guard.acquire_async(self._connection, fill, self._guard_type._if_filled)
+
+    def _fill(self, slot: Slot) -> Call:
+        return self._connection.client().acquire(self._wanted, slot)
+
+    def _target(self, slot: Slot, result: Json) -> H:
+        return self._held_type(slot.held())
+
+    def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
+        return type(self), (self._connection, self._parts)
+
+    def __repr__(self) -> str:
+        return f"<dlocks.{type(self).__name__} {', '.join(repr(part.key) for part in self._parts)}>"
+
+
+class Lock(Acquirable[Held, LockGuard]):
+    """A key and its settings, from `Locks.lock`. Threads, tasks and processes can share it. It is not reentrant.
+
+    `with` and `async with` wait for the lock, and release it at the end. If the lock was lost in between, they raise
+    `LeaseLost`. `async with` also cancels its body at the loss.
+    """
+
+    _held_type = Held
+    _guard_type = LockGuard
+
+    def _combine(self, parts: list[LockSettings]) -> Target:
+        return Target.one(parts[0])
+
+
+class AllLocks(Acquirable[AllHeld, AllGuard]):
+    """Several locks that are acquired together, from `Locks.all`. Use it like a `Lock`."""
+
+    _held_type = AllHeld
+    _guard_type = AllGuard
+
+    def _combine(self, parts: list[LockSettings]) -> Target:
+        return Target.all(parts)
+
+
+class AnyLock(Acquirable[Held, LockGuard]):
+    """The first free one of several locks, from `Locks.any`. Use it like a `Lock`."""
+
+    _held_type = Held
+    _guard_type = LockGuard
+
+    def _combine(self, parts: list[LockSettings]) -> Target:
+        return Target.any(parts)

@@ -1,0 +1,265 @@
+"""The client of one store."""
+
+import builtins
+from collections.abc import Iterable
+from datetime import timedelta
+from functools import partial
+from typing import Self
+
+from . import _guard
+from ._arguments import Duration, count, duration, flag, optional, positive_duration, text, wrong_type
+from ._connection import Connection
+from ._election import Election
+from ._guard import LockGuard
+from ._info import LockInfo, lock_info
+from ._job import Job
+from ._lock import AllLocks, AnyLock, Lock, Settings
+from ._log import logger
+from ._native import JobSettings, LockSettings
+from ._waiting import wait, wait_async
+
+
+def connect(
+    url: str,
+    *,
+    prefix: str | None = None,
+    ttl: Duration | None = None,
+    op_timeout: Duration | None = None,
+    label: str | None = None,
+) -> "Locks":
+    """Checks the settings and returns a client. Each process connects at its first use, so this is safe at import time.
+
+    Args:
+        url: The store, such as `redis://host:6379` or `local:/var/lib/app/locks.db`.
+        prefix: Keeps this client's keys apart from those with another prefix.
+        ttl: The TTL of locks that set none. The default is 30 seconds.
+        op_timeout: How long one request may take. The default is 5 seconds.
+        label: What `inspect` shows for this client. The default names the host, the process and the script.
+    """
+    connection = Connection(
+        text("url", url),
+        optional(text, "prefix", prefix),
+        optional(duration, "ttl", ttl),
+        optional(duration, "op_timeout", op_timeout),
+        optional(text, "label", label),
+    )
+    for warning in connection.config.warnings():
+        logger.warning("%s", warning)
+    return Locks(connection)
+
+
+class Locks:
+    """A client, from `connect`. Threads, event loops and forked processes can share it.
+
+    A pickled client contains its URL, including any password.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        if not isinstance(connection, Connection):
+            raise TypeError("create a client with dlocks.connect(url)")
+        self._connection = connection
+
+    def lock(
+        self,
+        key: str,
+        *,
+        ttl: Duration | None = None,
+        wait_at_most: Duration | None = None,
+        shared: bool = False,
+        permits: int | None = None,
+        max_hold: Duration | None = None,
+        at_least: Duration | None = None,
+        margin: Duration | None = None,
+        label: str | None = None,
+    ) -> Lock:
+        """Returns a lock for `with`, `async with` or `acquire`. Times are seconds or a `timedelta`.
+
+        Args:
+            key: 1 to 255 bytes of UTF-8 without control characters.
+            ttl: How long others wait after the holder has crashed. The client renews the lock while it is held.
+            wait_at_most: Raises `TimedOut` after this time. Zero means one attempt. By default, there is no limit.
+            shared: Lets many callers hold the lock, but never together with an exclusive holder.
+            permits: Lets this many callers hold the lock. All callers must use the same number.
+            max_hold: The lock is lost after this time, even if the interpreter hangs.
+            at_least: The store keeps the lock for this long after it was acquired, unless the block raises.
+            margin: Treats the lock as lost this long before its lease ends, so that the holder has time to stop.
+            label: What `inspect` shows for the holder.
+        """
+        settings = Settings(
+            text("key", key),
+            optional(duration, "ttl", ttl),
+            optional(duration, "wait_at_most", wait_at_most),
+            flag("shared", shared),
+            optional(count, "permits", permits),
+            optional(positive_duration, "max_hold", max_hold),
+            optional(duration, "at_least", at_least),
+            optional(duration, "margin", margin),
+            optional(text, "label", label),
+        )
+        if shared and permits:
+            raise ValueError("shared and permits exclude each other; use one of them")
+        return Lock(self._connection, [settings])
+
+    def all(
+        self,
+        keys: Iterable[str | Lock],
+        *,
+        ttl: Duration | None = None,
+        wait_at_most: Duration | None = None,
+        max_hold: Duration | None = None,
+    ) -> AllLocks:
+        """Returns a lock on all of `keys`. Two callers can't deadlock, whatever the order of their keys."""
+        return AllLocks(self._connection, self._each(keys, ttl=ttl, wait_at_most=wait_at_most, max_hold=max_hold))
+
+    def any(
+        self,
+        keys: Iterable[str | Lock],
+        *,
+        ttl: Duration | None = None,
+        wait_at_most: Duration | None = None,
+        max_hold: Duration | None = None,
+    ) -> AnyLock:
+        """Returns a lock on the first free one of `keys`. `held.name` says which one it is."""
+        parts = self._each(keys, ttl=ttl, wait_at_most=wait_at_most, max_hold=max_hold)
+        if not parts:
+            raise ValueError("keys is empty; name at least one lock")
+        return AnyLock(self._connection, parts)
+
+    def job(
+        self,
+        key: str | Lock,
+        *,
+        once_per: Duration | str | None = None,
+        time_zone: str | None = None,
+        once_for: str | None = None,
+        wait: bool = False,
+        wait_at_most: Duration | None = None,
+        force: bool = False,
+        ttl: Duration | None = None,
+        max_hold: Duration | None = None,
+        max_hold_from_history: bool = False,
+    ) -> Job:
+        """Returns a job, which runs in one place at a time, and whose runs the store remembers.
+
+        Args:
+            key: The job's lock.
+            once_per: The job succeeds once per `"hour"`, `"day"`, `"week"`, `"month"`, or period of this length.
+            time_zone: The zone of a calendar period, such as `"Europe/Berlin"`. The default is the local zone.
+            once_for: The job succeeds once for this id.
+            wait: Waits for a run elsewhere, instead of skipping the job.
+            wait_at_most: Like `wait`, but raises `TimedOut` after this time.
+            force: Runs the job even if it is done.
+            ttl: As for `lock`.
+            max_hold: As for `lock`.
+            max_hold_from_history: Derives `max_hold` from the durations of earlier runs.
+        """
+        if once_per is None and time_zone is not None:
+            raise ValueError("time_zone needs once_per; add a period such as 'day'")
+        lock = self._settings("key", key, ttl=ttl, wait_at_most=wait_at_most, max_hold=max_hold)
+        settings = JobSettings(
+            LockSettings(*lock),
+            optional(_period, "once_per", once_per),
+            optional(text, "time_zone", time_zone),
+            optional(text, "once_for", once_for),
+            flag("wait", wait),
+            flag("force", force),
+            flag("max_hold_from_history", max_hold_from_history),
+        )
+        return Job(self._connection, lock.key, settings)
+
+    def election(
+        self, key: str, *, ttl: Duration | None = None, margin: Duration | None = None, max_hold: Duration | None = None
+    ) -> Election:
+        """Returns the election whose leader holds the lock `key`. The settings are those of `lock`."""
+        return Election(self._connection, self.lock(key, ttl=ttl, margin=margin, max_hold=max_hold)._parts[0])
+
+    def _each(self, keys: Iterable[str | Lock], **times: Duration | None) -> builtins.list[Settings]:
+        if isinstance(keys, (str, bytes)) or not isinstance(keys, Iterable):
+            raise wrong_type("keys", "a list of keys or locks", keys)
+        return [self._settings("each of keys", key, **times) for key in keys]
+
+    def _settings(self, name: str, key: str | Lock, **times: Duration | None) -> Settings:
+        lock = key if isinstance(key, Lock) else self.lock(text(name, key))
+        if lock._connection is not self._connection:
+            raise ValueError(f"{name} must be a lock of this client")
+        given = {setting: time for setting, time in times.items() if time is not None}
+        return self.lock(**{**lock._parts[0]._asdict(), **given})._parts[0]
+
+    def adopt(self, ticket: str) -> LockGuard:
+        """Takes over the lock of a ticket, with a new token. Raises `LeaseLost` if the ticket is used up or expired."""
+        fill = partial(self._connection.client().adopt, text("ticket", ticket))
+        return _guard.acquire(self._connection, fill, LockGuard)
+
+    async def adopt_async(self, ticket: str) -> LockGuard:
+        """Like `adopt`, for asyncio."""
+        fill = partial(self._connection.client().adopt, text("ticket", ticket))
+        return await _guard.acquire_async(self._connection, fill, LockGuard)
+
+    def renew_ticket(self, ticket: str, time: Duration) -> None:
+        """Lets the store keep the lock of a ticket for `time` from now."""
+        wait(self._connection.client().renew_ticket(text("ticket", ticket), positive_duration("time", time)))
+
+    async def renew_ticket_async(self, ticket: str, time: Duration) -> None:
+        """Like `renew_ticket`, for asyncio."""
+        await wait_async(
+            self._connection.client().renew_ticket(text("ticket", ticket), positive_duration("time", time))
+        )
+
+    def inspect(self, key: str) -> LockInfo:
+        """Returns who holds a lock, and who waits for it."""
+        return lock_info(wait(self._connection.client().inspect(text("key", key))))
+
+    async def inspect_async(self, key: str) -> LockInfo:
+        """Like `inspect`, for asyncio."""
+        return lock_info(await wait_async(self._connection.client().inspect(text("key", key))))
+
+    def list(self, prefix: str = "") -> builtins.list[LockInfo]:
+        """Returns the locks under `prefix` that have a holder or a waiter, in any order."""
+        return [lock_info(info) for info in wait(self._connection.client().list(text("prefix", prefix)))]
+
+    async def list_async(self, prefix: str = "") -> builtins.list[LockInfo]:
+        """Like `list`, for asyncio."""
+        return [lock_info(info) for info in await wait_async(self._connection.client().list(text("prefix", prefix)))]
+
+    def break_lock(self, key: str, holder: str) -> bool:
+        """Takes the lock from the holder with this id, and returns whether there was one.
+
+        The holder may continue its work until its next renewal.
+        """
+        return bool(wait(self._connection.client().break_lock(text("key", key), text("holder", holder))))
+
+    async def break_lock_async(self, key: str, holder: str) -> bool:
+        """Like `break_lock`, for asyncio."""
+        return bool(await wait_async(self._connection.client().break_lock(text("key", key), text("holder", holder))))
+
+    def close(self) -> None:
+        """Releases all guards, and makes waiting and later calls raise `Closed`.
+
+        A `with` block or a job that is still running keeps its lock until it ends.
+        """
+        self._connection.is_closed = True
+        self._connection.close()
+
+    async def close_async(self) -> None:
+        """Like `close`, for asyncio."""
+        self._connection.is_closed = True
+        await self._connection.close_async()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close_async()
+
+    def __repr__(self) -> str:
+        return f"<dlocks.Locks {self._connection.config.shown_url()}>"
+
+
+def _period(name: str, value: object) -> str:
+    return text(name, value) if isinstance(value, str) else f"{duration(name, value) // timedelta(milliseconds=1)}ms"

@@ -1,0 +1,140 @@
+"""Waits for a native call on a thread, in a greenlet or in an asyncio task.
+
+Each wait drops its future first thing in `finally`, before a signal handler can run again.
+"""
+
+import asyncio
+import json
+import os
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from ._errors import Closed
+from ._info import Json
+from ._native import Bell, Call
+
+# Python runs signal handlers only between two slices.
+_SLICE_MILLIS = 50
+_IDLE_MILLIS = 3_600_000
+
+
+class Dispatcher:
+    """Runs a callback on an event loop when a call needs another poll. The key of a callback is the call's `id`."""
+
+    def __init__(self) -> None:
+        self.bell = Bell()
+        self.callbacks: dict[int, Callable[[], object]] = {}
+
+    def dispatch(self) -> None:
+        for woken in self.bell.take():
+            if callback := self.callbacks.get(woken):
+                callback()
+
+
+_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, Dispatcher] = WeakKeyDictionary()
+# gevent's hubs, each with the watcher of its bell.
+_hubs: WeakKeyDictionary[Any, tuple[Dispatcher, Any]] = WeakKeyDictionary()
+_exiting_thread: int | None = None
+
+
+def begin_exit() -> None:
+    """From now on, other threads end silently when their client is closed, and waits let no greenlet run."""
+    global _exiting_thread
+    _exiting_thread = threading.get_ident()
+
+
+def is_exiting() -> bool:
+    return _exiting_thread is not None
+
+
+def end_daemon_thread_at_exit() -> None:
+    if is_exiting() and threading.get_ident() != _exiting_thread:
+        raise SystemExit
+
+
+def asyncio_dispatcher() -> Dispatcher:
+    loop = asyncio.get_running_loop()
+    dispatcher = _loops.get(loop)
+    if dispatcher is None:
+        dispatcher = Dispatcher()
+        loop.add_reader(dispatcher.bell.fileno(), dispatcher.dispatch)
+        _loops[loop] = dispatcher
+    return dispatcher
+
+
+def _gevent_dispatcher() -> Dispatcher | None:
+    # The public `get_hub` would create a hub in threads that don't use gevent.
+    find_hub = getattr(sys.modules.get("gevent._hub_local"), "get_hub_if_exists", None)
+    hub = find_hub() if find_hub else None
+    if hub is None or hub is sys.modules["greenlet"].getcurrent() or is_exiting():
+        return None
+    if hub not in _hubs:
+        dispatcher = Dispatcher()
+        readable = 1
+        watcher = hub.loop.io(dispatcher.bell.fileno(), readable, ref=False)
+        watcher.start(dispatcher.dispatch)
+        _hubs[hub] = (dispatcher, watcher)
+    return _hubs[hub][0]
+
+
+def _forget_parents_loops() -> None:
+    for _, watcher in _hubs.values():
+        watcher.stop()
+    _hubs.clear()
+    _loops.clear()
+
+
+os.register_at_fork(after_in_child=_forget_parents_loops)
+
+
+def _result(call: Call) -> Json:
+    try:
+        text = call.result()
+    except Closed:
+        end_daemon_thread_at_exit()
+        raise
+    return None if text == "null" else json.loads(text)
+
+
+def wait(call: Call, *, in_background: bool = False) -> Json:
+    """Blocks this thread or greenlet. A wait in the background handles no signals, and lets `gevent.wait` return."""
+    try:
+        if dispatcher := _gevent_dispatcher():
+            # The timer shows gevent that the greenlet is not blocked for ever.
+            _wait_in_greenlet(call, dispatcher, timer=None if in_background else 1)
+        else:
+            while not call.block(_IDLE_MILLIS if in_background else _SLICE_MILLIS):
+                pass
+        return _result(call)
+    finally:
+        call.cancel()
+
+
+def _wait_in_greenlet(call: Call, dispatcher: Dispatcher, timer: float | None) -> None:
+    from gevent.event import Event  # type: ignore[import-untyped]
+
+    woken = Event()
+    try:
+        dispatcher.callbacks[id(call)] = woken.set
+        while not call.poll(dispatcher.bell, id(call)):
+            woken.wait(timer)
+            woken.clear()
+    finally:
+        dispatcher.callbacks.pop(id(call), None)
+
+
+async def wait_async(call: Call) -> Json:
+    dispatcher = asyncio_dispatcher()
+    woken = asyncio.Event()
+    try:
+        dispatcher.callbacks[id(call)] = woken.set
+        while not call.poll(dispatcher.bell, id(call)):
+            await woken.wait()
+            woken.clear()
+        return _result(call)
+    finally:
+        call.cancel()
+        dispatcher.callbacks.pop(id(call), None)

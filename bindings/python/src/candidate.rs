@@ -1,0 +1,38 @@
+//! [`Candidate`]: takes part in an election on the client's thread.
+
+use crate::call::{Call, within};
+use crate::error::Raises;
+use crate::held::Held;
+use crate::process::ProcessBound;
+use pyo3::prelude::*;
+use std::time::Duration;
+
+#[pyclass(frozen, weakref)]
+pub(crate) struct Candidate(pub(crate) ProcessBound<dlocks::Candidate>);
+
+#[pymethods]
+impl Candidate {
+    fn held(&self) -> Raises<Option<Held>> {
+        Ok(self.0.get()?.held().map(|held| Held::new(vec![held])))
+    }
+
+    /// Waits until the token is no longer `seen`, or until the time is up. The result is the current token.
+    fn changed(&self, seen: Option<u64>, limit: Option<Duration>) -> Raises<Call> {
+        let mut candidate = self.0.get()?.clone();
+        Ok(Call::new(async move {
+            if seen.is_none() {
+                return within(limit, candidate.changed()).await.unwrap_or(Ok(None));
+            }
+            if let Some(term) = candidate.held().filter(|held| Some(held.token().0) == seen) {
+                within(limit, term.lost()).await;
+            }
+            Ok(candidate.token())
+        }))
+    }
+
+    fn resign(&self) -> Call {
+        // A forked child has nothing to resign from.
+        let candidate = self.0.get().cloned();
+        Call::new(async move { if let Ok(candidate) = candidate { candidate.resign().await } else { Ok(()) } })
+    }
+}

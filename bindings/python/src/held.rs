@@ -1,0 +1,79 @@
+//! [`Held`]: shows whether locks are still held.
+
+use crate::call::{Call, within};
+use crate::error::Raises;
+use crate::process::ProcessBound;
+use dlocks::{Error, ErrorKind, LostCause};
+use futures_util::future::select_all;
+use pyo3::prelude::*;
+use std::time::Duration;
+
+/// One lock, or the locks of `all`.
+#[pyclass(frozen)]
+pub(crate) struct Held(ProcessBound<Vec<dlocks::Held>>);
+
+impl Held {
+    pub(crate) fn new(locks: Vec<dlocks::Held>) -> Self {
+        Self(ProcessBound::new(locks))
+    }
+
+    /// In a forked child, each lock reports that it is lost.
+    fn each(&self) -> impl Iterator<Item = &dlocks::Held> {
+        self.0.in_any_process().iter()
+    }
+
+    fn first(&self) -> dlocks::Result<&dlocks::Held> {
+        self.each().next().ok_or_else(|| Error::new(ErrorKind::Unexpected, "no lock is held"))
+    }
+}
+
+#[pymethods]
+impl Held {
+    fn parts(&self) -> Vec<Self> {
+        self.each().map(|held| Self::new(vec![held.clone()])).collect()
+    }
+
+    fn key(&self) -> Raises<&str> {
+        Ok(self.first()?.key().as_str())
+    }
+
+    fn name(&self) -> Raises<&str> {
+        Ok(self.first()?.name())
+    }
+
+    fn token(&self) -> Raises<u64> {
+        Ok(self.first()?.token().0)
+    }
+
+    fn fence_floor(&self) -> Raises<Option<u64>> {
+        Ok(self.first()?.fence_floor().map(|floor| floor.0))
+    }
+
+    fn remaining(&self) -> Raises<Duration> {
+        Ok(self.first()?.remaining())
+    }
+
+    fn lost_cause(&self) -> Option<&'static str> {
+        self.each().find_map(dlocks::Held::lost_cause).map(LostCause::as_str)
+    }
+
+    fn check(&self) -> Raises<()> {
+        Ok(self.each().try_for_each(dlocks::Held::check)?)
+    }
+
+    fn extend_max_hold(&self, limit: Duration) -> Raises<()> {
+        Ok(self.each().try_for_each(|held| held.extend_max_hold(limit))?)
+    }
+
+    fn cancel_at_least(&self) {
+        self.each().for_each(dlocks::Held::cancel_at_least);
+    }
+
+    fn lost(&self, limit: Option<Duration>) -> Call {
+        let losses: Vec<_> = self.each().map(|held| Box::pin(held.lost())).collect();
+        let first = async move {
+            if losses.is_empty() { std::future::pending().await } else { select_all(losses).await.0.as_str() }
+        };
+        Call::new(async move { Ok(within(limit, first).await) })
+    }
+}

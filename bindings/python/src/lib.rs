@@ -1,0 +1,35 @@
+//! The module `dlocks._native`. It gives Python dlock's futures, and `python/dlocks` builds the public API from them.
+//!
+//! Python's threads poll the futures, and no Rust thread ever calls Python. So renewals need no GIL, and a cancelled call is a dropped
+//! future. `python/dlocks/_native.pyi` has the types of this module.
+#![cfg(unix)]
+
+mod bell;
+mod call;
+mod candidate;
+mod client;
+mod error;
+mod held;
+mod log;
+mod process;
+mod settings;
+mod slot;
+
+#[pyo3::pymodule]
+mod _native {
+    #[pymodule_export]
+    use crate::{
+        bell::Bell,
+        call::Call,
+        candidate::Candidate,
+        client::{Client, Config},
+        held::Held,
+        log::{log_has_records, take_log},
+        process::leak,
+        settings::{JobSettings, LockSettings, Target},
+        slot::Slot,
+    };
+
+    #[pymodule_export]
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
+}

@@ -1,0 +1,172 @@
+//! The settings of locks and jobs. They belong to no client, so they survive a fork.
+
+use crate::error::{Raises, check_parking_time, in_argument, without_panic};
+use crate::slot::Guard;
+use dlocks::{Election, Job, Lock, LockKey, Locks, Period, Result, Ttl};
+use pyo3::prelude::*;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Calls a builder's method if the setting has a value.
+fn set<B, T>(builder: B, value: Option<T>, method: impl FnOnce(B, T) -> B) -> B {
+    match value {
+        Some(value) => method(builder, value),
+        None => builder,
+    }
+}
+
+#[pyclass(frozen, from_py_object)]
+#[derive(Clone)]
+pub(crate) struct LockSettings {
+    key: String,
+    ttl: Option<Duration>,
+    wait_at_most: Option<Duration>,
+    shared: bool,
+    permits: Option<u32>,
+    max_hold: Option<Duration>,
+    at_least: Option<Duration>,
+    margin: Option<Duration>,
+    label: Option<String>,
+}
+
+#[pymethods]
+impl LockSettings {
+    #[new]
+    #[allow(clippy::too_many_arguments, reason = "they are the keyword arguments of `Locks.lock`")]
+    fn new(
+        key: String,
+        ttl: Option<Duration>,
+        wait_at_most: Option<Duration>,
+        shared: bool,
+        permits: Option<u32>,
+        max_hold: Option<Duration>,
+        at_least: Option<Duration>,
+        margin: Option<Duration>,
+        label: Option<String>,
+    ) -> Raises<Self> {
+        LockKey::new(key.as_str()).map_err(in_argument("key"))?;
+        ttl.map(Ttl::new).transpose().map_err(in_argument("ttl"))?;
+        at_least.map(|time| check_parking_time("at_least", time)).transpose()?;
+        Ok(Self { key, ttl, wait_at_most, shared, permits, max_hold, at_least, margin, label })
+    }
+}
+
+impl LockSettings {
+    fn lock(&self, locks: &Locks) -> Lock {
+        let lock = locks.lock(&self.key);
+        let lock = if self.shared { lock.shared() } else { lock };
+        let lock = set(lock, self.ttl, Lock::ttl);
+        let lock = set(lock, self.wait_at_most, Lock::wait_at_most);
+        let lock = set(lock, self.permits, Lock::permits);
+        let lock = set(lock, self.max_hold, Lock::max_hold);
+        let lock = set(lock, self.at_least, Lock::at_least);
+        let lock = set(lock, self.margin, Lock::margin);
+        set(lock, self.label.as_deref(), Lock::label)
+    }
+
+    pub(crate) fn election(&self, locks: &Locks) -> Election {
+        let election = set(locks.election(&self.key), self.ttl, Election::ttl);
+        let election = set(election, self.max_hold, Election::max_hold);
+        set(election, self.margin, Election::margin)
+    }
+}
+
+/// What a call acquires.
+#[pyclass(frozen)]
+#[derive(Clone)]
+pub(crate) struct Target(Arc<Choice>);
+
+enum Choice {
+    One(LockSettings),
+    All(Vec<LockSettings>),
+    Any(Vec<LockSettings>),
+}
+
+#[pymethods]
+impl Target {
+    #[staticmethod]
+    fn one(lock: LockSettings) -> Self {
+        Self(Arc::new(Choice::One(lock)))
+    }
+
+    #[staticmethod]
+    fn all(locks: Vec<LockSettings>) -> Self {
+        Self(Arc::new(Choice::All(locks)))
+    }
+
+    #[staticmethod]
+    fn any(locks: Vec<LockSettings>) -> Self {
+        Self(Arc::new(Choice::Any(locks)))
+    }
+}
+
+fn each(parts: &[LockSettings], locks: &Locks) -> Vec<Lock> {
+    parts.iter().map(|part| part.lock(locks)).collect()
+}
+
+impl Target {
+    pub(crate) async fn acquire(&self, locks: &Locks) -> Result<Guard> {
+        match &*self.0 {
+            Choice::One(lock) => lock.lock(locks).acquire().await.map(Guard::One),
+            Choice::All(parts) => Box::pin(locks.all(each(parts, locks)).acquire()).await.map(Guard::All),
+            Choice::Any(parts) => Box::pin(locks.any(each(parts, locks)).acquire()).await.map(Guard::One),
+        }
+    }
+
+    pub(crate) async fn try_acquire(&self, locks: &Locks) -> Result<Option<Guard>> {
+        Ok(match &*self.0 {
+            Choice::One(lock) => lock.lock(locks).try_acquire().await?.map(Guard::One),
+            Choice::All(parts) => Box::pin(locks.all(each(parts, locks)).try_acquire()).await?.map(Guard::All),
+            Choice::Any(parts) => Box::pin(locks.any(each(parts, locks)).try_acquire()).await?.map(Guard::One),
+        })
+    }
+}
+
+#[pyclass(frozen)]
+pub(crate) struct JobSettings {
+    lock: LockSettings,
+    period: Option<Period>,
+    once_for: Option<String>,
+    wait: bool,
+    force: bool,
+    max_hold_from_history: bool,
+}
+
+fn period(text: &str, time_zone: Option<&str>) -> Result<Period> {
+    let period: Period = text.parse().map_err(in_argument("once_per"))?;
+    let Some(name) = time_zone else { return Ok(period) };
+    period.in_time_zone(name).map_err(in_argument("time_zone"))
+}
+
+#[pymethods]
+impl JobSettings {
+    #[new]
+    fn new(
+        lock: LockSettings,
+        once_per: Option<&str>,
+        time_zone: Option<&str>,
+        once_for: Option<String>,
+        wait: bool,
+        force: bool,
+        max_hold_from_history: bool,
+    ) -> Raises<Self> {
+        let period = without_panic(|| once_per.map(|text| period(text, time_zone)).transpose())?;
+        Ok(Self { lock, period, once_for, wait, force, max_hold_from_history })
+    }
+}
+
+impl JobSettings {
+    pub(crate) fn job(&self, locks: &Locks) -> Job {
+        let job = set(locks.job(self.lock.lock(locks)), self.period.clone(), Job::once_per);
+        let job = set(job, self.once_for.as_deref(), Job::once_for);
+        let job = if self.wait { job.wait() } else { job };
+        let job = if self.force { job.force() } else { job };
+        if self.max_hold_from_history { job.max_hold_from_history() } else { job }
+    }
+
+    /// Checks the lock alone first, so that the error names the right argument.
+    pub(crate) fn check(&self, locks: &Locks) -> Result<()> {
+        locks.job(self.lock.lock(locks)).check().map_err(in_argument("key"))?;
+        self.job(locks).check().map_err(in_argument(if self.once_for.is_some() { "once_for" } else { "once_per" }))
+    }
+}

@@ -1,0 +1,44 @@
+import signal
+import subprocess
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+ROOT = Path(__file__).parents[3]
+PROGRAMS = ROOT / "target/debug"
+PATIENCE = 120
+
+
+def eventually(condition):
+    end = time.monotonic() + PATIENCE
+    while not (value := condition()):
+        assert time.monotonic() < end, "the condition never became true"
+        time.sleep(0.01)
+    return value
+
+
+def is_unused(locks, key):
+    info = locks.inspect(key)
+    return not info.holders and not info.waiters
+
+
+def break_lock(locks, key):
+    assert locks.break_lock(key, locks.inspect(key).holders[0].id)
+
+
+def finish(process):
+    """Closes the input of a process, expects a clean end, and returns the rest of its output."""
+    output, errors = process.communicate(timeout=PATIENCE)
+    assert (process.returncode, errors) == (0, "")
+    return output.strip()
+
+
+@contextmanager
+def server(name):
+    command = [PROGRAMS / "xtask", "servers", "--no-install", name]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process.stdout.readline().split("'")[1]
+        finally:
+            process.send_signal(signal.SIGINT)
+            process.communicate()

@@ -1,0 +1,141 @@
+import asyncio
+import functools
+import os
+import random
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+
+import dlocks
+from support import PATIENCE, break_lock, eventually, is_unused
+
+
+def in_loop(test):
+    return functools.wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
+
+
+@in_loop
+async def test_many_tasks_take_turns_without_a_descriptor_each(locks):
+    lock = locks.lock("k")
+    tokens = []
+
+    async def work():
+        async with lock as held:
+            seen = len(tokens)
+            await asyncio.sleep(0)
+            tokens[seen:] = [held.token]
+
+    async with lock:
+        files = len(os.listdir("/proc/self/fd"))
+        tasks = asyncio.gather(*(work() for _ in range(1000)))
+        await asyncio.sleep(0)
+        assert len(os.listdir("/proc/self/fd")) < files + 10
+    await tasks
+    assert len(set(tokens)) == 1000
+    assert tokens == sorted(tokens)
+
+
+@in_loop
+async def test_cancelled_calls_leave_no_lock_and_mark_nothing_as_done(locks):
+    ran = set()
+
+    async def work(key):
+        async with locks.lock(key, ttl=3600, at_least=3600):
+            ran.add(key)
+
+    await work("first")
+    tasks = []
+    for number in range(250):
+        tasks.append(asyncio.create_task(work(str(number))))
+        for _ in range(random.randrange(1, 80) if number else 0):
+            await asyncio.sleep(0)
+        tasks[-1].cancel()
+        await asyncio.wait(tasks[-1:])
+    assert any(task.cancelled() for task in tasks)
+    eventually(lambda: {info.key for info in locks.list()} == ran)
+
+
+async def lose(memory, then):
+    async with memory.lock("k"):
+        break_lock(memory, "k")
+        try:
+            await asyncio.Future()
+        except asyncio.CancelledError:
+            if then == "cancel":
+                asyncio.current_task().cancel()
+                await asyncio.Future()
+            if then == "raise":
+                raise
+
+
+@pytest.mark.parametrize("then", ["raise", "swallow"])
+@in_loop
+async def test_loss_cancels_the_body_and_nothing_after_it(memory, then):
+    with pytest.raises(dlocks.LeaseLost) as raised:
+        await lose(memory, then)
+    assert raised.value.lost_cause == "revoked"
+    assert asyncio.current_task().cancelling() == 0
+    await asyncio.sleep(0)
+
+
+@in_loop
+async def test_loss_does_not_hide_another_cancellation(memory):
+    with pytest.raises(asyncio.CancelledError):
+        await asyncio.create_task(lose(memory, "cancel"))
+
+
+@in_loop
+async def test_cancelled_body_keeps_its_lock_until_it_has_cleaned_up(locks):
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None) as limit, locks.lock("k"):
+            limit.reschedule(0)
+            try:
+                await asyncio.Future()
+            finally:
+                assert (await locks.inspect_async("k")).is_held
+    assert is_unused(locks, "k")
+
+
+@in_loop
+async def test_ticket_made_inside_a_block_does_not_cancel_it(locks):
+    async with await locks.lock("k").try_acquire_async() as guard:
+        ticket = await guard.into_ticket_async(600)
+        await locks.renew_ticket_async(ticket, 600)
+    assert await guard.lost_async() == "released"
+    await (await locks.adopt_async(ticket)).release_async()
+    assert await locks.list_async() == []
+
+
+@in_loop
+async def test_exit_stack_and_close(url, locks):
+    async with dlocks.connect(url) as own, AsyncExitStack() as stack:
+        held = await stack.enter_async_context(own.all(["a", "b"]))
+        guard = await own.lock("c").acquire_async()
+        assert held.is_valid
+    assert not guard.is_valid
+    assert locks.list() == []
+
+
+@in_loop
+async def test_async_job_runs_once(locks):
+    job = locks.job("k", once_for="1", wait=True)
+
+    @job
+    async def work():
+        await asyncio.sleep(0)
+        return dlocks.current_job().token
+
+    tokens = [token for token in await asyncio.gather(work(), work(), work()) if token]
+    assert tokens == [run.token for run in (await job.history_async()).runs]
+    assert len(tokens) == 1
+    assert await job.forget_async()
+
+
+@in_loop
+async def test_candidate_follows_a_leader(memory):
+    election = memory.election("k")
+    term = await election.campaign_async("first")
+    async with election.spawn("second") as candidate:
+        assert await memory.break_lock_async("k", (await election.leader_async()).holder)
+        assert await candidate.changed_async(PATIENCE) > term.token
+    assert await election.leader_async() is None

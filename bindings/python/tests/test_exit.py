@@ -1,0 +1,75 @@
+import pytest
+
+from support import eventually, finish, is_unused
+
+
+def test_unused_guard_keeps_its_lock_with_a_warning_until_the_exit(locks, python):
+    process = python("locks.lock('k', ttl=3600).acquire()\nsys.stdin.read()")
+    assert "the guard of 'k' was dropped without release()" in process.stderr.readline()
+    assert locks.lock("k").try_acquire() is None
+    finish(process)
+    assert is_unused(locks, "k")
+
+
+def test_exit_is_clean_with_busy_threads(python):
+    code = """
+        busy = threading.Barrier(5)
+        def churn():
+            for turn in range(10**9):
+                with locks.lock(str(os.getpid())):
+                    pass
+                if turn == 3:
+                    busy.wait()
+        for _ in range(4):
+            threading.Thread(target=churn, daemon=True).start()
+        busy.wait()
+    """
+    assert [finish(process) for process in [python(code) for _ in range(8)]] == [""] * 8
+
+
+@pytest.mark.each_store
+def test_daemon_thread_keeps_its_locks_as_long_as_the_process_lives(locks, python):
+    process = python(
+        """
+        inside = threading.Event()
+        def work():
+            guard = locks.lock("guard").acquire()
+            with locks.lock("block"):
+                inside.set()
+                time.sleep(3600)
+        threading.Thread(target=work, daemon=True).start()
+        inside.wait()
+        """,
+        first="import atexit; atexit.register(lambda: (print('exiting'), sys.stdin.read()))",
+    )
+    assert process.stdout.readline() == "exiting\n"
+    assert locks.any(["guard", "block"]).try_acquire() is None
+    finish(process)
+
+
+def test_teardown_releases_nothing_that_a_daemon_thread_could_use(locks, python):
+    finish(
+        python("""
+        guard = locks.lock("k", ttl=3600).acquire()
+        candidate = locks.election("leader", ttl=3600).spawn("here")
+        candidate.changed()
+        threading.Thread(target=time.sleep, args=[3600], daemon=True).start()
+    """)
+    )
+    assert locks.any(["k", "leader"]).try_acquire() is None
+
+
+def test_waiting_daemon_thread_leaves_the_queue(locks, python):
+    with locks.lock("k"):
+        process = python("threading.Thread(target=locks.lock('k').acquire, daemon=True).start()\nsys.stdin.read()")
+        eventually(lambda: locks.inspect("k").waiters)
+        finish(process)
+        assert not locks.inspect("k").waiters
+
+
+def test_leader_resigns_and_a_later_exit_handler_can_lock(python):
+    process = python(
+        "candidate = locks.election('k').spawn('here')\ncandidate.changed()",
+        first="import atexit; atexit.register(lambda: print(locks.job('k').run(lambda held: 7)))",
+    )
+    assert finish(process) == "Ran(value=7)"

@@ -1,0 +1,88 @@
+import signal
+
+import pytest
+
+from support import eventually, finish, is_unused
+
+
+@pytest.mark.parametrize("wait", ["lock.acquire()", "with lock: pass", "asyncio.run(lock.acquire_async())"])
+def test_ctrl_c_ends_a_wait_and_leaves_the_queue(locks, python, wait):
+    with locks.lock("k"):
+        waiter = python(f"signal.signal(signal.SIGINT, signal.default_int_handler)\nlock = locks.lock('k')\n{wait}")
+        eventually(lambda: locks.inspect("k").waiters)
+        waiter.send_signal(signal.SIGINT)
+        assert waiter.communicate()[1].endswith("KeyboardInterrupt\n")
+        assert not locks.inspect("k").waiters
+
+
+def test_handler_that_raises_anywhere_leaves_no_lock_even_if_its_traceback_is_kept(python):
+    finish(
+        python("""
+        import random
+        lock = locks.lock("k", ttl=3600, wait_at_most=60)
+        stop = threading.Event()
+        def share():
+            while not stop.wait(0.002):
+                with lock as held:
+                    held.check()
+        locks.inspect("k")
+        threading.Thread(target=share, daemon=True).start()
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        kept = []
+        while len(kept) < 1500:
+            try:
+                signal.setitimer(signal.ITIMER_REAL, random.uniform(1e-6, 1e-3))
+                while True:
+                    with lock:
+                        pass
+            except KeyboardInterrupt as interrupt:
+                kept.append(interrupt)
+        stop.set()
+        eventually(lambda: is_unused(locks, "k"))
+    """)
+    )
+
+
+@pytest.mark.parametrize("use", ["block()", "job()", "asyncio.run(async_block())"])
+def test_interrupt_at_each_call_of_the_package_leaves_no_lock(python, use):
+    process = python(f"""
+        import itertools, warnings
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        locks = dlocks.connect("memory:")
+        lock = locks.lock("k", ttl=3600)
+        def block():
+            with lock:
+                pass
+        async def async_block():
+            async with lock:
+                pass
+        job = locks.job(lock)(lambda: None)
+        def interrupt(frame, event, _):
+            if event in ("call", "c_return") and frame.f_globals["__name__"].startswith("dlocks."):
+                if next(steps) == len(kept):
+                    raise KeyboardInterrupt
+        block()
+        kept = []
+        while True:
+            steps = itertools.count()
+            try:
+                sys.setprofile(interrupt)
+                {use}
+                sys.setprofile(None)
+                break
+            except KeyboardInterrupt as error:
+                kept.append(error)
+            eventually(lambda: is_unused(locks, "k"))
+        print(len(kept))
+    """)
+    assert int(finish(process)) > 20
+
+
+def test_interrupted_job_is_not_done(locks, python):
+    process = python("""
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        locks.job("k", once_for="1").run(lambda held: signal.raise_signal(signal.SIGINT))
+    """)
+    assert process.wait() == -signal.SIGINT
+    assert [run.state for run in locks.job("k").history().runs] == ["cancelled"]
+    assert is_unused(locks, "k")
