@@ -1,5 +1,6 @@
 //! The command line.
 
+use crate::context::Context;
 use crate::help;
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
@@ -30,6 +31,8 @@ pub(crate) struct StoreArgs {
     /// The prefix of all keys: with `billing`, the key `x` is `billing/x` in the store
     #[arg(long, global = true, value_name = "PREFIX")]
     pub(crate) prefix: Option<String>,
+    #[arg(skip)]
+    pub(crate) context: Context,
 }
 
 #[derive(Debug, Subcommand)]

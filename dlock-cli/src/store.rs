@@ -20,7 +20,7 @@ pub(crate) async fn connect_later(store: &StoreArgs) -> Result<Locks, Failure> {
     let mut config = Config::new(url(store)?);
     config.prefix = store.prefix.clone();
     config.lazy = Some(true);
-    Ok(dlocks::registry().connect_with(&config).await?)
+    Ok(store.context.registry.connect_with(&config).await?)
 }
 
 /// Says which store a command that takes a lock uses, if the user has named none.
@@ -61,7 +61,7 @@ pub(crate) async fn connect_to(url: StoreUrl, store: &StoreArgs, label: Option<S
     // A URL that is shared with a service may have `lazy=true`, but every command needs the store at once.
     config.lazy = Some(false);
     config.wait_through_outages = Some(true);
-    Ok(dlocks::registry().connect_with(&config).await?)
+    Ok(store.context.registry.connect_with(&config).await?)
 }
 
 pub(crate) fn url(store: &StoreArgs) -> Result<StoreUrl, Failure> {

@@ -67,9 +67,11 @@ pub(crate) async fn bench(store: &StoreArgs, quick: bool, json: bool) -> Result<
 async fn measure_store(store: &StoreArgs, quick: bool) -> Result<Report, Failure> {
     let mut config = Config::new(store::url(store)?);
     config.prefix = store.prefix.clone();
+    let registry = store.context.registry.clone();
     let connect = move || {
         let config = config.clone();
-        async move { dlocks::registry().connect_with(&config).await }.boxed()
+        let registry = registry.clone();
+        async move { registry.connect_with(&config).await }.boxed()
     };
     let dlock = Dlock::new(connect);
     let one_client: Arc<dyn Subject> = Arc::new(dlock.clone());

@@ -32,7 +32,7 @@ impl Harness for LiveStoreHarness {
 }
 
 pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Result<ExitCode, Failure> {
-    let harness = LiveStoreHarness { registry: dlocks::registry(), url: store::url(store)? };
+    let harness = LiveStoreHarness { registry: store.context.registry.clone(), url: store::url(store)? };
     // A wrong URL, an outage or a missing right is reported once, and not for every test case.
     if let Some(failure) = super::doctor::examine(store, &harness.url).await.failure() {
         return Err(failure);

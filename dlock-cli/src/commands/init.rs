@@ -11,7 +11,7 @@ const READY: &str = "; it is ready";
 
 pub(crate) async fn init(store: &StoreArgs) -> Result<ExitCode, Failure> {
     let url = store::url(store)?;
-    let done = dlocks::registry().init(&url).await.map_err(|error| {
+    let done = store.context.registry.init(&url).await.map_err(|error| {
         let failure = Failure::from(error);
         // Only the store's URL or configuration can be invalid here, so this is a configuration error.
         if failure.code == crate::exit::USAGE { Failure::new(CONFIG, failure.message) } else { failure }

@@ -40,12 +40,12 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
         let message = "--switch needs the new URL with the token_offset that the clients have; `dlock move OLD NEW` prints the steps";
         return Err(Failure::new(USAGE, message));
     }
-    let plan = StoreMove::prepare(&dlocks::registry(), &old.url, &new.url).await.map_err(about_the_stores)?;
+    let plan = StoreMove::prepare(&store.context.registry, &old.url, &new.url).await.map_err(about_the_stores)?;
     if !has_offset {
         let separator = if new.shown.contains('?') { '&' } else { '?' };
         new.shown = format!("{}{separator}token_offset={}", new.shown, plan.token_offset());
     }
-    let others = other_switches(&old.url, plan.token_offset()).await?;
+    let others = other_switches(store, &old.url, plan.token_offset()).await?;
     if !others.is_empty() && !plan.is_switched().await? {
         let message = format!(
             "the old store has already been switched with token_offset={}; if that was this move, put that number into the new URL, \
@@ -76,8 +76,8 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
 }
 
 /// The offsets with which other moves from the old URL have been switched.
-async fn other_switches(old: &StoreUrl, own: u64) -> Result<Vec<String>, Failure> {
-    let backend = dlocks::registry().connect_backend(old).await?;
+async fn other_switches(store: &StoreArgs, old: &StoreUrl, own: u64) -> Result<Vec<String>, Failure> {
+    let backend = store.context.registry.connect_backend(old).await?;
     let found = switches::stored(&*backend, dlocks::Config::op_timeout_of(old)?).await;
     let _ = backend.close().await;
     let from = switches::offset_of(old);
