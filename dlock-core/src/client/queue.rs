@@ -9,7 +9,7 @@ use super::metrics::ClientMetrics;
 use super::runtime::runtime_is_gone;
 use super::store::{Granted, Store, closed};
 use super::young::Runner;
-use crate::backend::Parked;
+use crate::backend::{Lease, Parked, random_id};
 use crate::time::timers::Timer;
 use crate::types::FastMap;
 use crate::types::mutex::locked;
@@ -287,6 +287,12 @@ impl Queue {
         let request = self.new_request(terms.label.clone());
         let lease = self.store.adopt(&request, parked).await?;
         lease.map(|lease| self.claim(Granted::new(lease, &request), terms)).transpose()
+    }
+
+    /// Puts a lease into a queue of its own, which renews it even in a store with sessions, and passes it to no other task.
+    pub(crate) fn claim_apart(&self, lease: Arc<dyn Lease>, terms: &Terms) -> Result<Claim> {
+        let settings = QueueSettings { owner: random_id().max(1), ..self.settings.clone() };
+        self.queues.get(&self.store, settings, Lifetime::Lease).claim(Granted { lease, in_doubt: None }, terms)
     }
 
     /// Gives a lease to the task that has requested it without waiting in this queue.

@@ -1,10 +1,11 @@
 //! [`AllLocks`]: several locks at once.
 
 use super::into_lock::{IntoLock, check_client};
+use super::scope_wait::wait_inside;
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
 use crate::api::lock::{after_body, until_lost};
 use crate::client::watchdog::while_polled;
-use crate::{Error, ErrorKind, FencingToken, Held, Lock, LockGuard, Locks, LostCause, Mode, Moment, Result};
+use crate::{Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, Locks, LostCause, Mode, Moment, Result};
 use futures_util::StreamExt;
 use futures_util::stream::{FuturesOrdered, FuturesUnordered};
 use std::collections::BTreeMap;
@@ -52,7 +53,7 @@ impl Locks {
     /// ```
     pub fn all(&self, locks: impl IntoIterator<Item: IntoLock>) -> AllLocks {
         let parts = locks.into_iter().map(|lock| lock.into_lock(self)).collect();
-        AllLocks { locks: self.clone(), parts }
+        AllLocks { locks: self.clone(), parts, outer: None }
     }
 }
 
@@ -63,6 +64,8 @@ impl Locks {
 pub struct AllLocks {
     locks: Locks,
     parts: Vec<Lock>,
+    /// See [`AllLocks::inside`].
+    outer: Option<Vec<HolderId>>,
 }
 
 /// After a wait, a call tries this many of the next locks together, and this many times more after each success.
@@ -106,6 +109,14 @@ impl AllLocks {
     /// See [`Lock::max_hold`]. The time counts from when all locks are held.
     pub fn max_hold(self, limit: Duration) -> Self {
         self.each(|lock| lock.max_hold(limit))
+    }
+
+    /// For work that runs under `holders` of other processes, as a nested `dlock run` does. If such calls wait for each other in a cycle,
+    /// one of them gets [`Deadlock`](ErrorKind::Deadlock).
+    #[doc(hidden)]
+    pub fn inside(mut self, holders: Vec<HolderId>) -> Self {
+        self.outer = Some(holders);
+        self
     }
 
     /// Waits until all locks are held.
@@ -217,13 +228,15 @@ impl AllLocks {
                 Entry::Occupied(_) => {}
             }
         }
-        Ok(Attempt { wanted: by_key.into_values().map(|(lock, _)| lock.clone()).collect(), guards: Vec::new() })
+        let wanted = by_key.into_values().map(|(lock, _)| lock.clone()).collect();
+        Ok(Attempt { wanted, guards: Vec::new(), outer: self.outer.clone() })
     }
 }
 
 /// Holds the first few of the wanted locks.
 struct Attempt {
     wanted: Vec<Lock>,
+    outer: Option<Vec<HolderId>>,
     guards: Vec<LockGuard>,
 }
 
@@ -249,7 +262,7 @@ impl Attempt {
                 Ok(_) => {
                     let mut next = self.plain(self.guards.len());
                     next.0.wait_at_most = time_up.map(|time_up| time_up.since(next.0.client.store.clock.now()));
-                    match next.acquire().await {
+                    match self.wait_for(&next).await {
                         Ok(guard) => self.guards.push(guard),
                         Err(error) => return self.fail(error).await,
                     }
@@ -257,6 +270,12 @@ impl Attempt {
                 }
             }
         }
+    }
+
+    async fn wait_for(&self, lock: &Lock) -> Result<LockGuard> {
+        let Some(mut holders) = self.outer.clone() else { return lock.acquire().await };
+        holders.extend(self.guards.iter().map(|guard| guard.holder()));
+        Box::pin(wait_inside(lock, &holders)).await
     }
 
     async fn try_once(mut self) -> Result<Option<AllGuard>> {
@@ -359,6 +378,12 @@ impl AllGuard {
     /// Returns a handle with which other tasks can check the locks.
     pub fn held(&self) -> AllHeld {
         self.held.clone()
+    }
+
+    /// Returns a guard for each lock, ordered by key.
+    #[doc(hidden)]
+    pub fn into_guards(self) -> Vec<LockGuard> {
+        self.guards
     }
 
     /// Releases all locks.

@@ -4,6 +4,8 @@
 //! - A scope that announces a wait holds the shared lock `dlock-waits/NN`, where `NN` is the end of its id. The label is
 //!   `ID WAIT MODE PART/PARTS KEY`. A long key takes several leases. With only 256 such locks, stores that keep the records of unused locks
 //!   don't fill up.
+//! - A holder without such a label stands for the scope whose id is the beginning of its holder id. A command that is nested in the job
+//!   of `dlock run` announces its wait in the name of each holder around it.
 
 use crate::backend::random_id;
 use crate::types::label;
@@ -31,12 +33,17 @@ impl ScopeId {
     /// Adds the id to a label, which is shortened if necessary.
     pub(super) fn mark(self, text: &str) -> String {
         let mark = format!(" {}{self}]", label::SCOPE);
-        format!("{}{mark}", beginning(text, Request::MAX_LABEL_BYTES - mark.len()))
+        format!("{}{mark}", label::cut(text, Request::MAX_LABEL_BYTES - mark.len()))
     }
 
     /// Returns the scope of a holder, and its label without the id. A parked lock has left its scope, and only keeps its label.
     pub(super) fn of(holder: &HolderInfo) -> Option<(Self, &str)> {
         Self::in_label(holder.label.as_ref().filter(|_| !holder.is_parked())?)
+    }
+
+    /// The scope that consists of one holder, and of the work that runs under it.
+    pub(super) fn under(holder: &HolderId) -> Option<Self> {
+        Self::read(holder.as_str().get(..16)?)
     }
 
     pub(super) fn in_label(text: &str) -> Option<(Self, &str)> {

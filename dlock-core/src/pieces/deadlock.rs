@@ -64,6 +64,7 @@ impl Locks {
     pub async fn deadlocks(&self) -> Result<Vec<Deadlock>> {
         let announced: Vec<LockInfo> = self.list(FOLDER).try_collect().await?;
         let mut first_read = Search::new(self, self.clock().now());
+        first_read.follows_plain_holders = true;
         first_read.read.extend(announced.iter().map(|info| (info.key.as_str().to_owned(), Seen::new(info.clone()))));
         let mut found = Vec::new();
         for wait in announced.iter().flat_map(|info| Announcement::read(&info.holders)) {
@@ -80,18 +81,20 @@ pub(super) struct Search<'a> {
     /// Only reads that were sent from this moment on count.
     not_before: Moment,
     read: HashMap<String, Arc<Seen>>,
+    /// Whether a holder outside any scope counts as [`ScopeId::under`] it. This costs a read for each such holder.
+    pub(super) follows_plain_holders: bool,
 }
 
 impl<'a> Search<'a> {
     pub(super) fn new(locks: &'a Locks, not_before: Moment) -> Self {
-        Self { locks, not_before, read: HashMap::new() }
+        Self { locks, not_before, read: HashMap::new(), follows_plain_holders: false }
     }
 
     /// Returns a cycle in which the scope of `start` has the largest id. So each cycle has one scope that ends it.
     pub(super) async fn confirmed_cycle(&mut self, start: &Announcement) -> Result<Option<Deadlock>> {
         let Some(cycle) = self.cycle(start).await? else { return Ok(None) };
         // The reads happen one after the other. Ids are never reused, so all that both searches see has existed at one moment.
-        let again = Search::new(self.locks, Moment::MAX).cycle(start).await?;
+        let again = Search { not_before: Moment::MAX, read: HashMap::new(), ..*self }.cycle(start).await?;
         Ok(again.filter(|again| *again == cycle))
     }
 
@@ -141,7 +144,9 @@ impl<'a> Search<'a> {
             wait.mode == Mode::Exclusive || first_waiter.is_some_and(|first| first.mode == Some(Mode::Exclusive));
         let mut found = Vec::new();
         for holder in &info.holders {
-            let Some((scope, label)) = ScopeId::of(holder) else { continue };
+            let plain =
+                || ScopeId::under(&holder.id).zip(holder.label.as_deref()).filter(|_| self.follows_plain_holders);
+            let Some((scope, label)) = ScopeId::of(holder).or_else(plain) else { continue };
             if scope == wait.scope {
                 // The wait is over, and its announcement is about to end.
                 return Ok(Vec::new());

@@ -6,7 +6,7 @@ use super::scope_wait::Wait;
 use crate::api::lock::{after_body, until_lost};
 use crate::client::machine::timed_out;
 use crate::types::mutex::locked;
-use crate::{Error, ErrorKind, Held, Lock, LockGuard, Locks, Mode, Moment, Result};
+use crate::{Error, ErrorKind, Held, HolderId, Lock, LockGuard, LockKey, Locks, Mode, Moment, Result};
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, Weak};
@@ -92,7 +92,8 @@ impl Scope {
             }
             lock.0.wait_at_most = time_up.map(|time_up| time_up.since(clock.now()));
             let holds_a_lock = || scope.holds_a_lock();
-            let guard = Wait { locks: &scope.locks, scope: scope.id, lock: &lock, mode, holds_a_lock }.run().await?;
+            let wait = Wait { locks: &scope.locks, scope: scope.id, lock: &lock, mode, holds_a_lock, is_nested: false };
+            let guard = wait.run().await?;
             Ok(scope.add(lock.0.key, guard))
         }
     }
@@ -171,13 +172,8 @@ impl Inner {
             return Ok(None);
         };
         guard.check()?;
-        let held = guard.mode();
-        if held == mode || (held, mode) == (Mode::Exclusive, Mode::Shared) {
-            return Ok(Some(ScopedGuard(guard)));
-        }
-        let message =
-            format!("this scope holds the lock as {held}, and can't also get it as {mode}; take it as {mode} first");
-        Err(Error::invalid_config(message).during("acquire", Some(guard.key())))
+        check_reentry(guard.key(), guard.mode(), mode)?;
+        Ok(Some(ScopedGuard(guard)))
     }
 
     fn add(&self, key: String, guard: LockGuard) -> ScopedGuard {
@@ -188,6 +184,36 @@ impl Inner {
 
     fn holds_a_lock(&self) -> bool {
         locked(&self.keys).values().any(|of_key| of_key.guard.strong_count() > 0)
+    }
+}
+
+fn check_reentry(key: &LockKey, held: Mode, mode: Mode) -> Result<()> {
+    if held == mode || (held, mode) == (Mode::Exclusive, Mode::Shared) {
+        return Ok(());
+    }
+    let message =
+        format!("this scope holds the lock as {held}, and can't also get it as {mode}; take it as {mode} first");
+    Err(Error::invalid_config(message).during("acquire", Some(key)))
+}
+
+impl Lock {
+    /// For work that runs under `holders` of other processes, as a nested `dlock run` does: returns the one that holds this lock. Asking
+    /// the store tells apart the same key in two stores, however their URLs are written.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// The same errors as [`Locks::inspect`]. [`InvalidConfig`](ErrorKind::InvalidConfig) if that holder's mode does not cover this one.
+    #[doc(hidden)]
+    pub async fn held_by_one_of(&self, holders: &[HolderId]) -> Result<Option<HolderId>> {
+        if holders.is_empty() {
+            return Ok(None);
+        }
+        let info = Locks(self.0.client.clone()).inspect(&self.0.key).await?;
+        let Some(own) = info.holders.into_iter().find(|holder| holders.contains(&holder.id)) else { return Ok(None) };
+        let wanted = self.0.queue_settings()?;
+        check_reentry(&wanted.key, own.mode.unwrap_or(Mode::Exclusive), wanted.mode).map(|()| Some(own.id))
     }
 }
 

@@ -5,8 +5,8 @@ use super::deadlock::Search;
 use crate::client::waits::OLDEST_READ;
 use crate::client::watchdog::while_polled;
 use crate::types::mutex::locked;
-use crate::{Error, Lock, LockGuard, Locks, Mode, Moment, Result};
-use futures_util::future::{join_all, try_join_all};
+use crate::{Error, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
+use futures_util::future::{join_all, select_all, try_join_all};
 use std::time::Duration;
 
 /// How long a scope waits before it announces its wait, and at most between two searches for a cycle.
@@ -28,6 +28,8 @@ pub(super) struct Wait<'a, F> {
     pub(super) mode: Mode,
     /// Whether the scope holds another lock now.
     pub(super) holds_a_lock: F,
+    /// Whether the scope is [`ScopeId::under`] a plain holder.
+    pub(super) is_nested: bool,
 }
 
 /// The leases that announce a wait.
@@ -44,6 +46,36 @@ impl Drop for Announced {
             locked(&self.locks.0.waits.announced).remove(&(self.wait.key.clone(), self.wait.scope.0));
         }
     }
+}
+
+/// An announcement that outlived its wait could become part of a cycle that does not exist.
+async fn withdraw(announced: Option<Announced>) {
+    let guards = announced.map(|mut announced| std::mem::take(&mut announced.guards));
+    join_all(guards.into_iter().flatten().map(LockGuard::release)).await;
+}
+
+/// Waits for a lock on behalf of `holders`, which can't release their locks before this wait has ended (rule S4).
+pub(super) async fn wait_inside(lock: &Lock, holders: &[HolderId]) -> Result<LockGuard> {
+    let locks = &Locks(lock.0.client.clone());
+    let mode = lock.0.queue_settings()?.mode;
+    let capabilities = locks.capabilities();
+    let scopes: Vec<_> = holders.iter().filter_map(ScopeId::under).collect();
+    if scopes.is_empty() || matches!(mode, Mode::Permit { .. }) || !capabilities.shared || !capabilities.shows.label {
+        return lock.acquire().await;
+    }
+    let mut announcements: Vec<_> = scopes.iter().map(|_| None).collect();
+    let mut watches = Vec::new();
+    for (scope, announced) in scopes.into_iter().zip(&mut announcements) {
+        let wait = Wait { locks, scope, lock, mode, holds_a_lock: || true, is_nested: true };
+        watches.push(Box::pin(async move { wait.watch(announced).await }));
+    }
+    let acquired = tokio::select! {
+        biased;
+        acquired = lock.acquire() => acquired,
+        error = async move { select_all(watches).await.0 } => Err(error),
+    };
+    join_all(announcements.into_iter().map(withdraw)).await;
+    acquired
 }
 
 impl<F: Fn() -> bool + Sync> Wait<'_, F> {
@@ -94,9 +126,7 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         let key = self.lock.0.key.clone();
         let scope = self.scope;
         let finish = async move {
-            // An announcement that outlived its wait could become part of a cycle that does not exist.
-            let guards = announced.map(|mut announced| std::mem::take(&mut announced.guards));
-            join_all(guards.into_iter().flatten().map(LockGuard::release)).await;
+            withdraw(announced).await;
             match acquired {
                 Ok(guard)
                     if may_give_way && is_wanted_by_an_older_scope(&locks, &key, scope).await.unwrap_or(false) =>
@@ -136,8 +166,9 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
     async fn look(&self, announced: &mut Option<Announced>, pause: Duration) -> Result<Option<Error>> {
         let Self { locks, lock, .. } = self;
         let mut search = Search::new(locks, locks.clock().now() - pause.min(OLDEST_READ) * 9 / 10);
+        search.follows_plain_holders = self.is_nested;
         announced.take_if(|announced| announced.guards.iter().any(|guard| !guard.is_valid()));
-        if announced.is_none() && self.is_worth_announcing(&mut search).await? {
+        if announced.is_none() && (self.is_nested || self.is_worth_announcing(&mut search).await?) {
             *announced = self.announce().await?;
         }
         let Some(Announced { wait, .. }) = announced else { return Ok(None) };

@@ -1,11 +1,14 @@
 //! [`Ticket`]: hands a held lock to another process.
 
+mod borrowed;
+
 use crate::api::options::{LockOptions, check_parking};
 use crate::backend::Parked;
 use crate::backend::parked::cannot_park;
 use crate::client::Client;
 use crate::client::store::Store;
 use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Mode, Result};
+use borrowed::Borrowed;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
@@ -41,6 +44,13 @@ pub struct Ticket {
 const BEGINNING: &str = "dlock1.";
 
 impl Ticket {
+    /// Whether a text begins like a ticket or contains one, so that it is surely not meant as a key.
+    #[doc(hidden)]
+    pub fn is_meant_by(text: &str) -> bool {
+        let has_ticket = |word: &str| word.find(BEGINNING).is_some_and(|start| word[start..].parse::<Self>().is_ok());
+        text.trim_matches(is_wrapping).starts_with(BEGINNING) || text.split(is_wrapping).any(has_ticket)
+    }
+
     /// The lock's key, including the prefix of the client that made the ticket.
     pub fn key(&self) -> &LockKey {
         &self.key
@@ -63,7 +73,7 @@ impl FromStr for Ticket {
 
     /// Ignores white space, quotes and a byte order mark around the text.
     fn from_str(text: &str) -> Result<Self> {
-        let text = text.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'".contains(c));
+        let text = text.trim_matches(is_wrapping);
         let read = || {
             let (key, rest) = text.strip_prefix(BEGINNING)?.split_once('.')?;
             let (token, holder) = rest.split_once('.')?;
@@ -80,6 +90,10 @@ impl FromStr for Ticket {
             })
         })
     }
+}
+
+fn is_wrapping(c: char) -> bool {
+    c.is_whitespace() || "\u{feff}\"'".contains(c)
 }
 
 impl Serialize for Ticket {
@@ -179,6 +193,36 @@ impl Locks {
             client.store.check_open().map(|()| LockGuard::new(claim))
         };
         self.0.store.calls.call(adopt).await.map_err(|error| self.0.store.in_context(error, "adopt", &ticket.key))
+    }
+
+    /// Works under the lock of a ticket without using the ticket up, as `dlock run TICKET` does.
+    ///
+    /// The guard has the ticket's token. It keeps the ticket for at least the client's TTL ahead, and never shortens its time. Releasing
+    /// the guard leaves the lock parked. Guards of one ticket don't exclude each other, and must have the same TTL. To the guard, an
+    /// adoption or a renewal for less than the TTL is like [`break_lock`](Self::break_lock).
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: the ticket stays valid.
+    ///
+    /// # Errors
+    /// The same errors as [`renew_ticket`](Self::renew_ticket).
+    #[doc(hidden)]
+    pub async fn borrow_ticket(&self, ticket: &Ticket) -> Result<LockGuard> {
+        let client = self.0.clone();
+        let own = ticket.clone();
+        let borrow = async move {
+            let store = &client.store;
+            let key = key_for(&client, &own).await?;
+            let lock = LockOptions::new(client.clone(), key).check()?;
+            let asked = store.clock.now();
+            let answer_by = asked + store.settings.op_timeout;
+            let lease = Borrowed::new(store.backend.clone(), own, lock.queue.settings.ttl.get(), answer_by).await?;
+            let mut claim = lock.queue.claim_apart(Arc::new(lease.ok_or_else(used_up)?), &lock.terms)?;
+            let too_late = |_| Error::new(ErrorKind::Unavailable, "the store took longer than the TTL to answer");
+            claim.start(asked, &lock.terms).map_err(too_late)?;
+            store.check_open().map(|()| LockGuard::new(claim))
+        };
+        self.0.store.calls.call(borrow).await.map_err(|error| self.0.store.in_context(error, "use", &ticket.key))
     }
 
     /// Keeps the lock of a ticket for `time` from now. The ticket's text stays the same.

@@ -1,0 +1,167 @@
+//! [`Borrowed`]: a lease on the lock of a ticket, which stays parked (rule P6).
+
+use super::Ticket;
+use crate::backend::{Parked, valid_until};
+use crate::types::mutex::locked;
+use crate::{
+    Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, HolderInfo, Lease, LockBackend, Moment, Release,
+    Request, Result, Ttl,
+};
+use async_trait::async_trait;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// The time that `inspect` shows may be too long, so only this lease's own `prolong` proves how long the store keeps the lock.
+#[derive(Debug)]
+pub(super) struct Borrowed {
+    keeper: Keeper,
+    deadline: Deadline,
+}
+
+#[derive(Debug)]
+struct Keeper {
+    backend: Arc<dyn LockBackend>,
+    ticket: Ticket,
+    ttl: Duration,
+    /// What the last `prolong` has proved.
+    kept_until: Mutex<Moment>,
+}
+
+impl Borrowed {
+    /// `None` if the ticket is used up.
+    pub(super) async fn new(
+        backend: Arc<dyn LockBackend>,
+        ticket: Ticket,
+        ttl: Duration,
+        answer_by: Moment,
+    ) -> Result<Option<Self>> {
+        let keeper = Keeper { backend, ticket, ttl, kept_until: Mutex::new(Moment::MIN) };
+        Ok(keeper.keep(answer_by).await?.map(|until| Self { keeper, deadline: Deadline::new(until) }))
+    }
+}
+
+impl Keeper {
+    async fn find(&self, answer_by: Moment) -> Result<Option<HolderInfo>> {
+        let Ticket { key, parked } = &self.ticket;
+        let read = self.backend.clock().timeout_at(answer_by, self.backend.inspect(key)).await;
+        let info = read.unwrap_or_else(|| Err(Error::no_answer(Effect::NotApplied)))?;
+        // In a store with sessions, an adopter keeps the id, and only the token changes (rule P2).
+        Ok(info.holders.into_iter().find(|holder| holder.id == parked.holder && holder.token == Some(parked.token)))
+    }
+
+    /// Makes the store keep the lock for at least one more TTL, and returns the new deadline. `None` if the ticket is used up.
+    async fn keep(&self, answer_by: Moment) -> Result<Option<Moment>> {
+        let clock = self.backend.clock();
+        let capabilities = self.backend.capabilities();
+        let deadline = valid_until(clock.now(), self.ttl);
+        let Some(holder) = self.find(answer_by).await? else { return Ok(None) };
+        let Some(remaining) = holder.remaining else {
+            let kind = if capabilities.shows.remaining { ErrorKind::Unavailable } else { ErrorKind::Unsupported };
+            return Err(Error::new(kind, "the store has not said how long the ticket lasts"));
+        };
+        // A store may round the time down.
+        let remaining = remaining + capabilities.ttl.step;
+        let sent = clock.now();
+        let kept_until = *locked(&self.kept_until);
+        let was_shortened = sent + remaining < kept_until;
+        if deadline <= kept_until && !was_shortened {
+            return Ok(Some(deadline));
+        }
+        let time = Ttl::new(remaining.max(self.ttl).min(capabilities.ttl.max))?.rounded_up_to(capabilities.ttl.step);
+        let request = Request::new(self.ticket.key.clone()).with_ttl(time).with_op_timeout(answer_by.since(sent));
+        if !self.backend.prolong(&request, &self.ticket.parked).await? {
+            return Ok(None);
+        }
+        *locked(&self.kept_until) = valid_until(sent, time.get());
+        Ok(Some(deadline))
+    }
+}
+
+#[async_trait]
+impl Lease for Borrowed {
+    fn holder(&self) -> HolderId {
+        self.keeper.ticket.parked.holder.clone()
+    }
+
+    fn token(&self) -> FencingToken {
+        self.keeper.ticket.token()
+    }
+
+    fn fence_floor(&self) -> Option<FencingToken> {
+        Some(self.token())
+    }
+
+    fn ttl(&self) -> Duration {
+        self.keeper.ttl
+    }
+
+    fn deadline(&self) -> &Deadline {
+        &self.deadline
+    }
+
+    async fn renew(&self, answer_by: Moment) -> Result<()> {
+        match self.keeper.keep(answer_by).await? {
+            Some(until) if self.deadline.extend(self.keeper.backend.clock().now(), until) => Ok(()),
+            _ => Err(self.deadline.error()),
+        }
+    }
+
+    /// Only looks whether the ticket has lasted.
+    async fn release(&self, answer_by: Moment) -> Result<Release> {
+        Ok(if self.keeper.find(answer_by).await?.is_some() { Release::Released } else { Release::AlreadyLost })
+    }
+
+    async fn park(&self, _: &Request) -> Result<Option<Parked>> {
+        Err(Error::invalid_config("this guard only borrows a ticket; pass that ticket on"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::memory::Memory;
+    use crate::{Clock, ErrorKind, Locks, Ticket};
+    use std::time::Duration;
+
+    async fn ticket_for(seconds: u64) -> (Locks, Ticket) {
+        let locks = Locks::new(Memory::with_clock(Clock::manual())).unwrap();
+        let guard = locks.lock("k").acquire().await.unwrap();
+        let ticket = guard.into_ticket(Duration::from_secs(seconds)).await.unwrap();
+        (locks, ticket)
+    }
+
+    async fn pass(locks: &Locks, seconds: u64) {
+        for _ in 0..seconds {
+            locks.clock().advance(Duration::from_secs(1));
+            for _ in 0..20 {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn ticket_ends_at_its_own_time_or_a_ttl_after_the_guard() {
+        for (time, still_held, free) in [(600, 499, 502), (5, 15, 32)] {
+            let (locks, ticket) = ticket_for(time).await;
+            let guard = locks.borrow_ticket(&ticket).await.unwrap();
+            assert_eq!(guard.token(), ticket.token());
+            pass(&locks, 100).await;
+            guard.release().await.unwrap();
+            pass(&locks, still_held).await;
+            assert!(locks.inspect("k").await.unwrap().is_held(), "{time}");
+            pass(&locks, free - still_held).await;
+            assert_eq!(locks.borrow_ticket(&ticket).await.unwrap_err().kind(), ErrorKind::LeaseLost, "{time}");
+        }
+    }
+
+    #[tokio::test]
+    async fn guard_keeps_a_shortened_ticket_and_loses_an_adopted_one() {
+        let (locks, ticket) = ticket_for(600).await;
+        let guard = locks.borrow_ticket(&ticket).await.unwrap();
+        locks.renew_ticket(&ticket, Duration::from_secs(40)).await.unwrap();
+        pass(&locks, 100).await;
+        assert!(guard.is_valid());
+        let adopted = locks.adopt(&ticket).await.unwrap();
+        pass(&locks, 11).await;
+        assert!(adopted.is_valid() && !guard.is_valid());
+    }
+}
