@@ -2,20 +2,41 @@
 
 use crate::context::Context;
 use crate::help;
-use clap::{Args, Parser, Subcommand};
+use clap::{ArgAction, ArgGroup, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
+use dlocks::{Period, Registry, Ticket};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// Run a command under a distributed lock, and see who holds which lock.
 #[derive(Debug, Parser)]
-#[command(name = "dlock", version, long_version = help::version(), max_term_width = 100, after_help = help::overview())]
+#[command(name = "dlock", version, max_term_width = 100)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) store: StoreArgs,
     #[command(subcommand)]
     pub(crate) command: Command,
+}
+
+impl Cli {
+    /// The command line, with the help about the stores of `registry`.
+    pub(crate) fn described(registry: &Registry) -> clap::Command {
+        Self::command().long_version(&*help::version(registry).leak()).after_help(help::overview(registry))
+    }
+
+    /// Without `--any` or `--all`, a second word is no key: in `dlock run k git checkout -- file`, it belongs to the command.
+    pub(crate) fn read(registry: &Registry) -> Result<Self, clap::Error> {
+        let mut command = Self::described(registry);
+        if !std::env::args_os().take_while(|word| word != "--").any(|word| word == "--any" || word == "--all") {
+            let one_key = |argument: clap::Arg| match argument.get_id().as_str() {
+                "keys" => argument.num_args(1).action(ArgAction::Set),
+                _ => argument,
+            };
+            command = command.mut_subcommands(|subcommand| subcommand.mut_args(one_key));
+        }
+        Self::from_arg_matches(&command.try_get_matches()?)
+    }
 }
 
 /// Options that select the store.
@@ -39,7 +60,7 @@ pub(crate) struct StoreArgs {
 pub(crate) enum Command {
     /// Run a command while holding a lock
     #[command(after_help = help::RUN_SHORT, after_long_help = help::run(), override_usage = help::RUN_USAGE)]
-    Run(RunArgs),
+    Run(Box<RunArgs>),
     /// Take a lock for several steps of a pipeline, and print its ticket
     #[command(after_help = help::TICKETS)]
     Acquire(AcquireArgs),
@@ -51,12 +72,18 @@ pub(crate) enum Command {
         /// How long the lock stays held from now, up to 24h
         #[arg(long = "for", alias = "ttl", value_parser = duration, value_name = "DURATION")]
         time: Duration,
+        /// How long to keep trying if the store is down [default: 30s]
+        #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
+        wait: Option<Duration>,
     },
     /// Release the lock of a ticket
     #[command(after_help = help::TICKETS)]
     Release {
         /// The text that `dlock acquire` has printed
         ticket: String,
+        /// How long to keep trying if the store is down [default: 30s]
+        #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
+        wait: Option<Duration>,
     },
     /// List all locks that have a holder or a waiter
     Ls {
@@ -66,6 +93,20 @@ pub(crate) enum Command {
         /// Print JSON, one lock per line
         #[arg(long)]
         json: bool,
+    },
+    /// Show the last runs of the jobs of --once-per, --once-for and --history
+    Jobs {
+        /// Show only jobs whose key starts with this prefix
+        #[arg(default_value = "", value_name = "PREFIX", id = "begin")]
+        begin: String,
+        /// Print JSON, one job per line
+        #[arg(long)]
+        json: bool,
+    },
+    /// Forget all runs of a job, so that it is neither done nor overdue
+    Forget {
+        /// The job's key
+        key: String,
     },
     /// Show who holds a lock and who waits for it
     Show {
@@ -88,8 +129,11 @@ pub(crate) enum Command {
         /// Remove only the holder with this fencing token
         #[arg(long)]
         token: Option<u64>,
+        /// Also delete another program's value that has no expiry
+        #[arg(long)]
+        force: bool,
     },
-    /// Print the scopes of programs that wait for each other in a cycle
+    /// Print the jobs and the scopes of programs that wait for each other in a cycle
     #[command(after_help = "Exit status: 0 no deadlock, 1 at least one")]
     Deadlocks {
         /// Print JSON, one cycle per line
@@ -113,7 +157,7 @@ pub(crate) enum Command {
     },
     /// Run the conformance tests against a live store; takes about a minute, and strains the store; `dlock doctor` is the quick test
     Check {
-        /// Run only tests whose name contains this text
+        /// Run only tests whose name contains this text; those of notes:: and jobs:: leave data behind, and run only if named
         #[arg(default_value = "")]
         filter: String,
         /// Print JSON
@@ -168,7 +212,7 @@ pub(crate) struct ExporterArgs {
     /// Where to listen: PORT on loopback, HOST:PORT, or :PORT on all interfaces
     #[arg(long, alias = "web.listen-address", value_name = "ADDRESS", default_value = "127.0.0.1:9797")]
     pub(crate) listen: String,
-    /// Read the store at most this often [default: 5s, or 5m if the store charges for requests]
+    /// Read the store at most this often [default: 5s, longer with many locks on Redis, and 5m if the store charges for requests]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     pub(crate) interval: Option<Duration>,
     /// Count all keys that begin with this text as one group; may be repeated
@@ -177,24 +221,24 @@ pub(crate) struct ExporterArgs {
     /// How many further groups the exporter may form; the remaining keys are in the group `*`
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub(crate) max_groups: u16,
-    /// Name the keys and holders of the ten longest holds and waits that have lasted this long
+    /// Name the keys and holders of the longest holds and waits that have lasted this long
     #[arg(long, value_parser = duration, value_name = "DURATION", default_value = "1m")]
     pub(crate) name_after: Duration,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct AcquireArgs {
-    /// The lock's key
-    pub(crate) key: String,
+    /// The lock's key, or several with --any
+    #[arg(required = true, value_name = "KEY")]
+    pub(crate) keys: Vec<String>,
+    /// Take the first of several locks that is free
+    #[arg(long)]
+    pub(crate) any: bool,
     /// How long the lock stays held unless it is renewed or released, up to 24h
     #[arg(long = "for", alias = "ttl", value_parser = duration, value_name = "DURATION")]
     pub(crate) time: Duration,
-    /// Give up at once if another client holds the lock
-    #[arg(short = 'n', long = "try", conflicts_with = "wait")]
-    pub(crate) try_once: bool,
-    /// How long to wait for the lock [default: indefinitely]
-    #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
-    pub(crate) wait: Option<Duration>,
+    #[command(flatten)]
+    pub(crate) limit: WaitArgs,
     /// The name that other users see for this holder [default: host, process id and program]
     #[arg(long)]
     pub(crate) label: Option<String>,
@@ -205,14 +249,9 @@ pub(crate) struct AcquireArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct RunArgs {
-    /// Give up at once if another client holds the lock
-    #[arg(short = 'n', long = "try", aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
-    pub(crate) try_once: bool,
-    /// How long to wait for the lock, including during store outages, for example 30s or 5m [default: wait indefinitely, but fail if
-    /// the store is down]
-    #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
-    pub(crate) wait: Option<Duration>,
-    /// The exit status if another client holds the lock; if N is 0, `dlock` prints no message
+    #[command(flatten)]
+    pub(crate) limit: WaitArgs,
+    /// The exit status if another client holds the lock; if N is 0, `dlock` prints no message about that, nor about a job that is done
     #[arg(short = 'E', long, alias = "conflict-exit-code", value_name = "N", default_value_t = crate::exit::HELD_BY_OTHERS)]
     pub(crate) skip_code: u8,
     /// How long the store keeps the lock if this machine stops responding [default: 30s]
@@ -254,17 +293,80 @@ pub(crate) struct RunArgs {
     /// The name that other users see for this holder [default: host, process id and program]
     #[arg(long)]
     pub(crate) label: Option<String>,
-    /// The lock's key
-    pub(crate) key: String,
+    /// Take the first of several locks that is free; CMD finds its key in DLOCK_KEY
+    #[arg(long, conflicts_with_all = ["all", "shared", "permits"])]
+    pub(crate) any: bool,
+    /// Take all of several locks, in an order that avoids deadlocks
+    #[arg(long)]
+    pub(crate) all: bool,
+    /// The lock's key, several keys with --any or --all, or a ticket of `dlock acquire`
+    #[arg(required = true, value_name = "KEY")]
+    pub(crate) keys: Vec<String>,
     /// Run this command line with $SHELL -c, or with /bin/sh if SHELL is not set
     #[arg(short = 'c', long = "command", value_name = "LINE", conflicts_with = "words", allow_hyphen_values = true)]
     line: Option<OsString>,
     /// The command and its arguments, after --
     #[arg(required_unless_present = "line", last = true, value_name = "CMD")]
     words: Vec<OsString>,
+    #[command(flatten)]
+    pub(crate) job: JobArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct WaitArgs {
+    /// Give up at once if another client holds the lock
+    #[arg(short = 'n', long = "try", aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
+    pub(crate) try_once: bool,
+    /// How long to wait for the lock, including during store outages, for example 30s or 5m [default: wait indefinitely, but fail if
+    /// the store is down]
+    #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
+    pub(crate) wait: Option<Duration>,
+}
+
+impl WaitArgs {
+    pub(crate) fn is_single_attempt(&self) -> bool {
+        self.try_once || self.wait.is_some_and(|limit| limit.is_zero())
+    }
+}
+
+/// A recorded job has one exclusive lock, and its record replaces `--at-least`.
+const NOT_FOR_JOBS: [&str; 7] = ["shared", "permits", "at_least", "exit_early", "release_on_failure", "any", "all"];
+
+#[derive(Args, Debug)]
+#[command(next_help_heading = "Jobs", group = ArgGroup::new("recorded"))]
+pub(crate) struct JobArgs {
+    /// Run CMD unless it has succeeded in this hour, day, week or month, or in this period of a DURATION
+    #[arg(long, group = "recorded", conflicts_with_all = NOT_FOR_JOBS, value_name = "PERIOD")]
+    pub(crate) once_per: Option<Period>,
+    /// Run CMD unless it has succeeded for this id, such as a version
+    #[arg(long, group = "recorded", conflicts_with_all = NOT_FOR_JOBS, value_name = "ID")]
+    pub(crate) once_for: Option<String>,
+    /// Always run CMD, but record the run for `dlock jobs`
+    #[arg(long, group = "recorded", conflicts_with_all = NOT_FOR_JOBS)]
+    pub(crate) history: bool,
+    /// The time zone of --once-per, for example Europe/Berlin [default: that of this machine]
+    #[arg(long, aliases = ["timezone", "tz"], requires = "once_per", conflicts_with_all = ["once_for", "history"], value_name = "NAME")]
+    #[arg(conflicts_with_all = NOT_FOR_JOBS)]
+    pub(crate) time_zone: Option<String>,
+    /// Run CMD even if this run is done; `dlock` still waits for the lock
+    #[arg(long, requires = "recorded")]
+    pub(crate) force: bool,
+    /// End CMD if it takes much longer than its earlier successes; --max-hold stays the upper limit
+    #[arg(long, requires = "recorded")]
+    pub(crate) max_hold_from_history: bool,
 }
 
 impl RunArgs {
+    /// The text of the ticket, if the user has given one in place of a key.
+    pub(crate) fn ticket(&self) -> Option<&str> {
+        Some(self.keys[0].as_str()).filter(|text| !self.any && !self.all && Ticket::is_meant_by(text))
+    }
+
+    /// Whether a skipped run is worth no message.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.skip_code == 0 && !self.verbose
+    }
+
     /// The program to run, and its arguments.
     pub(crate) fn command(&self) -> Vec<OsString> {
         let Some(line) = &self.line else { return self.words.clone() };

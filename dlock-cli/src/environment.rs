@@ -1,35 +1,109 @@
-//! The variables that `dlock run` sets for its command.
+//! The variables that `dlock run` sets for its command, and what a nested `dlock` reads from them.
 
 use crate::cli::StoreArgs;
-use dlocks::LockGuard;
+use crate::exit::print_message;
+use dlocks::{FencingToken, Held, HolderId};
+use std::fmt;
 
-/// A value of `None` removes the variable, which may be left over from an outer `dlock run`.
-pub(crate) fn for_command(key: &str, store: &StoreArgs, guard: &LockGuard) -> [(&'static str, Option<String>); 5] {
+/// Has one word for each [`Holding`] of the jobs around a command.
+const SCOPE: &str = "DLOCK_SCOPE";
+
+/// A lock that this `dlock run` holds, or one around it.
+#[derive(Clone, Debug)]
+pub(crate) struct Holding {
+    pub(crate) holder: HolderId,
+    pub(crate) token: FencingToken,
+    floor: Option<FencingToken>,
+    /// The process id of that `dlock run`.
+    process: u32,
+}
+
+impl Holding {
+    pub(crate) fn of(held: &Held) -> Self {
+        Self { holder: held.holder(), token: held.token(), floor: held.fence_floor(), process: std::process::id() }
+    }
+
+    fn parse(word: &str) -> Option<Self> {
+        let mut fields = word.splitn(4, ':');
+        Some(Self {
+            process: fields.next()?.parse().ok()?,
+            token: FencingToken(fields.next()?.parse().ok()?),
+            floor: fields.next()?.parse().ok().map(FencingToken),
+            holder: HolderId::from_store(fields.next()?),
+        })
+    }
+}
+
+impl fmt::Display for Holding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let floor = self.floor.map(|floor| floor.to_string()).unwrap_or_default();
+        write!(f, "{}:{}:{floor}:{}", self.process, self.token, self.holder)
+    }
+}
+
+/// `named` has the command's locks in the user's order. A value of `None` removes the variable, which may be left over from an outer
+/// `dlock run`.
+pub(crate) fn for_command(
+    store: &StoreArgs,
+    named: &[(String, Holding)],
+    outer: &[Holding],
+) -> [(&'static str, Option<String>); 7] {
+    let (key, first) = &named[0];
+    let holdings = named.iter().map(|(_, holding)| holding);
+    let tokens: Vec<_> = holdings.clone().map(|holding| holding.token.to_string()).collect();
+    let mut scope: Vec<_> = outer.iter().chain(holdings).map(Holding::to_string).collect();
+    scope.sort();
+    scope.dedup();
     [
-        ("DLOCK_KEY", Some(key.to_owned())),
+        ("DLOCK_KEY", Some(key.clone())),
         ("DLOCK_PREFIX", store.prefix.clone()),
-        ("DLOCK_TOKEN", Some(guard.token().to_string())),
-        ("DLOCK_HOLDER", Some(guard.holder().to_string())),
-        ("DLOCK_FENCE_FLOOR", guard.fence_floor().map(|floor| floor.to_string())),
+        ("DLOCK_TOKEN", Some(first.token.to_string())),
+        ("DLOCK_TOKENS", Some(tokens.join(" "))),
+        ("DLOCK_HOLDER", Some(first.holder.to_string())),
+        ("DLOCK_FENCE_FLOOR", first.floor.map(|floor| floor.to_string())),
+        (SCOPE, Some(scope.join(" "))),
     ]
 }
 
-/// Whether this process was started by a `dlock run` for this key.
-pub(crate) fn is_own_key(key: &str) -> bool {
-    std::env::var("DLOCK_KEY").is_ok_and(|outer| outer == key)
+fn inherited() -> Vec<Holding> {
+    std::env::var(SCOPE).unwrap_or_default().split(' ').filter_map(Holding::parse).collect()
 }
 
-/// The `--prefix` of the `dlock run` that has started this process.
-pub(crate) fn outer_prefix() -> Option<String> {
-    std::env::var("DLOCK_PREFIX").ok()
+/// The locks of the jobs that this process is a part of. A daemon inherits the variable too, but nothing would end it with the lock.
+pub(crate) fn outer_locks() -> Vec<Holding> {
+    #[cfg(unix)]
+    return inherited().into_iter().filter(|outer| crate::supervisor::is_in_job_of(outer.process)).collect();
+    #[cfg(not(unix))]
+    Vec::new()
+}
+
+/// Whether this process has its environment from the job of this holder.
+pub(crate) fn is_from(holder: &HolderId) -> bool {
+    inherited().iter().any(|outer| outer.holder == *holder)
+}
+
+fn prefix_of_url(store: &StoreArgs) -> Option<String> {
+    crate::store::given_url(store).ok()??.param("prefix").map(str::to_owned)
+}
+
+/// Outside a job, the user has set `DLOCK_PREFIX`, and expects it to work like `--prefix`.
+pub(crate) fn warn_about_prefix(store: &StoreArgs) {
+    let variable = std::env::var("DLOCK_PREFIX").ok().filter(|prefix| !prefix.is_empty());
+    if variable.is_some()
+        && std::env::var_os("DLOCK_HOLDER").is_none()
+        && store.prefix.is_none()
+        && variable != prefix_of_url(store)
+    {
+        print_message("warning: DLOCK_PREFIX has no effect; use --prefix, or add the parameter prefix to the URL");
+    }
 }
 
 /// Lets `dlock show "$DLOCK_KEY"` find the job's own lock. Other keys and `dlock run` never inherit the prefix, because they would then
 /// name other locks than the same command outside the job.
 pub(crate) fn with_own_prefix(mut store: StoreArgs, key: &str) -> StoreArgs {
-    let has_prefix = || matches!(crate::store::given_url(&store), Ok(Some(url)) if url.param("prefix").is_some());
-    if store.prefix.is_none() && is_own_key(key) && !has_prefix() {
-        store.prefix = outer_prefix();
+    let is_own_key = std::env::var("DLOCK_KEY").is_ok_and(|outer| outer == key);
+    if store.prefix.is_none() && is_own_key && prefix_of_url(&store).is_none() {
+        store.prefix = std::env::var("DLOCK_PREFIX").ok();
     }
     store
 }

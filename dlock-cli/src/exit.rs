@@ -9,7 +9,7 @@ pub(crate) const FREE: u8 = 1;
 pub(crate) const USAGE: u8 = 64;
 /// The store is down, or can't serve requests now.
 pub(crate) const UNAVAILABLE: u8 = 69;
-/// A check failed, or `dlock` had an unexpected error.
+/// A check failed, jobs waited for each other in a cycle, or `dlock` had an unexpected error.
 pub(crate) const SOFTWARE: u8 = 70;
 pub(crate) const HELD_BY_OTHERS: u8 = 75;
 /// The lock was lost while the command ran.
@@ -35,6 +35,11 @@ pub(crate) struct Failure {
 impl Failure {
     pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
+    }
+
+    /// An error whose cause is on the command line.
+    pub(crate) fn usage(error: Error) -> Self {
+        Self::new(USAGE, error.chain())
     }
 }
 

@@ -3,7 +3,8 @@
 //! A text consists of sections, which are separated by empty lines. Each section has a heading that ends with a colon, and lines that
 //! are indented and fit into 80 columns.
 
-use std::sync::LazyLock;
+use dlocks::Registry;
+use dlocks::backend::Driver;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -14,22 +15,27 @@ Examples:
 
 const MORE: &str = "\
 See also:
-  `dlock help run`, `man dlock-run`, and OPERATING.md in dlock's documentation";
+  `dlock help run`, `man dlock-run`, and JOBS.md and COMMAND.md in dlock's docs";
 
 pub(crate) const RUN_USAGE: &str = "dlock run [OPTIONS] <KEY> -- <CMD>...
-       dlock run [OPTIONS] <KEY> -c <LINE>";
+       dlock run [OPTIONS] <KEY> -c <LINE>
+       dlock run [OPTIONS] <--any|--all> <KEY>... -- <CMD>...
+       dlock run [OPTIONS] <TICKET> -- <CMD>...";
 
 pub(crate) const RUN_SHORT: &str = "\
 Examples:
   dlock run migrate -- ./migrate --all
   dlock run --wait 10m backup -c 'pg_dump shop | gzip > shop.gz'
-  dlock run --try --skip-code 0 --at-least 5m --exit-early nightly -- ./report";
+  dlock run --once-per day nightly -- ./report
+  dlock run --once-for v42 schema -- ./migrate
+  dlock run --any gpu/0 gpu/1 -c './train --device $DLOCK_KEY'";
 
 const RUN: &str = "\
 Processes:
   The job is CMD and every process that it starts, except daemons that call
   setsid. dlock keeps the lock until the whole job has ended. If the lock is
   lost, the job gets SIGTERM, and SIGKILL after --grace.
+  A `dlock run` inside the job gets the locks of that job at once.
 
 Signals:
   dlock passes TERM, INT, HUP, QUIT, USR1 and USR2 on to CMD. If CMD then ends
@@ -37,9 +43,10 @@ Signals:
   as it does without dlock. Ctrl-Z does not suspend a job that holds the lock.
 
 Environment of CMD:
-  DLOCK_KEY          the lock's key
+  DLOCK_KEY          the lock's key; with --all, the first one
   DLOCK_PREFIX       the value of --prefix, if given
   DLOCK_TOKEN        the fencing token, which grows with each holder
+  DLOCK_TOKENS       the tokens of all keys, in their order
   DLOCK_FENCE_FLOOR  replaces the token under --shared and --permits
   DLOCK_HOLDER       the holder's id, as `dlock show` prints it
 
@@ -52,9 +59,9 @@ Exit status:
   0-255  the exit status of CMD; 128+N if signal N ended it
   64     wrong usage, key or TTL
   69     the store is down, or can't serve requests now
-  70     a check failed, or something unexpected happened
+  70     a check failed, jobs were in a deadlock, or something unexpected
   75     others hold the lock (`run` returns --skip-code instead)
-  76     the lock was lost while CMD ran
+  76     the lock was lost while CMD ran, or a ticket is used up
   78     the store is not set up: its URL, credentials, rights or table
   126    CMD can't be executed
   127    CMD was not found";
@@ -62,12 +69,15 @@ Exit status:
 pub(crate) const TICKETS: &str = "\
 Examples:
   TICKET=$(dlock acquire deploy --for 30m --wait 1h)
+  dlock run \"$TICKET\" -- ./deploy
   dlock renew \"$TICKET\" --for 30m
   dlock release \"$TICKET\"
 
 Tickets:
-  No process stays to hold the lock, and nothing stops a step when the time is
-  over. `renew` and `release` then exit with 76. ZooKeeper has no tickets.";
+  No process stays to hold the lock. `dlock run TICKET` keeps the ticket while
+  its step runs, and ends the step if the lock is lost. With a ticket that is
+  used up, `run`, `renew` and `release` exit with 76. If the store is down,
+  they try for 30s. ZooKeeper has no tickets.";
 
 pub(crate) const MOVE: &str = "\
 Examples:
@@ -109,31 +119,13 @@ Results:
   waiter. Between clients, each hand-over goes through the store, as it does
   for `dlock run`. The tasks of one client mostly pass the lock on in memory.";
 
-/// Each store's name, the form of its URL, and whether this build has the store.
-const STORES: [(&str, &str, bool); 15] = [
-    ("file", "local:/path/locks.db", cfg!(feature = "local")),
-    ("Redis", "redis://host:6379", cfg!(feature = "redis")),
-    ("PostgreSQL", "postgres://user@host/database", cfg!(feature = "sql")),
-    ("MySQL", "mysql://user@host/database", cfg!(feature = "sql")),
-    ("etcd", "etcd://host:2379", cfg!(feature = "etcd")),
-    ("ZooKeeper", "zk://host:2181", cfg!(feature = "zk")),
-    ("Consul", "consul://host:8500", cfg!(feature = "consul")),
-    ("NATS", "nats://host:4222", cfg!(feature = "nats")),
-    ("Kubernetes", "kube://namespace", cfg!(feature = "kube")),
-    ("DynamoDB", "dynamodb://table", cfg!(feature = "dynamo")),
-    ("Firestore", "firestore://project/collection", cfg!(feature = "firestore")),
-    ("Cosmos DB", "cosmos://account/database/container", cfg!(feature = "cosmos")),
-    ("S3", "s3://bucket", cfg!(feature = "s3")),
-    ("Cloud Storage", "gs://bucket", cfg!(feature = "gcs")),
-    ("Azure Blobs", "az://container", cfg!(feature = "azure")),
-];
-
-fn built_in() -> impl Iterator<Item = (&'static str, &'static str)> {
-    STORES.into_iter().filter(|(_, _, is_built_in)| *is_built_in).map(|(name, url, _)| (name, url))
+/// Each store's name, and the form of its URL.
+fn stores(registry: &Registry) -> impl Iterator<Item = &(&'static str, &'static str)> {
+    registry.drivers().iter().filter_map(Driver::table).flat_map(|table| table.examples)
 }
 
-pub(crate) fn overview() -> String {
-    let stores: String = built_in().map(|(name, url)| format!("\n  {name:<14} {url}")).collect();
+pub(crate) fn overview(registry: &Registry) -> String {
+    let stores: String = stores(registry).map(|(name, url)| format!("\n  {name:<14} {url}")).collect();
     format!("{EXAMPLES}\n\nStores in this build:{stores}\n\n{EXIT_CODES}\n\n{MORE}")
 }
 
@@ -142,10 +134,7 @@ pub(crate) fn run() -> String {
 }
 
 /// The text of `--version`. `-V` prints only the first line.
-pub(crate) fn version() -> &'static str {
-    static VERSION: LazyLock<String> = LazyLock::new(|| {
-        let stores: Vec<_> = built_in().map(|(name, _)| name).collect();
-        format!("{}\nstores: {}", env!("CARGO_PKG_VERSION"), stores.join(", "))
-    });
-    &VERSION
+pub(crate) fn version(registry: &Registry) -> String {
+    let stores: Vec<_> = stores(registry).map(|(name, _)| *name).collect();
+    format!("{}\nstores: {}", env!("CARGO_PKG_VERSION"), stores.join(", "))
 }

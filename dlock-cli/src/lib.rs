@@ -13,9 +13,9 @@ mod context;
 mod environment;
 mod exit;
 mod help;
-#[cfg(unix)]
+mod keys;
 mod messages;
-#[cfg(unix)]
+#[cfg_attr(not(unix), path = "signals_elsewhere.rs")]
 mod signals;
 mod store;
 #[cfg(unix)]
@@ -23,8 +23,8 @@ mod supervisor;
 mod switches;
 mod text;
 mod usage;
+mod waiting;
 
-use clap::Parser;
 use dlocks::Registry;
 use std::process::ExitCode;
 
@@ -37,9 +37,9 @@ pub fn main(registry: Registry) -> ExitCode {
     if let Some(code) = supervisor::run_internal() {
         return code;
     }
-    let mut cli = match cli::Cli::try_parse() {
+    let mut cli = match cli::Cli::read(&registry) {
         Ok(cli) => cli,
-        Err(error) => return usage::report(error),
+        Err(error) => return usage::report(error, &registry),
     };
     cli.store.context.registry = registry;
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {

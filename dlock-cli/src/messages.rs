@@ -1,4 +1,4 @@
-//! Prints messages while `dlock run` holds a lock, including the library's `tracing` events.
+//! Prints messages while `dlock` holds or awaits a lock, including the library's `tracing` events.
 //!
 //! A separate thread writes them, so that a blocked standard error delays neither renewals nor signals.
 
@@ -60,9 +60,10 @@ pub(crate) fn print_library_events(verbose: bool) {
         event.target().starts_with("dlock") && (verbose || is_store_error)
     });
     let sentences = Sentences { verbose, last_printed: Mutex::default() };
-    tracing_subscriber::registry()
+    // A program that embeds the command may have its own subscriber.
+    let _ = tracing_subscriber::registry()
         .with(sentences.with_filter(is_printed.with_max_level_hint(LevelFilter::DEBUG)))
-        .init();
+        .try_init();
 }
 
 /// Turns events into plain sentences.
@@ -98,7 +99,7 @@ impl Visit for Sentence {
         // Writing to a `String` can't fail.
         let _ = match field.name() {
             "message" => write!(self.message, "{value:?}"),
-            // `dlock run` has only one key.
+            // The user has named the keys.
             "key" => Ok(()),
             "error" => write!(self.details, ", {value:?}"),
             name => write!(self.details, ", {name} {value:?}"),

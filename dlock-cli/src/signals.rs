@@ -1,10 +1,14 @@
-//! [`Signals`]: the signals that `dlock` receives on behalf of its command.
+//! [`Signals`]: the signals that `dlock` receives, for itself or on behalf of its command.
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// The time limit for releasing a lock after an error or a termination signal.
+pub(crate) const CLEAN_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The signals that `dlock` forwards to the command. Signals that were ignored at startup, for example by `nohup`, stay ignored.
 pub(crate) struct Signals {
@@ -85,8 +89,33 @@ impl Signals {
     }
 
     /// Waits for the next termination signal. Cancel-safe.
-    pub(crate) async fn terminated(&mut self) {
-        while !Self::is_terminating(self.next().await) {}
+    pub(crate) async fn terminated(&mut self) -> i32 {
+        loop {
+            let number = self.next().await;
+            if Self::is_terminating(number) {
+                return number;
+            }
+        }
+    }
+
+    /// Drops `work` at the first signal, and returns that signal's number.
+    pub(crate) async fn unless_signalled<T>(&mut self, work: impl Future<Output = T>) -> Result<T, i32> {
+        tokio::select! {
+            biased;
+            number = self.next() => Err(number),
+            output = Box::pin(work) => Ok(output),
+        }
+    }
+
+    /// Waits for `work` to finish. After a further termination signal, waits at most [`CLEAN_UP_TIMEOUT`].
+    pub(crate) async fn finish<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        let mut work = Box::pin(work);
+        tokio::select! {
+            biased;
+            output = &mut work => return Some(output),
+            _ = self.terminated() => {}
+        }
+        tokio::time::timeout(CLEAN_UP_TIMEOUT, work).await.ok()
     }
 
     /// Waits for the next signal, and returns its number. Cancel-safe.

@@ -34,6 +34,21 @@ pub(crate) fn ago(since: Option<SystemTime>) -> String {
     ago.map_or_else(|| "-".to_owned(), |ago| format!("{} ago", rounded(ago)))
 }
 
+/// Formats a time in UTC. A damaged record may have one that RFC 3339 can't express.
+pub(crate) fn time(time: SystemTime) -> String {
+    use std::fmt::Write;
+    let mut text = String::new();
+    let is_written =
+        time >= SystemTime::UNIX_EPOCH && write!(text, "{}", humantime::format_rfc3339_seconds(time)).is_ok();
+    if is_written { text } else { "-".to_owned() }
+}
+
+/// Names locks in a sentence.
+pub(crate) fn locks<'a>(keys: impl Iterator<Item = &'a str>) -> String {
+    let keys: Vec<_> = keys.map(|key| format!("{key:?}")).collect();
+    format!("the lock{} {}", if keys.len() == 1 { "" } else { "s" }, keys.join(", "))
+}
+
 /// Whether a character could move a terminal's cursor, begin a line, or change the writing direction.
 fn is_control(c: char) -> bool {
     c.is_control()
@@ -77,6 +92,17 @@ pub(crate) fn holders(info: &LockInfo) -> String {
         Some(1) => format!("{holders}; 1 waits"),
         Some(count) => format!("{holders}; {count} wait"),
     }
+}
+
+/// Explains a lock that never becomes free, because its key has another program's data.
+pub(crate) fn foreign_data(info: &LockInfo) -> Option<String> {
+    info.holders.iter().any(|holder| holder.is_foreign_data).then(|| {
+        format!(
+            "the key {:?} has another program's value without an expiry; give the locks a prefix (--prefix), or delete the value with \
+             `dlock break --force`",
+            info.key.as_str()
+        )
+    })
 }
 
 /// Returns the lines of a table without trailing spaces.

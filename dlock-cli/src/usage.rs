@@ -9,13 +9,13 @@ use std::io::Write;
 use std::process::ExitCode;
 
 /// Prints the help, the version or the mistake that `error` stands for, and returns the exit code.
-pub(crate) fn report(mut error: Error) -> ExitCode {
+pub(crate) fn report(mut error: Error, registry: &dlocks::Registry) -> ExitCode {
     if !error.use_stderr() {
         let _ = error.print();
         return ExitCode::SUCCESS;
     }
     if error.kind() == ErrorKind::MissingSubcommand {
-        let _ = write!(std::io::stderr(), "{}", Cli::command().render_help());
+        let _ = write!(std::io::stderr(), "{}", Cli::described(registry).render_help());
         return USAGE.into();
     }
     if let Some(hint) = hint(&error) {
@@ -46,11 +46,9 @@ fn hint(error: &Error) -> Option<String> {
     let is_acquire = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock acquire"));
     match error.kind() {
         ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument if is_acquire => Some(format!(
-            "write `dlock acquire KEY --for DURATION`, with --try, --wait, --label or --json; its lock is always exclusive; to hold a lock for one command, {RUN_FORMS}"
+            "write `dlock acquire KEY --for DURATION`, with --try, --wait, --label or --json, or with --any and several keys; its lock is always exclusive; to hold a lock for one command, {RUN_FORMS}"
         )),
-        ErrorKind::MissingRequiredArgument
-            if format!("{:?}", error.get(ContextKind::InvalidArg)).contains("--at-least") =>
-        {
+        ErrorKind::MissingRequiredArgument if format!("{:?}", error.get(ContextKind::InvalidArg)).contains("--") => {
             None
         }
         ErrorKind::InvalidSubcommand => subcommand_hint(typed(error, ContextKind::InvalidSubcommand)?),
@@ -76,12 +74,20 @@ fn subcommand_hint(typed: &str) -> Option<String> {
         "status" | "info" | "inspect" | "get" | "who" => "`dlock show KEY` shows one lock, and `dlock ls` lists all",
         "list" | "ps" | "locks" => "`dlock ls` lists all locks",
         "lock" | "exec" | "hold" | "with" => RUN_FORMS,
+        "history" | "runs" | "log" => "`dlock jobs` shows the last runs of each job",
         "version" => "write `dlock --version`",
         _ if typed.contains("://") => return Some(URL_HINT.to_owned()),
         _ if typed.contains('/') => return Some(format!("dlock locks a key in a store, and not a file; {RUN_FORMS}")),
-        _ => return None,
+        _ => &format!("write `dlock {}` if you mean that", one_slip_from(typed)?),
     };
     Some(format!("there is no subcommand {typed:?}; {advice}"))
+}
+
+/// clap suggests nothing for two swapped letters in a short word.
+fn one_slip_from(typed: &str) -> Option<String> {
+    let cli = Cli::command();
+    let mut names = cli.get_subcommands().map(clap::Command::get_name);
+    names.find(|name| strsim::osa_distance(name, &typed.to_lowercase()) <= 1).map(str::to_owned)
 }
 
 fn argument_hint(argument: &str, is_run: bool) -> Option<String> {
@@ -94,7 +100,7 @@ fn argument_hint(argument: &str, is_run: bool) -> Option<String> {
             "leave it out: dlock must stay to renew the lock, and passes signals on to the command"
         }
         _ if is_run && !argument.starts_with('-') => {
-            return Some(format!("`--` is missing before the command; {RUN_FORMS}"));
+            return Some(format!("`--` is missing before the command; {RUN_FORMS}; several keys need --all or --any"));
         }
         _ if !is_run && is_option_of_run(argument) => {
             return Some(format!("{argument} is an option of `dlock run`; {RUN_FORMS}"));

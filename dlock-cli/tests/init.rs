@@ -51,7 +51,7 @@ fn check_creation(store: &TestStore, what: &str) {
 fn init_checks_the_collection_of_firestore() {
     let output = TestStore::firestore().output(&["init"]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
-    assert!(String::from_utf8_lossy(&output.stdout).contains("the collection locks of the project test is ready"));
+    assert!(String::from_utf8_lossy(&output.stdout).contains("the collection locks of the project test; it is ready"));
 }
 
 #[cfg(feature = "object")]

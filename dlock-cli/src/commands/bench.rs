@@ -7,7 +7,6 @@ use dlock_bench::{
     ClientPerTask, Dlock, MeasureOptions, Report, Role, Row, Subject, SubjectSpec, Workload, histogram, rate_text,
     time_text,
 };
-use dlocks::Config;
 use futures_util::{FutureExt, StreamExt};
 use indicatif::{ProgressBar, ProgressStyle};
 use std::fmt::Write;
@@ -54,7 +53,6 @@ pub(crate) async fn bench(store: &StoreArgs, quick: bool, json: bool) -> Result<
     if let Err(error) = alone.release().await {
         print_message(&error.chain().to_string());
     }
-    locks.close().await?;
     let overlaps: u64 = report.rows.iter().map(|row| row.overlaps).sum();
     if overlaps > 0 {
         print_message(&format!(
@@ -65,13 +63,12 @@ pub(crate) async fn bench(store: &StoreArgs, quick: bool, json: bool) -> Result<
 }
 
 async fn measure_store(store: &StoreArgs, quick: bool) -> Result<Report, Failure> {
-    let mut config = Config::new(store::url(store)?);
-    config.prefix = store.prefix.clone();
-    let registry = store.context.registry.clone();
+    let config = store::config(store::url(store)?, store);
+    let store = store.clone();
     let connect = move || {
         let config = config.clone();
-        let registry = registry.clone();
-        async move { registry.connect_with(&config).await }.boxed()
+        let store = store.clone();
+        async move { store::open(&store, &config).await }.boxed()
     };
     let dlock = Dlock::new(connect);
     let one_client: Arc<dyn Subject> = Arc::new(dlock.clone());

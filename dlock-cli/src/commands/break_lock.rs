@@ -11,10 +11,15 @@ pub(crate) async fn break_lock(
     key: &str,
     holder: Option<String>,
     token: Option<u64>,
+    force: bool,
 ) -> Result<ExitCode, Failure> {
     let locks = store::connect_existing(store, crate::exit::print_message).await?;
     let info = locks.inspect(key).await?;
     let id = choose(&info, holder, token.map(FencingToken))?;
+    let is_waiter = info.waiters.iter().flatten().any(|waiter| waiter.id == id);
+    if let Some(message) = text::foreign_data(&info).filter(|_| !force && !is_waiter) {
+        return Err(Failure::new(USAGE, message));
+    }
     let name = text::printable(id.as_str());
     if !locks.break_lock(key, &id).await? {
         return Err(Failure::new(
@@ -26,7 +31,6 @@ pub(crate) async fn break_lock(
         Some(holder) => format!("took {key:?} from {}\n", text::holder_name(holder)),
         None => format!("removed {name} from the queue of {key:?}; this waiter may join the end of the queue again\n"),
     })?;
-    locks.close().await?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 pub(crate) async fn deadlocks(store: &StoreArgs, json: bool) -> Result<ExitCode, Failure> {
-    let locks = store::connect_existing(store, print_message).await?;
+    let locks = store::connect_to_look(store, print_message).await?;
     let mut cycles: Vec<_> = locks.deadlocks().await?.into_iter().map(|cycle| (None, cycle)).collect();
     if store.prefix.is_none() && store::url(store)?.param("prefix").is_none() {
         for prefix in prefixes(&locks).await {
@@ -30,7 +30,6 @@ pub(crate) async fn deadlocks(store: &StoreArgs, json: bool) -> Result<ExitCode,
     if cycles.is_empty() && !json {
         text::print("no scopes wait for each other in a cycle\n")?;
     }
-    locks.close().await?;
     Ok(if cycles.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

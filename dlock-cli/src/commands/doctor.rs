@@ -66,7 +66,7 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
     for warning in url.warnings() {
         examination.diagnosis.warn("url", warning);
     }
-    let locks = match store::connect(store, Some("dlock doctor".to_owned())).await {
+    let locks = match store::connect_to(url.clone(), store, Some("dlock doctor".to_owned())).await {
         Ok(locks) => locks,
         Err(failure) => {
             examination.fail("connection", failure);
@@ -82,7 +82,10 @@ pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
     let server = version.as_deref().unwrap_or(locks.backend().name());
     examination.diagnosis.ok("connection", format!("connected to {server}"));
     examination.diagnosis.version = version;
-    if locked.is_ok() && url.stores_of_move().is_none() {
+    if let Ok(Some(warning)) = timeout(limit / 2, locks.move_warning(url)).await {
+        examination.diagnosis.warn("move", warning);
+    } else if locked.is_ok() && url.stores_of_move().is_none() {
+        // Release 3 keeps its switch only as a parked lock.
         let stored = switches::stored(&**locks.backend(), limit / 2).await;
         let own = switches::offset_of(url);
         if let Some(offset) = stored.iter().map(|switch| switch.new).max()

@@ -7,8 +7,6 @@ use crate::{store, text};
 use dlocks::Severity;
 use std::process::ExitCode;
 
-const READY: &str = "; it is ready";
-
 pub(crate) async fn init(store: &StoreArgs) -> Result<ExitCode, Failure> {
     let url = store::url(store)?;
     let done = store.context.registry.init(&url).await.map_err(|error| {
@@ -18,7 +16,7 @@ pub(crate) async fn init(store: &StoreArgs) -> Result<ExitCode, Failure> {
     })?;
     let examination = examine(store, &url).await;
     if let Some(failure) = examination.failure() {
-        if let Some(done) = done.map(|done| done.replace(READY, "")).filter(|done| !done.contains("is ready")) {
+        if let Some(done) = done {
             text::print(&(done + "\n"))?;
         }
         return Err(failure);
@@ -28,6 +26,6 @@ pub(crate) async fn init(store: &StoreArgs) -> Result<ExitCode, Failure> {
     for risk in findings.filter(|finding| finding.severity == Severity::Warning) {
         print_message(&format!("warning: {}", risk.message));
     }
-    text::print(&(done.unwrap_or_else(|| format!("{url} needs no set-up{READY}")) + "\n"))?;
+    text::print(&(done.unwrap_or_else(|| format!("{url} needs no set-up")) + "; it is ready\n"))?;
     Ok(ExitCode::SUCCESS)
 }

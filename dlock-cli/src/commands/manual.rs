@@ -2,15 +2,16 @@
 
 use crate::cli::Cli;
 use crate::exit::{Failure, SOFTWARE};
-use clap::{Command, CommandFactory};
+use clap::Command;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
+use dlocks::Registry;
 use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 
-pub(crate) fn manual(folder: &Path) -> Result<ExitCode, Failure> {
-    let mut dlock = Cli::command().disable_help_subcommand(true);
+pub(crate) fn manual(folder: &Path, registry: &Registry) -> Result<ExitCode, Failure> {
+    let mut dlock = Cli::described(registry).disable_help_subcommand(true);
     dlock.build();
     let mut commands = std::iter::once(&dlock).chain(dlock.get_subcommands());
     std::fs::create_dir_all(folder)

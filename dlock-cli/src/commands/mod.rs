@@ -8,6 +8,7 @@ mod doctor;
 #[cfg(feature = "exporter")]
 mod exporter;
 mod init;
+mod jobs;
 mod ls;
 mod manual;
 mod move_store;
@@ -17,47 +18,124 @@ mod show;
 mod ticket;
 
 use crate::cli::{Cli, Command};
-use crate::exit::{CONFIG, Failure, UNAVAILABLE, USAGE};
-use crate::{environment, text};
-use clap::CommandFactory;
+use crate::exit::{self, CONFIG, Failure, UNAVAILABLE, USAGE};
+use crate::signals::Signals;
+use crate::{environment, keys, messages, store, text};
+use dlocks::Clock;
 use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
 
-/// Runs a subcommand. If the store is down or not set up, the error message contains the store's URL, without the password.
-pub(crate) async fn run(cli: Cli) -> Result<ExitCode, Failure> {
+/// How long a command with a ticket tries to reach the store. If it gave up at once, the lock would block others for its whole time.
+const TICKET_WAIT: Duration = Duration::from_secs(30);
+
+/// Runs a subcommand, and closes its clients. If the store is down or not set up, the error message contains the store's URL, without the
+/// password.
+pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
+    let limit = wait_limit(&cli.command).filter(|limit| !limit.is_zero());
+    cli.store.context.wait_until = limit.map(|limit| Clock::system().now() + limit);
     let store = cli.store.clone();
     // `dlock move` has two stores of its own.
     let has_one_store = !matches!(cli.command, Command::Move(_));
-    Box::pin(run_command(cli)).await.map_err(|mut failure| {
-        let is_about_the_store = [UNAVAILABLE, CONFIG].contains(&failure.code);
-        if has_one_store
-            && let Ok(url) = crate::store::given_url(&store)
-            && let Some(url) = url.filter(|url| is_about_the_store && !url.hosts().is_empty())
-        {
+    print_warnings(&cli.command);
+    let mut signals = must_clean_up(&cli.command).then(Signals::new).transpose()?;
+    let done = match &mut signals {
+        Some(signals) => {
+            let done = Box::pin(run_until_signalled(cli, signals)).await;
+            signals.finish(store::close(&store)).await;
+            done.unwrap_or_else(|number| Ok(exit::of_signal(number).into()))
+        }
+        None => {
+            prepare(&cli).await?;
+            let done = Box::pin(run_command(cli)).await;
+            store::close(&store).await;
+            done
+        }
+    };
+    messages::flush().await;
+    if let Some(signals) = signals.filter(|_| done.is_ok()) {
+        signals.die_if_interrupted();
+    }
+    done.map_err(|mut failure| {
+        let is_about_the_store = has_one_store && [UNAVAILABLE, CONFIG].contains(&failure.code);
+        if let Some(url) = store::known_url().filter(|url| is_about_the_store && !url.hosts().is_empty()) {
             failure.message.push_str(&format!(" (the store is {url})"));
         }
         failure
     })
 }
 
+fn wait_limit(command: &Command) -> Option<Duration> {
+    match command {
+        Command::Run(args) if args.ticket().is_some() && !args.limit.try_once => args.limit.wait.or(Some(TICKET_WAIT)),
+        Command::Run(args) => args.limit.wait,
+        Command::Acquire(args) => args.limit.wait,
+        Command::Renew { wait, .. } | Command::Release { wait, .. } => wait.or(Some(TICKET_WAIT)),
+        _ => None,
+    }
+}
+
+fn print_warnings(command: &Command) {
+    match command {
+        Command::Run(args) => messages::print_library_events(args.verbose),
+        // These commands examine the store, and report its risks in their own form.
+        Command::Doctor { .. } | Command::Init | Command::Check { .. } | Command::Move(_) => {}
+        Command::Show { quiet: true, .. } => {}
+        _ => messages::print_library_events(false),
+    }
+}
+
+/// Whether a signal could leave a lock or a queue entry behind. A signal ends the other commands at once, even if they are blocked on
+/// their output, unless they wait for [`stop_signal`].
+fn must_clean_up(command: &Command) -> bool {
+    use Command::{Acquire, Bench, Doctor, Forget, Init, Release, Renew, Run};
+    matches!(
+        command,
+        Run(_) | Acquire(_) | Renew { .. } | Release { .. } | Forget { .. } | Init | Doctor { .. } | Bench { .. }
+    )
+}
+
+/// Fails with the number of a signal that has ended the command.
+async fn run_until_signalled(cli: Cli, signals: &mut Signals) -> Result<Result<ExitCode, Failure>, i32> {
+    let due = SystemTime::now();
+    match (signals.unless_signalled(prepare(&cli)).await?, &cli.command) {
+        (Err(failure), _) => Ok(Err(failure)),
+        #[cfg(unix)]
+        (Ok(()), Command::Run(args)) => Ok(Box::pin(run::run(&cli.store, args, due, signals)).await),
+        (Ok(()), _) => signals.unless_signalled(Box::pin(run_command(cli))).await,
+    }
+}
+
+async fn prepare(cli: &Cli) -> Result<(), Failure> {
+    match &cli.command {
+        Command::Completions { .. } | Command::Manual { .. } | Command::Move(_) => return Ok(()),
+        Command::Show { key, .. } | Command::Break { key, .. } | Command::Forget { key } => keys::refuse_ticket(key)?,
+        Command::Ls { begin, .. } | Command::Jobs { begin, .. } => keys::refuse_ticket(begin)?,
+        _ => {}
+    }
+    store::read_ahead(&cli.store).await?;
+    environment::warn_about_prefix(&cli.store);
+    Ok(())
+}
+
 async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
     let store = cli.store;
     match cli.command {
-        #[cfg(unix)]
-        Command::Run(args) => run::run(&store, args).await,
-        #[cfg(not(unix))]
+        // On Unix, `run_until_signalled` runs this command.
         Command::Run(_) => {
             Err(Failure::new(USAGE, "`dlock run` does not work on this system: it needs Unix process groups"))
         }
         Command::Acquire(args) => ticket::acquire(&store, args).await,
-        Command::Renew { ticket, time } => ticket::renew(&store, &ticket, time).await,
-        Command::Release { ticket } => ticket::release(&store, &ticket).await,
+        Command::Renew { ticket, time, .. } => ticket::renew(&store, &ticket, time).await,
+        Command::Release { ticket, .. } => ticket::release(&store, &ticket).await,
+        Command::Jobs { begin, json } => jobs::jobs(&store, &begin, json).await,
+        Command::Forget { key } => jobs::forget(&store, &key).await,
         Command::Deadlocks { json } => deadlocks::deadlocks(&store, json).await,
         Command::Ls { begin, json } => ls::ls(&store, &begin, json).await,
         Command::Show { key, json, quiet } => {
             show::show(&environment::with_own_prefix(store, &key), &key, json, quiet).await
         }
-        Command::Break { key, holder, token } => {
-            break_lock::break_lock(&environment::with_own_prefix(store, &key), &key, holder, token).await
+        Command::Break { key, holder, token, force } => {
+            break_lock::break_lock(&environment::with_own_prefix(store, &key), &key, holder, token, force).await
         }
         Command::Init | Command::Check { .. } if store.prefix.is_some() => Err(Failure::new(
             USAGE,
@@ -77,27 +155,15 @@ async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Bench { quick, json } => bench::bench(&store, quick, json).await,
         Command::Completions { shell } => {
             let mut completions = Vec::new();
-            clap_complete::generate(shell, &mut Cli::command(), "dlock", &mut completions);
+            clap_complete::generate(shell, &mut Cli::described(&store.context.registry), "dlock", &mut completions);
             text::print(&String::from_utf8_lossy(&completions))?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Manual { folder } => manual::manual(&folder),
+        Command::Manual { folder } => manual::manual(&folder, &store.context.registry),
     }
 }
 
 /// Resolves with the number of a signal that asks the process to end.
-#[cfg(unix)]
 async fn stop_signal() -> std::io::Result<i32> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    tokio::select! {
-        _ = interrupt.recv() => Ok(SignalKind::interrupt().as_raw_value()),
-        _ = terminate.recv() => Ok(SignalKind::terminate().as_raw_value()),
-    }
-}
-
-#[cfg(not(unix))]
-async fn stop_signal() -> std::io::Result<i32> {
-    tokio::signal::ctrl_c().await.map(|()| 2)
+    Ok(Signals::new()?.terminated().await)
 }

@@ -4,7 +4,7 @@ use crate::cli::{MoveArgs, StoreArgs};
 use crate::exit::{CONFIG, Failure, HELD_BY_OTHERS, LOST, USAGE, print_message};
 use crate::text::quoted;
 use crate::{store, switches, text};
-use dlocks::{HolderInfo, LockGuard, LockInfo, Severity, StoreMove, StoreUrl, Switch};
+use dlocks::{HolderInfo, LockGuard, LockInfo, Registry, Severity, StoreMove, StoreUrl, Switch};
 use futures_util::TryStreamExt;
 use std::process::ExitCode;
 
@@ -20,14 +20,9 @@ struct Named {
 
 impl Named {
     /// The output repeats the user's own text, unless that has a secret.
-    fn new(url: StoreUrl, typed: Option<&str>) -> Self {
-        let mut harmless = url.to_string();
-        // Messages hide a user without a password, because some stores take it for a token. SQL databases don't.
-        let is_sql = ["postgres", "mysql", "mariadb"].iter().any(|family| url.scheme().starts_with(family));
-        if let Some(user) = url.username().filter(|_| is_sql && url.password().is_none()) {
-            harmless = harmless.replacen("//***@", &format!("//{user}@"), 1);
-        }
-        let is_exact = harmless.contains(HIDDEN) || harmless.parse().ok().as_ref() == Some(&url);
+    fn new(registry: &Registry, url: StoreUrl, typed: Option<&str>) -> Self {
+        let harmless = url.to_string();
+        let is_exact = harmless.contains(HIDDEN) || registry.parse(&harmless).ok().as_ref() == Some(&url);
         let shown = typed.filter(|_| !is_exact).map_or(harmless, |typed| typed.trim().to_owned());
         Self { url, shown: shown.replace('|', "%7C") }
     }
@@ -95,12 +90,13 @@ fn about_the_stores(error: dlocks::Error) -> Failure {
 }
 
 fn read_urls(store: &StoreArgs, args: &MoveArgs) -> Result<[Named; 2], Failure> {
+    let registry = &store.context.registry;
     let named = |text: &String, which: &str| -> Result<Named, Failure> {
-        let url: StoreUrl = text.parse().map_err(|error| Failure::new(CONFIG, format!("in {which}, {error}")))?;
+        let url = registry.parse(text).map_err(|error| Failure::new(CONFIG, format!("in {which}, {error}")))?;
         url.warnings().iter().for_each(|warning| print_message(&format!("warning: {warning}")));
-        Ok(Named::new(url, Some(text)))
+        Ok(Named::new(registry, url, Some(text)))
     };
-    let halves = |url: &StoreUrl| url.stores_of_move().map(|urls| urls.map(|url| Named::new(url, None)));
+    let halves = |url: &StoreUrl| url.stores_of_move().map(|urls| urls.map(|url| Named::new(registry, url, None)));
     let missing =
         || Failure::new(USAGE, "name both stores, as in: dlock move redis://old.internal etcd://new.internal");
     match (&args.old, &args.new) {
@@ -228,7 +224,7 @@ async fn warn_about_waiters(plan: &StoreMove, prefix: &str) -> Result<(), Failur
 
 async fn hold(guard: LockGuard) -> Result<(), Failure> {
     print_message(
-        "these stores keep the switch only while this command runs; stop it with Ctrl-C when no client has the move URL",
+        "for clients of release 3, these stores keep the switch only while this command runs; stop it with Ctrl-C when no such client has the move URL",
     );
     tokio::select! {
         cause = guard.lost() => Err(Failure::new(LOST, format!("the switch was lost, because {cause}; run this command again at once"))),

@@ -7,10 +7,9 @@ use dlocks::LockInfo;
 use std::process::ExitCode;
 
 pub(crate) async fn show(store: &StoreArgs, key: &str, json: bool, quiet: bool) -> Result<ExitCode, Failure> {
-    let locks = store::connect_existing(store, if quiet { |_| {} } else { crate::exit::print_message }).await?;
+    let locks = store::connect_to_look(store, if quiet { |_| {} } else { crate::exit::print_message }).await?;
     let info = locks.inspect(key).await?;
     if quiet {
-        locks.close().await?;
         return Ok(if info.is_held() { ExitCode::SUCCESS } else { FREE.into() });
     }
     let text = if json {
@@ -19,7 +18,6 @@ pub(crate) async fn show(store: &StoreArgs, key: &str, json: bool, quiet: bool) 
         as_text(&info)
     };
     text::print(&text)?;
-    locks.close().await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -45,6 +43,7 @@ fn as_text(info: &LockInfo) -> String {
         ];
         text += &entry("waits", waiter.label.as_deref().unwrap_or("-"), &facts, waiter.id.as_str());
     }
+    text.extend(text::foreign_data(info).map(|warning| warning + "\n"));
     if text.is_empty() {
         text.push_str("free: the lock has no holder and no waiter\n");
     }

@@ -1,52 +1,45 @@
 //! `dlock acquire`, `dlock renew` and `dlock release`: hold a lock across the steps of a pipeline.
 
 use crate::cli::{AcquireArgs, StoreArgs};
-use crate::exit::{self, Failure, HELD_BY_OTHERS, SOFTWARE, USAGE, print_message};
-use crate::{store, text};
-use dlocks::{Effect, LockGuard, Locks, Ticket};
+use crate::exit::{Failure, HELD_BY_OTHERS, LOST, SOFTWARE, USAGE, print_message};
+use crate::waiting::{Acquired, Wanted};
+use crate::{environment, keys, messages, store, text};
+use dlocks::{Effect, ErrorKind, LockGuard, Locks, Ticket};
 use std::io::Write;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-/// How long `dlock` waits for the lock before it prints a message about the wait.
-const QUIET_WAIT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn acquire(store: &StoreArgs, args: AcquireArgs) -> Result<ExitCode, Failure> {
     check_time(args.time)?;
-    store::note_private_store(store)?;
+    keys::check(&args.keys, args.any)?;
     let locks = store::connect(store, args.label.clone()).await?;
-    let printed = tokio::select! {
-        printed = take_and_print(&locks, &args) => printed.map(|()| ExitCode::SUCCESS),
-        number = super::stop_signal() => Ok(exit::of_signal(number?).into()),
-    };
-    // This removes the queue entry, and frees a lock whose ticket nobody has seen.
-    let _ = locks.close().await;
-    printed
-}
-
-async fn take_and_print(locks: &Locks, args: &AcquireArgs) -> Result<(), Failure> {
-    let guard = take(locks, args).await?;
-    let ticket = guard.into_ticket(args.time).await.map_err(|error| without_ticket(error, args))?;
+    let guard = take(store, &locks, &args).await?;
+    let key = guard.name().to_owned();
+    let ticket = guard.into_ticket(args.time).await.map_err(|error| without_ticket(error, &key, args.time))?;
     let line = match args.json {
-        true => serde_json::json!({ "ticket": ticket, "key": args.key, "token": ticket.token() }).to_string(),
+        true => serde_json::json!({ "ticket": ticket, "key": key, "token": ticket.token() }).to_string(),
         false => ticket.to_string(),
     };
     let mut output = std::io::stdout();
     let printed = writeln!(output, "{}", text::printable_json(&line)).and_then(|()| output.flush());
     if let Err(error) = printed {
-        locks.adopt(&ticket).await?.release().await?;
+        give_up(store, &locks, &ticket).await?;
         return Err(Failure::new(SOFTWARE, format!("could not print the ticket, and released the lock: {error}")));
     }
-    Ok(())
+    if args.any && !args.json {
+        messages::queue(&format!("got the lock {key:?}"));
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// The store may have made the ticket although its reply was lost, and this process can't wait until it is back.
-fn without_ticket(error: dlocks::Error, args: &AcquireArgs) -> Failure {
+fn without_ticket(error: dlocks::Error, key: &str, time: Duration) -> Failure {
     let may_stay = error.effect() == Effect::Unknown;
     let Failure { code, mut message } = error.into();
     if may_stay {
-        let time = text::duration(args.time);
-        let key = text::quoted(&args.key);
+        let time = text::duration(time);
+        let key = text::quoted(key);
         message += &format!(
             "; the lock may stay held for {time}: if `dlock show {key}` names this ticket, free it with `dlock break {key}`"
         );
@@ -54,54 +47,67 @@ fn without_ticket(error: dlocks::Error, args: &AcquireArgs) -> Failure {
     Failure::new(code, message)
 }
 
-async fn take(locks: &Locks, args: &AcquireArgs) -> Result<LockGuard, Failure> {
-    let mut lock = locks.lock(&args.key);
+async fn take(store: &StoreArgs, locks: &Locks, args: &AcquireArgs) -> Result<LockGuard, Failure> {
     // A store without tickets must be refused before the wait.
-    lock.clone().at_least(args.time).requested_ttl()?;
-    if args.try_once {
-        let Some(guard) = lock.try_acquire().await? else {
-            let holders =
-                locks.inspect(&args.key).await.map_or_else(|_| "others".to_owned(), |info| text::holders(&info));
-            return Err(Failure::new(
-                HELD_BY_OTHERS,
-                format!("could not get the lock {:?}: held by {holders}", args.key),
-            ));
-        };
-        return Ok(guard);
+    locks.lock(&args.keys[0]).at_least(args.time).requested_ttl()?;
+    let parts = args.keys.iter().map(|key| (key.as_str(), locks.lock(key))).collect();
+    let outer = &environment::outer_locks();
+    let mut wanted = Wanted { store, locks, limit: &args.limit, parts, is_any: args.any, is_quiet: false, outer };
+    let name = wanted.name();
+    wanted.take_own().await?;
+    if wanted.parts.is_empty() {
+        let message = format!(
+            "could not get {name}: held by the job that this command is a part of; get the ticket first, and use `dlock run TICKET`"
+        );
+        return Err(Failure::new(HELD_BY_OTHERS, message));
     }
-    if let Some(limit) = args.wait {
-        lock = lock.wait_at_most(limit);
+    match wanted.acquire().await? {
+        Acquired::Guards(mut guards) => Ok(guards.remove(0)),
+        Acquired::HeldByOthers(message) => Err(Failure::new(HELD_BY_OTHERS, message)),
     }
-    let mut acquire = lock.acquire();
-    if let Ok(guard) = tokio::time::timeout(QUIET_WAIT, &mut acquire).await {
-        return Ok(guard?);
-    }
-    let held = acquire.last_seen().map_or_else(String::new, |info| format!(", held by {}", text::holders(&info)));
-    print_message(&format!("waiting for the lock {:?}{held}", args.key));
-    Ok(acquire.await?)
 }
 
 pub(crate) async fn renew(store: &StoreArgs, ticket: &str, time: Duration) -> Result<ExitCode, Failure> {
     check_time(time)?;
     let ticket = read(ticket)?;
-    let locks = store::connect_existing(store, print_message).await?;
-    let renewed = locks.renew_ticket(&ticket, time).await;
-    let _ = locks.close().await;
-    renewed.map(|()| ExitCode::SUCCESS).map_err(failure)
+    let locks = connect(store, None).await?;
+    store::retry(store, || locks.renew_ticket(&ticket, time)).await?;
+    Ok(ExitCode::SUCCESS)
 }
 
 pub(crate) async fn release(store: &StoreArgs, ticket: &str) -> Result<ExitCode, Failure> {
     let ticket = read(ticket)?;
-    let locks = store::connect_existing(store, print_message).await?;
-    let released = async { locks.adopt(&ticket).await?.release().await }.await;
-    let _ = locks.close().await;
-    released.map(|()| ExitCode::SUCCESS).map_err(failure)
+    give_up(store, &connect(store, None).await?, &ticket).await?;
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Leaves out how the command works inside: a release adopts the ticket, and a missing lock file is an empty store in memory.
-fn failure(error: dlocks::Error) -> Failure {
-    let Failure { code, message } = error.into();
-    Failure::new(code, message.trim_start_matches("memory: ").replacen("could not adopt", "could not release", 1))
+/// If a repeated attempt finds no ticket, an earlier one has probably used it up, and the client frees that lock (rules R4 and P4).
+async fn give_up(store: &StoreArgs, locks: &Locks, ticket: &Ticket) -> Result<(), Failure> {
+    let may_be_adopted = AtomicBool::new(false);
+    let release = || async {
+        match locks.adopt(ticket).await {
+            Ok(guard) => {
+                may_be_adopted.store(true, Ordering::Relaxed);
+                guard.release().await
+            }
+            Err(error) if error.kind() == ErrorKind::LeaseLost && may_be_adopted.load(Ordering::Relaxed) => Ok(()),
+            Err(error) => {
+                may_be_adopted.fetch_or(error.effect() == Effect::Unknown, Ordering::Relaxed);
+                Err(error.with_operation("release"))
+            }
+        }
+    };
+    store::retry(store, release).await
+}
+
+/// Connects for a command that has a ticket.
+pub(super) async fn connect(store: &StoreArgs, ttl: Option<Duration>) -> Result<Locks, Failure> {
+    let mut config = store::config(store::existing_url(store, print_message)?, store);
+    if store::lacks_its_file(store)? {
+        return Err(Failure::new(LOST, "the store has no lock for this ticket; use the URL with which it was made"));
+    }
+    config.ttl = ttl;
+    store::connect_with(store, &config, messages::queue).await
 }
 
 fn read(ticket: &str) -> Result<Ticket, Failure> {

@@ -28,6 +28,7 @@ mod terminal;
 mod witness;
 
 pub(crate) use parent::{Event, SupervisedCommand};
+pub(crate) use process::is_in_job_of;
 pub(crate) use reaper::reap_orphans;
 pub(crate) use terminal::has_terminal;
 

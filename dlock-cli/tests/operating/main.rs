@@ -1,4 +1,4 @@
-//! Moving to another store, the exporter, and stuck holders.
+//! Jobs, pipelines, nested commands, moving to another store, the exporter, and stuck holders.
 #![cfg(all(unix, feature = "local", feature = "redis"))]
 #![allow(clippy::unwrap_used)]
 
@@ -6,11 +6,16 @@
 mod common;
 #[cfg(feature = "exporter")]
 mod exporter;
+mod jobs;
+mod manners;
 mod mixes;
 mod move_command;
+mod nesting;
+mod pipelines;
 #[cfg(feature = "exporter")]
 mod prometheus;
 mod rollout;
+mod shell;
 mod stuck;
 
 use std::process::{Command, Output, Stdio};

@@ -83,12 +83,12 @@ pub(crate) const CASES: &[Case] = &[
         .differs("127|exit 0", "can't be executed, or was not found").says("nothing"),
     // The options of flock.
     case("-c", "$TOOL $KEY -c 'echo {1..2} | tr 1 x; exit 4'", "x 2|exit 4"),
-    case("-n and -E", "$LOCK $TOOL -n -E 9 $KEY $DASHES echo both; echo $?", "9|exit 0").says("could not get"),
-    case("long options", "$LOCK $TOOL --exclusive --timeout 0.1 --conflict-exit-code 8 $KEY --command 'echo both'; echo $?", "8|exit 0")
+    case("-n and -E", "$LOCK env -u DLOCK_SCOPE $TOOL -n -E 9 $KEY $DASHES echo both; echo $?", "9|exit 0").says("could not get"),
+    case("long options", "$LOCK env -u DLOCK_SCOPE $TOOL --exclusive --timeout 0.1 --conflict-exit-code 8 $KEY --command 'echo both'; echo $?", "8|exit 0")
         .says("could not get"),
-    case("--nonblock", "$LOCK $TOOL --nonblock $KEY $DASHES echo both; echo $?", "1|exit 0")
+    case("--nonblock", "$LOCK env -u DLOCK_SCOPE $TOOL --nonblock $KEY $DASHES echo both; echo $?", "1|exit 0")
         .differs("75|exit 0", "The exit status for a held lock is 75").says("could not get"),
-    case("-s", "$TOOL -s $KEY $DASHES $TOOL -sn $KEY $DASHES echo both", "both|exit 0"),
+    case("-s", "$TOOL -s $KEY $DASHES env -u DLOCK_SCOPE $TOOL -sn $KEY $DASHES echo both", "both|exit 0"),
     // Processes that outlive the command.
     case("tee >(gzip)", "$LOCK bash -c 'seq 300000 | tee >(gzip >d.gz) >/dev/null'; $FREE; zcat d.gz | wc -l", "300000|exit 0").racing(),
     case("exec > >(sort)", "$LOCK bash -c 'exec > >(sort -r); seq 3'; $FREE", "3|2|1|exit 0").racing(),

@@ -175,7 +175,7 @@ fn signal_to_every_dlock_process_reaches_the_command() {
 #[test]
 fn ctrl_c_stops_the_script_at_every_stage() {
     for (script, stage) in [
-        ("$DLOCK run --linger 1m k -- $DLOCK run k -- true", "waiting for the lock"),
+        ("$DLOCK run --linger 1m k -- env -u DLOCK_SCOPE $DLOCK run k -- true", "waiting for the lock"),
         ("$DLOCK run --verbose --try --at-least 1m k -- true", "because of --at-least"),
         ("$DLOCK run --linger 1m k -- sh -c 'sleep 1 && echo lingers && exec sleep 60 &'", "lingers"),
         ("$DLOCK run --linger 1m k -- sh -c 'timeout 60 sh -c \"echo works; exec sleep 60\" & wait'", "works"),

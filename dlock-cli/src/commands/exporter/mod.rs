@@ -7,7 +7,7 @@ mod reader;
 mod server;
 
 use crate::cli::{ExporterArgs, StoreArgs};
-use crate::exit::{CONFIG, Failure, UNAVAILABLE, USAGE, print_message};
+use crate::exit::{CONFIG, Failure, USAGE, print_message};
 use crate::store;
 use dlocks::StoreUrl;
 use std::process::ExitCode;
@@ -23,10 +23,7 @@ pub(crate) async fn exporter(store: &StoreArgs, args: ExporterArgs) -> Result<Ex
     let address = address(&args.listen)?;
     let url = store::url(store)?;
     // The exporter must run while the store is down, because that is worth an alert.
-    let locks = match store::connect(store, None).await {
-        Err(failure) if failure.code == UNAVAILABLE => store::connect_later(store).await?,
-        connected => connected?,
-    };
+    let locks = store::connect_to_watch(store).await?;
     if store::given_url(store)?.is_none() {
         print_message(store::PRIVATE);
     }

@@ -1,12 +1,14 @@
 //! [`Hold`]: runs the command while the lock is held.
 
-use super::lost;
 use crate::cli::{RunArgs, StoreArgs};
+use crate::environment::Holding;
 use crate::exit::{self, Failure, LOST};
 use crate::signals::Signals;
 use crate::supervisor::{Event, Settings, SupervisedCommand};
 use crate::{environment, messages, text};
-use dlocks::{LockGuard, Locks, LostCause, Moment};
+use dlocks::{JobGuard, LockGuard, Locks, LostCause, Moment};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
 
 /// How long `dlock` holds back a signal, to see whether the sender also signals the whole process group.
@@ -14,14 +16,70 @@ const SIGNAL_DELAY: Duration = Duration::from_millis(50);
 /// The pause before `dlock` kills the job again. A process may have forked during the last attempt.
 const KILL_PAUSE: Duration = Duration::from_millis(10);
 
+/// The locks under which a command may run.
+pub(super) struct Taken {
+    pub(super) locks: Locks,
+    /// The locks that this process keeps. Empty if the jobs around it hold them all.
+    pub(super) guards: Vec<LockGuard>,
+    /// The keys and locks of the command, in the user's order.
+    pub(super) named: Vec<(String, Holding)>,
+    pub(super) outer: Vec<Holding>,
+    pub(super) job: Option<JobGuard>,
+    pub(super) settings: Settings,
+    pub(super) max_hold: Option<Duration>,
+    /// When the locks were granted.
+    pub(super) started: Moment,
+}
+
+impl Taken {
+    pub(super) fn name(&self) -> String {
+        text::locks(self.named.iter().map(|(key, _)| key.as_str()))
+    }
+
+    /// The end of `max_hold`. The guard of a ticket does not know it, and neither does an outer job.
+    fn limit(&self) -> Moment {
+        self.max_hold.map_or(Moment::MAX, |limit| self.started + limit)
+    }
+
+    fn valid_until(&self) -> Moment {
+        self.guards.iter().map(|guard| guard.valid_until()).fold(self.limit(), Moment::min)
+    }
+
+    /// Waits until [`Self::valid_until`] differs from `since`.
+    async fn renewed(&self, since: Moment) -> Moment {
+        loop {
+            let mut each: FuturesUnordered<_> =
+                self.guards.iter().map(|guard| guard.renewed(guard.valid_until())).collect();
+            let until = self.valid_until();
+            if until != since {
+                return until;
+            }
+            if each.next().await.is_none() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Waits until a lock is lost, and returns its key.
+    pub(super) async fn lost(&self) -> (&str, LostCause) {
+        let mut each: FuturesUnordered<_> = self.guards.iter().map(|guard| guard.lost()).collect();
+        let cause = tokio::select! {
+            biased;
+            Some(cause) = each.next() => cause,
+            () = self.locks.clock().sleep_until(self.limit()) => LostCause::MaxHold,
+        };
+        (self.first_to_end(), cause)
+    }
+
+    fn first_to_end(&self) -> &str {
+        self.guards.iter().min_by_key(|guard| guard.valid_until()).map_or(&self.named[0].0, |guard| guard.name())
+    }
+}
+
 pub(super) struct Hold<'a> {
-    pub(super) locks: &'a Locks,
-    pub(super) guard: &'a LockGuard,
+    pub(super) taken: &'a Taken,
     pub(super) store: &'a StoreArgs,
     pub(super) args: &'a RunArgs,
-    pub(super) settings: Settings,
-    /// When the lock was granted.
-    pub(super) started: Moment,
 }
 
 pub(super) struct Outcome {
@@ -41,29 +99,29 @@ struct HeldBack {
 impl Hold<'_> {
     /// Runs the command under a supervisor, and waits until the whole job has ended.
     pub(super) async fn run_command(&self, signals: &mut Signals) -> Result<Outcome, Failure> {
-        let held = self.guard.held();
+        let held = self.taken;
         let mut valid_until = held.valid_until();
         // If the lease is about to expire, wait for its renewal, so that the supervisor does not terminate the command at once.
-        while valid_until.since(self.locks.clock().now()) < self.warning_time().mul_f64(1.7) {
+        while valid_until.since(self.taken.locks.clock().now()) < self.warning_time().mul_f64(1.7) {
             tokio::select! {
                 biased;
-                cause = held.lost() => return Err(lost(&self.args.key, cause)),
+                (key, cause) = held.lost() => return Err(lost(key, cause)),
                 renewed = held.renewed(valid_until) => valid_until = renewed,
                 number = signals.next() => if Signals::is_terminating(number) {
                     return Ok(Outcome { status: exit::of_signal(number), has_started: false, was_told_to_end: true });
                 },
             }
         }
-        let variables = environment::for_command(&self.args.key, self.store, self.guard);
-        let lock_keeper = self.locks.backend().liveness_fd();
+        let variables = environment::for_command(self.store, &held.named, &held.outer);
+        let lock_keeper = self.taken.locks.backend().liveness_fd();
         let command =
-            SupervisedCommand::start(&self.args.command(), &variables, valid_until, self.settings, lock_keeper)?;
+            SupervisedCommand::start(&self.args.command(), &variables, valid_until, self.taken.settings, lock_keeper)?;
         self.watch(command, valid_until, signals).await
     }
 
     /// How long before the lease's deadline the job gets its first signal.
     fn warning_time(&self) -> Duration {
-        self.settings.grace.max(self.settings.margin)
+        self.taken.settings.grace.max(self.taken.settings.margin)
     }
 
     /// Passes renewals, signals and the loss of the lock on to the supervisor.
@@ -73,12 +131,12 @@ impl Hold<'_> {
         mut valid_until: Moment,
         signals: &mut Signals,
     ) -> Result<Outcome, Failure> {
-        let clock = self.locks.clock();
-        let held = self.guard.held();
+        let clock = self.taken.locks.clock();
+        let held = self.taken;
         let mut lost_cause = None;
         let mut held_back: Vec<HeldBack> = Vec::new();
         // The supervisor may be suspended, so `dlock` also kills the job directly at this time.
-        let mut kill_at = valid_until - self.settings.margin;
+        let mut kill_at = valid_until - self.taken.settings.margin;
         let mut has_killed = false;
         let ended = loop {
             tokio::select! {
@@ -88,20 +146,20 @@ impl Hold<'_> {
                     Event::Exited(status) => {
                         signals.command_exited(status);
                         if self.args.verbose {
-                            let ran = text::duration(clock.now().since(self.started));
+                            let ran = text::duration(clock.now().since(self.taken.started));
                             messages::queue(&format!("the command exited with status {status} after {ran}"));
                         }
                     }
                     ended => break ended,
                 },
-                cause = held.lost(), if lost_cause.is_none() => {
+                (_, cause) = held.lost(), if lost_cause.is_none() => {
                     lost_cause = Some(cause);
-                    kill_at = kill_at.min(clock.now() + self.settings.grace);
+                    kill_at = kill_at.min(clock.now() + self.taken.settings.grace);
                     command.end().await;
                 }
                 renewed = held.renewed(valid_until), if lost_cause.is_none() && !has_killed => {
                     valid_until = renewed;
-                    kill_at = valid_until - self.settings.margin;
+                    kill_at = valid_until - self.taken.settings.margin;
                     command.set_deadline(valid_until).await;
                 }
                 () = clock.sleep_until(kill_at) => {
@@ -124,7 +182,7 @@ impl Hold<'_> {
             }
         };
         let was_told_to_end = signals.was_told_to_end();
-        match (ended, lost_cause.or_else(|| self.guard.lost_cause())) {
+        match (ended, lost_cause.or_else(|| held.guards.iter().find_map(|guard| guard.lost_cause()))) {
             (Event::Ended(status), None) if !has_killed => Ok(Outcome { status, has_started: true, was_told_to_end }),
             (Event::NotExecuted(status), None) => Ok(Outcome { status, has_started: false, was_told_to_end }),
             (_, cause) => Err(self.failure(cause, valid_until)),
@@ -135,17 +193,22 @@ impl Hold<'_> {
     fn failure(&self, cause: Option<LostCause>, valid_until: Moment) -> Failure {
         let is_limit = |limit: &Duration| match cause {
             Some(cause) => cause == LostCause::MaxHold,
-            None => valid_until + self.warning_time() >= self.started + *limit,
+            None => valid_until + self.warning_time() >= self.taken.started + *limit,
         };
-        let Some(limit) = self.args.max_hold.filter(is_limit) else {
-            return lost(&self.args.key, cause.unwrap_or(LostCause::Expired));
+        let Some(limit) = self.taken.max_hold.filter(is_limit) else {
+            return lost(self.taken.first_to_end(), cause.unwrap_or(LostCause::Expired));
         };
+        let option = if self.args.max_hold == Some(limit) { "--max-hold" } else { "--max-hold-from-history" };
         let message = format!(
-            "the command was ended at the max_hold limit of the lock {:?}: --max-hold is {}, and SIGTERM comes {} earlier (--grace)",
-            self.args.key,
+            "the command was ended at the max_hold limit of {}: {option} is {}, and SIGTERM comes {} earlier (--grace)",
+            self.taken.name(),
             text::duration(limit),
-            text::duration(self.settings.grace)
+            text::duration(self.taken.settings.grace)
         );
         Failure::new(LOST, message)
     }
+}
+
+pub(super) fn lost(key: &str, cause: LostCause) -> Failure {
+    Failure::new(LOST, format!("the lock {key:?} was lost: {cause}"))
 }

@@ -1,77 +1,41 @@
-//! Connects to the store specified on the command line.
+//! Finds the store's URL in the options, the environment, or a file.
 
 use crate::cli::StoreArgs;
 use crate::exit::{CONFIG, Failure, print_message};
-use dlocks::{Config, Locks, StoreUrl};
-use std::path::Path;
+use dlocks::{Clock, Moment, StoreUrl};
 use std::sync::{Once, OnceLock};
+use std::time::Duration;
 
-pub(crate) const PRIVATE: &str =
-    "no --url, --url-file or DLOCK_URL is given, so these are only the locks of this user on this machine";
+/// The file may be a pipe, which can be read only once.
+static GIVEN: OnceLock<dlocks::Result<Option<StoreUrl>>> = OnceLock::new();
 
-/// Connects to the given store, or to the lock file in the user's state folder.
-pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
-    connect_to(url(store)?, store, label).await
-}
+/// Even a very short `--wait` leaves this much time to read a file.
+const SHORTEST_READ: Duration = Duration::from_secs(1);
 
-/// Returns a client that connects when it is first used.
-#[cfg(feature = "exporter")]
-pub(crate) async fn connect_later(store: &StoreArgs) -> Result<Locks, Failure> {
-    let mut config = Config::new(url(store)?);
-    config.prefix = store.prefix.clone();
-    config.lazy = Some(true);
-    Ok(store.context.registry.connect_with(&config).await?)
-}
-
-/// Says which store a command that takes a lock uses, if the user has named none.
-pub(crate) fn note_private_store(store: &StoreArgs) -> Result<(), Failure> {
-    if given_url(store)?.is_none() {
-        let url = url(store)?;
-        print_message(&format!(
-            "no --url, --url-file or DLOCK_URL: this lock only excludes processes of this user on this machine ({url}); \
-             name the store to silence this notice"
-        ));
+/// Reads the URL on a thread of its own, because a pipe or a network drive may block for ever.
+pub(crate) async fn read_ahead(store: &StoreArgs) -> Result<(), Failure> {
+    if store.url_file.is_none() && std::env::var_os("DLOCK_URL_FILE").is_none() {
+        return Ok(());
     }
-    Ok(())
+    let own = store.clone();
+    let read = tokio::task::spawn_blocking(move || GIVEN.get_or_init(|| read_url(&own)));
+    let clock = Clock::system();
+    let until = store.context.wait_until.unwrap_or(Moment::MAX).max(clock.now() + SHORTEST_READ);
+    let too_late = "the URL file could not be read within the time limit; if it is a pipe, start its writer";
+    clock.timeout_at(until, read).await.map(drop).ok_or_else(|| Failure::new(CONFIG, too_late))
 }
 
-/// Connects for a command that only looks at existing locks. Creates no lock file. Calls `note` if there is no such file, or if
-/// the user gave no URL.
-pub(crate) async fn connect_existing(store: &StoreArgs, note: fn(&str)) -> Result<Locks, Failure> {
-    let mut url = url(store)?;
-    let file = Path::new(url.path());
-    if given_url(store)?.is_none() {
-        note(&format!("{PRIVATE} ({url})"));
-    } else if url.scheme() == "local"
-        && url.hosts().is_empty()
-        && matches!(file.try_exists(), Ok(false))
-        && file.parent().is_some_and(|folder| folder.is_dir() || folder == Path::new(""))
-    {
-        note(&format!("the lock file {} does not exist, so it has no locks; check its name", file.display()));
-        // A script may ask before the first run has made the file, and must then find every lock free.
-        url = "memory:".parse()?;
-    }
-    connect_to(url, store, None).await
-}
-
-pub(crate) async fn connect_to(url: StoreUrl, store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
-    let mut config = Config::new(url);
-    config.prefix = store.prefix.clone();
-    config.label = label;
-    // A URL that is shared with a service may have `lazy=true`, but every command needs the store at once.
-    config.lazy = Some(false);
-    config.wait_through_outages = Some(true);
-    Ok(store.context.registry.connect_with(&config).await?)
+/// The URL that the user gave, if it has been read.
+pub(crate) fn known_url() -> Option<StoreUrl> {
+    GIVEN.get()?.clone().ok()?
 }
 
 pub(crate) fn url(store: &StoreArgs) -> Result<StoreUrl, Failure> {
-    given_url(store)?.map_or_else(default_url, Ok)
+    given_url(store)?.map_or_else(|| default_url(store), Ok)
 }
 
 /// The URL that the user gave, if any. The first call prints the warnings about it.
 pub(crate) fn given_url(store: &StoreArgs) -> Result<Option<StoreUrl>, Failure> {
-    // The file may be a pipe, which can be read only once.
-    static GIVEN: OnceLock<dlocks::Result<Option<StoreUrl>>> = OnceLock::new();
     static WARNED: Once = Once::new();
     let url = GIVEN.get_or_init(|| read_url(store)).clone()?;
     if let Some(url) = &url {
@@ -95,24 +59,25 @@ pub(crate) fn given_url(store: &StoreArgs) -> Result<Option<StoreUrl>, Failure> 
 /// The first of `--url-file`, `--url`, `DLOCK_URL` and `DLOCK_URL_FILE` counts. Released versions ignore `DLOCK_URL_FILE`, so it must
 /// not override a setting that they obey.
 fn read_url(store: &StoreArgs) -> dlocks::Result<Option<StoreUrl>> {
+    let registry = &store.context.registry;
     let is_option = store.url.is_some() && store.url != std::env::var("DLOCK_URL").ok();
     if let Some(path) = &store.url_file {
         if is_option {
             print_message("warning: both --url and --url-file are given, and --url-file counts; remove one");
         }
-        return StoreUrl::from_file(path).map(Some);
+        return registry.parse_file(path).map(Some);
     }
     let file = std::env::var_os("DLOCK_URL_FILE").filter(|file| !file.is_empty() && !is_option);
     match (store.url.as_deref(), file) {
         (None, None) => Ok(None),
-        (None | Some(""), Some(file)) => StoreUrl::from_file(file).map(Some),
+        (None | Some(""), Some(file)) => registry.parse_file(file).map(Some),
         (Some(url), _) if url.trim().is_empty() => {
             let setting = if is_option { "--url" } else { "DLOCK_URL" };
             Err(dlocks::Error::invalid_config(format!("{setting} is empty; set it to the store's URL")))
         }
         (Some(url), file) => {
-            let url = url.parse()?;
-            if file.is_some_and(|file| StoreUrl::from_file(file).ok().as_ref() != Some(&url)) {
+            let url = registry.parse(url)?;
+            if file.is_some_and(|file| registry.parse_file(file).ok().as_ref() != Some(&url)) {
                 print_message("warning: DLOCK_URL and DLOCK_URL_FILE differ, and DLOCK_URL counts; unset one");
             }
             Ok(Some(url))
@@ -121,24 +86,42 @@ fn read_url(store: &StoreArgs) -> dlocks::Result<Option<StoreUrl>> {
 }
 
 #[cfg(feature = "local")]
-fn default_url() -> Result<StoreUrl, Failure> {
+fn default_folder() -> Result<std::path::PathBuf, Failure> {
     use std::path::PathBuf;
     let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
     let Some(state) = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state"))) else {
         return Err(Failure::new(CONFIG, "no store is given, and HOME is not set; set DLOCK_URL or --url"));
     };
-    let folder = state.join("dlock");
-    make_private(&folder).map_err(|error| {
-        let message = format!("can't make the private folder {}: {error}; set DLOCK_URL or --url", folder.display());
-        Failure::new(CONFIG, message)
-    })?;
+    Ok(state.join("dlock"))
+}
+
+pub(super) fn create_default_folder() -> Result<(), Failure> {
+    #[cfg(feature = "local")]
+    {
+        let folder = default_folder()?;
+        make_private(&folder).map_err(|error| {
+            let message =
+                format!("can't make the private folder {}: {error}; set DLOCK_URL or --url", folder.display());
+            Failure::new(CONFIG, message)
+        })?;
+    }
+    Ok(())
+}
+
+#[cfg(feature = "local")]
+fn default_url(store: &StoreArgs) -> Result<StoreUrl, Failure> {
+    let folder = default_folder()?;
+    // No command may trust a folder that another user controls.
+    if folder.exists() {
+        create_default_folder()?;
+    }
     let path = folder.join("locks.db");
     let Some(path) = path.to_str() else {
         let message = format!("the name of the folder {} is not UTF-8; set DLOCK_URL or --url", folder.display());
         return Err(Failure::new(CONFIG, message));
     };
     let escaped = path.replace('%', "%25").replace('?', "%3F").replace('#', "%23");
-    Ok(format!("local:{escaped}").parse()?)
+    Ok(store.context.registry.parse(&format!("local:{escaped}"))?)
 }
 
 /// Makes a folder private to this user, because anyone who can read a lock file can block all locks in it.
@@ -158,6 +141,6 @@ fn make_private(folder: &std::path::Path) -> std::io::Result<()> {
 }
 
 #[cfg(not(feature = "local"))]
-fn default_url() -> Result<StoreUrl, Failure> {
+fn default_url(_: &StoreArgs) -> Result<StoreUrl, Failure> {
     Err(Failure::new(CONFIG, "no store is given; set DLOCK_URL or --url (this build has no local store)"))
 }

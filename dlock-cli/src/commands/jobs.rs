@@ -1,0 +1,49 @@
+//! `dlock jobs` and `dlock forget`: the recorded runs of jobs.
+
+use super::ls::{as_json, collect, report_unreadable};
+use crate::cli::StoreArgs;
+use crate::exit::{Failure, HELD_BY_OTHERS, print_message};
+use crate::{keys, store, text};
+use dlocks::{JobHistory, JobRun};
+use std::process::ExitCode;
+use std::time::SystemTime;
+
+pub(crate) async fn jobs(store: &StoreArgs, prefix: &str, json: bool) -> Result<ExitCode, Failure> {
+    let locks = store::connect_to_look(store, print_message).await?;
+    let (mut found, unreadable) = collect(locks.jobs(prefix)).await;
+    found.sort_by(|a, b| a.key.cmp(&b.key));
+    if found.is_empty() && unreadable.is_empty() {
+        keys::explain_pattern(prefix);
+        text::print(if json { "" } else { "no job has a recorded run\n" })?;
+    }
+    text::print(&if json { as_json(&found)? } else { found.iter().map(as_text).collect::<Vec<_>>().join("\n") })?;
+    Ok(report_unreadable(unreadable))
+}
+
+fn as_text(job: &JobHistory) -> String {
+    let success = match &job.last_success {
+        Some(run) => format!("last success {}", text::ago(Some(run.started))),
+        None => "no success yet".to_owned(),
+    };
+    let overdue = if job.overdue_at.is_some_and(|at| at <= SystemTime::now()) { ", OVERDUE" } else { "" };
+    let runs: String = job.runs.iter().map(run_as_text).collect();
+    format!("{}: {success}{overdue}\n{runs}", text::printable(job.key.as_str()))
+}
+
+fn run_as_text(run: &JobRun) -> String {
+    let took = run.duration.map_or_else(|| "-".to_owned(), text::rounded);
+    let first = format!("  {}  {:11}  {took:7}  {}", text::time(run.started), run.state.to_string(), run.label);
+    let more = [run.id.as_ref().map(|id| format!("for {id}")), run.detail.clone()];
+    let more = more.into_iter().flatten().map(|line| format!("      {line}"));
+    std::iter::once(first).chain(more).map(|line| text::printable(&line) + "\n").collect()
+}
+
+pub(crate) async fn forget(store: &StoreArgs, key: &str) -> Result<ExitCode, Failure> {
+    let locks = store::connect_existing(store, print_message).await?;
+    if !locks.job(key).forget().await? {
+        let message = format!("the job {key:?} has no recorded run; `dlock jobs` lists the jobs");
+        return Err(Failure::new(HELD_BY_OTHERS, message));
+    }
+    text::print(&format!("forgot all runs of the job {key:?}\n"))?;
+    Ok(ExitCode::SUCCESS)
+}

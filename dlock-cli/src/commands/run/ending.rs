@@ -1,0 +1,145 @@
+//! [`Ending`]: releases the locks after the job, or keeps them for `--at-least`.
+
+use super::hold::{Outcome, Taken, lost};
+use super::options;
+use crate::cli::{RunArgs, StoreArgs};
+use crate::exit::Failure;
+use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
+use crate::{messages, store, text};
+use dlocks::{ErrorKind, HolderId, HolderInfo, LockGuard, LostCause, Moment};
+use futures_util::future::join_all;
+use std::time::Duration;
+
+/// Without `--exit-early`, `dlock` simply holds the lock for a shorter rest of `--at-least`.
+const WORTH_PARKING: Duration = Duration::from_secs(2);
+
+pub(super) struct Ending<'a> {
+    pub(super) store: &'a StoreArgs,
+    pub(super) args: &'a RunArgs,
+    pub(super) taken: Taken,
+}
+
+impl Ending<'_> {
+    /// Fails only if a lock turns out to have been lost during the job.
+    pub(super) async fn carry_out(mut self, outcome: &Outcome, signals: &mut Signals) -> Result<(), Failure> {
+        let Self { args, .. } = self;
+        let clock = self.taken.locks.clock().clone();
+        let until = args.at_least.map(|least| self.taken.started + least).filter(|until| clock.now() < *until);
+        if until.is_some() && outcome.was_told_to_end && outcome.status == 0 {
+            messages::queue(&format!(
+                "a signal has ended --at-least for {}, so the job may run again",
+                self.taken.name()
+            ));
+        }
+        let keeps =
+            outcome.has_started && !outcome.was_told_to_end && (outcome.status == 0 || !args.release_on_failure);
+        let Some(until) = until.filter(|_| keeps) else { return self.release(None, signals).await.map(drop) };
+        let left = until.since(clock.now());
+        if options::parked_for(&self.taken.locks, args).is_some() && (args.exit_early || left >= WORTH_PARKING) {
+            let pause = self.taken.guards[0].ttl() / 3;
+            if self.release(Some(until), signals).await? && !args.exit_early {
+                self.stay_with_finished_job(until, pause, signals).await;
+            }
+            return Ok(());
+        }
+        self.report_stay(until);
+        tokio::select! {
+            () = clock.sleep_until(until) => {}
+            _ = signals.terminated() => {}
+            (key, cause) = self.taken.lost() => {
+                messages::queue(&format!("the lock {key:?} was lost after the command had ended: {cause}"));
+                let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, store::close(self.store)).await;
+                return Ok(());
+            }
+        }
+        self.release(None, signals).await.map(drop)
+    }
+
+    fn report_stay(&self, until: Moment) {
+        if self.args.verbose {
+            let left = text::duration(until.since(self.taken.locks.clock().now()));
+            messages::queue(&format!("keeping the lock for another {left} because of --at-least"));
+        }
+    }
+
+    /// Releases the locks, or leaves them in the store until `kept_until`. Returns whether the store has confirmed that.
+    async fn release(&mut self, kept_until: Option<Moment>, signals: &mut Signals) -> Result<bool, Failure> {
+        let guards = std::mem::take(&mut self.taken.guards);
+        if kept_until.is_none() {
+            guards.iter().for_each(|guard| guard.cancel_at_least());
+        }
+        let keys: Vec<_> = guards.iter().map(|guard| guard.name().to_owned()).collect();
+        let is_ticket = self.args.ticket().is_some();
+        let released = signals.finish(join_all(guards.into_iter().map(LockGuard::release))).await;
+        let is_confirmed = released.as_ref().is_some_and(|each| each.iter().all(Result::is_ok));
+        if released.is_none() && !is_ticket {
+            let end = if kept_until.is_some() { "may stay for --at-least" } else { "is free after its TTL" };
+            messages::queue(&format!("{} could not be released in time; it {end}", self.taken.name()));
+        }
+        for (key, released) in keys.iter().zip(released.unwrap_or_default()) {
+            match (released, kept_until) {
+                (Err(error), _) if error.kind() == ErrorKind::LeaseLost => {
+                    return Err(lost(key, error.lost_cause().unwrap_or(LostCause::Expired)));
+                }
+                _ if is_ticket => {}
+                // The command finished while the lock was held, so a failed release does not change the exit status. The library has
+                // already warned about a lock that it could not keep.
+                (Err(_), Some(_)) => {}
+                (Err(error), None) => messages::queue(&format!("{}; the lock is free after its TTL", error.chain())),
+                _ if !self.args.verbose => {}
+                (Ok(()), None) => messages::queue(&format!("released the lock {key:?}")),
+                (Ok(()), Some(until)) => {
+                    let left = text::duration(until.since(self.taken.locks.clock().now()));
+                    messages::queue(&format!("the store keeps the lock {key:?} for another {left}"));
+                }
+            }
+        }
+        if !is_confirmed {
+            let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, store::close(self.store)).await;
+        }
+        Ok(is_confirmed)
+    }
+
+    /// Waits until the time is over or a signal ends it, and then frees the locks, which the store may keep a little longer.
+    async fn stay_with_finished_job(&self, until: Moment, pause: Duration, signals: &mut Signals) {
+        let locks = &self.taken.locks;
+        let clock = locks.clock();
+        let own = signals.finish(self.finished_jobs()).await.flatten();
+        // From now on, a finished job may be that of the next holder.
+        if clock.now() >= until {
+            return;
+        }
+        self.report_stay(until);
+        let broken = async {
+            loop {
+                clock.sleep(pause).await;
+                let seen = self.finished_jobs().await;
+                if own.is_some() && seen.is_some() && seen != own && clock.now() + WORTH_PARKING < until {
+                    break;
+                }
+            }
+        };
+        if !signals.was_told_to_end() {
+            tokio::select! {
+                () = clock.sleep_until(until) => {}
+                _ = signals.terminated() => {}
+                () = broken => messages::queue(&format!("{} was lost after the command had ended", self.taken.name())),
+            }
+        }
+        let free = join_all(own.iter().flatten().map(|(key, holder)| locks.break_lock(key, holder)));
+        let is_free = signals.finish(free).await.is_some_and(|each| own.is_some() && each.iter().all(Result::is_ok));
+        if !is_free && clock.now() < until {
+            messages::queue(&format!("{} could not be released, and stays for --at-least", self.taken.name()));
+        }
+    }
+
+    /// `None` if the store does not answer.
+    async fn finished_jobs(&self) -> Option<Vec<(&str, HolderId)>> {
+        let mut found = Vec::new();
+        for (key, _) in &self.taken.named {
+            let holders = self.taken.locks.inspect(key).await.ok()?.holders;
+            found.extend(holders.into_iter().filter(HolderInfo::is_finished_job).map(|job| (key.as_str(), job.id)));
+        }
+        Some(found)
+    }
+}

@@ -1,0 +1,99 @@
+//! `--once-per`, `--once-for` and `--history`: reads and writes the record of a job's runs.
+
+use super::hold::Outcome;
+use crate::cli::{JobArgs, RunArgs, StoreArgs};
+use crate::exit::Failure;
+use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
+use crate::{messages, store, text};
+use dlocks::{ErrorKind, Job, JobGuard, JobRun, Locks, Period};
+use std::time::{Duration, SystemTime};
+
+pub(super) fn period(args: &JobArgs) -> Result<Option<Period>, Failure> {
+    match (args.once_per.clone(), &args.time_zone) {
+        (Some(period), Some(zone)) => period.in_time_zone(zone).map(Some).map_err(Failure::usage),
+        (period, _) => Ok(period),
+    }
+}
+
+/// `None` unless the user wants the run recorded.
+pub(super) fn job(
+    locks: &Locks,
+    args: &RunArgs,
+    period: Option<Period>,
+    due: SystemTime,
+) -> Result<Option<Job>, Failure> {
+    let job = || locks.job(&args.keys[0]).due_at(due);
+    let job = match (period, &args.job.once_for) {
+        (Some(period), _) => job().once_per(period),
+        (None, Some(id)) => job().once_for(id),
+        (None, None) if args.job.history => job(),
+        (None, None) => return Ok(None),
+    };
+    job.check()
+        .map_err(|error| if error.kind() == ErrorKind::Unsupported { error.into() } else { Failure::usage(error) })?;
+    Ok(Some(if args.job.force { job.force() } else { job }))
+}
+
+/// The shorter of `--max-hold` and the limit from the history. The history never makes `--grace` too long.
+pub(super) async fn max_hold(
+    store: &StoreArgs,
+    job: Option<&Job>,
+    args: &RunArgs,
+) -> Result<Option<Duration>, Failure> {
+    let Some(job) = job.filter(|_| args.job.max_hold_from_history) else { return Ok(args.max_hold) };
+    let usual = store::retry(store, || job.history()).await?.usual_max_hold();
+    let usual = usual.map(|usual| usual.max(args.grace.unwrap_or_default().saturating_mul(3)));
+    Ok(usual.into_iter().chain(args.max_hold).min())
+}
+
+/// Tells the user if the run is done.
+pub(super) async fn is_done(store: &StoreArgs, job: Option<&Job>, args: &RunArgs) -> Result<bool, Failure> {
+    let Some(job) = job.filter(|_| !args.job.force && !args.job.history) else { return Ok(false) };
+    Ok(store::retry(store, || job.done()).await?.inspect(|run| report_done(run, args)).is_some())
+}
+
+pub(super) fn report_done(run: &JobRun, args: &RunArgs) {
+    if !args.is_quiet() {
+        messages::queue(&format!(
+            "the job {:?} is already done: {:?} ran it at {}; --force runs it again",
+            args.keys[0],
+            run.label,
+            text::time(run.started)
+        ));
+    }
+}
+
+/// Fails only if the lock turns out to be lost. The work is over, so no other error changes the exit status.
+pub(super) async fn record(
+    job: JobGuard,
+    outcome: &Result<Outcome, Failure>,
+    signals: &mut Signals,
+) -> Result<(), Failure> {
+    let key = job.name().to_owned();
+    let outcome = match outcome {
+        Ok(outcome) => outcome,
+        Err(failure) => {
+            // The store may be away. The run then counts as never ended.
+            let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT * 4, job.fail(&failure.message)).await;
+            return Ok(());
+        }
+    };
+    if outcome.was_told_to_end && outcome.status == 0 {
+        messages::queue(&format!("a signal has ended the job {key:?}, so it does not count as done"));
+    }
+    let record = async {
+        match outcome.status {
+            _ if outcome.was_told_to_end => job.cancel().await,
+            0 => job.succeed().await,
+            status => job.fail(&format!("exit status {status}")).await,
+        }
+    };
+    let why = match signals.finish(record).await {
+        Some(Ok(())) => return Ok(()),
+        Some(Err(error)) if error.kind() == ErrorKind::LeaseLost => return Err(error.into()),
+        Some(Err(error)) => error.chain(),
+        None => "a signal came first".to_owned(),
+    };
+    messages::queue(&format!("the end of the job {key:?} may not be recorded, so it may run again: {why}"));
+    Ok(())
+}

@@ -1,0 +1,42 @@
+//! Checks the keys on the command line. No command takes a ticket for a key.
+
+use crate::exit::{Failure, USAGE, print_message};
+use dlocks::Ticket;
+
+/// A command gets a line in its environment for each lock, and announces a wait in the name of each.
+const MOST_KEYS: usize = 256;
+
+pub(crate) fn refuse_ticket(key: &str) -> Result<(), Failure> {
+    if !Ticket::is_meant_by(key) {
+        return Ok(());
+    }
+    let lock =
+        key.parse::<Ticket>().map_or(String::new(), |ticket| format!(" of the lock {:?}", ticket.key().as_str()));
+    let message = format!(
+        "this is a ticket{lock}, and not a key; give a ticket alone to `dlock run`, `dlock renew` or `dlock release`"
+    );
+    Err(Failure::new(USAGE, message))
+}
+
+/// `is_list` says whether the user has asked for several keys.
+pub(crate) fn check(keys: &[String], is_list: bool) -> Result<(), Failure> {
+    if keys.len() > MOST_KEYS {
+        return Err(Failure::new(USAGE, format!("{} keys are too many; name at most {MOST_KEYS}", keys.len())));
+    }
+    keys.iter().try_for_each(|key| refuse_ticket(key))?;
+    if let [only] = keys
+        && is_list
+        && only.contains([',', ' ', '*', '{'])
+    {
+        print_message(&format!("warning: {only:?} is a single key; write each key as an argument of its own"));
+    }
+    Ok(())
+}
+
+/// Explains why a listing is empty, if the user has written a pattern.
+pub(crate) fn explain_pattern(prefix: &str) {
+    if let Some((beginning, _)) = prefix.split_once(['*', '?', '%']) {
+        let advice = if beginning.is_empty() { "leave it out".to_owned() } else { format!("write {beginning:?}") };
+        print_message(&format!("{prefix:?} counts as the beginning of a key, and not as a pattern; {advice}"));
+    }
+}

@@ -1,0 +1,161 @@
+//! How all commands connect to their store, retry, and close it.
+
+mod url;
+
+pub(crate) use url::{given_url, known_url, read_ahead, url};
+
+use crate::cli::StoreArgs;
+use crate::exit::{Failure, UNAVAILABLE, print_message};
+use crate::messages;
+use dlocks::backend::{PathKind, locked};
+use dlocks::{Clock, Config, Locks, StoreUrl};
+use futures_util::future::join_all;
+use std::path::Path;
+use std::time::Duration;
+
+pub(crate) const PRIVATE: &str =
+    "no --url, --url-file or DLOCK_URL is given, so these are only the locks of this user on this machine";
+
+/// The delay before the next attempt to reach a store that is down.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a command that is otherwise done waits to learn whether its URL is out of date.
+const MOVE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Connects for a command that takes a lock. Says which store that is, if the user has named none.
+pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
+    let url = url(store)?;
+    if given_url(store)?.is_none() {
+        url::create_default_folder()?;
+        print_message(&format!(
+            "no --url, --url-file or DLOCK_URL: this lock only excludes processes of this user on this machine ({url}); \
+             name the store to silence this notice"
+        ));
+    }
+    let mut config = config(url, store);
+    config.label = label;
+    connect_with(store, &config, messages::queue).await
+}
+
+/// Connects for a command that only looks, and so creates nothing. `note` gets the doubts about whether this is the right store.
+pub(crate) async fn connect_to_look(store: &StoreArgs, note: fn(&str)) -> Result<Locks, Failure> {
+    let locks = connect_with(store, &config(existing_url(store, note)?.read_only(), store), note).await?;
+    finish_move_check(store).await;
+    Ok(locks)
+}
+
+/// Like [`connect_to_look`], but also returns a client while the store is down.
+#[cfg(feature = "exporter")]
+pub(crate) async fn connect_to_watch(store: &StoreArgs) -> Result<Locks, Failure> {
+    let mut config = config(url(store)?.read_only(), store);
+    match connect_with(store, &config, messages::queue).await {
+        Err(failure) if failure.code == UNAVAILABLE => {
+            config.lazy = Some(true);
+            Ok(store.context.registry.connect_with(&config).await?)
+        }
+        connected => connected,
+    }
+}
+
+/// Connects for a command that changes only what exists, and so creates no lock file.
+pub(crate) async fn connect_existing(store: &StoreArgs, note: fn(&str)) -> Result<Locks, Failure> {
+    let locks = connect_with(store, &config(existing_url(store, note)?, store), note).await?;
+    finish_move_check(store).await;
+    Ok(locks)
+}
+
+/// Connects once and without warnings, for a command that examines the store itself.
+pub(crate) async fn connect_to(url: StoreUrl, store: &StoreArgs, label: Option<String>) -> Result<Locks, Failure> {
+    if given_url(store)?.is_none() {
+        url::create_default_folder()?;
+    }
+    let mut config = config(url, store);
+    config.label = label;
+    Ok(open(store, &config).await?)
+}
+
+/// A script may ask before the first run has made the lock file, and must then find an empty store.
+pub(crate) fn existing_url(store: &StoreArgs, note: fn(&str)) -> Result<StoreUrl, Failure> {
+    let url = url(store)?;
+    let is_missing = lacks_its_file(store)?;
+    if given_url(store)?.is_none() {
+        note(&format!("{PRIVATE} ({url})"));
+    } else if is_missing {
+        note(&format!("the lock file {} does not exist, so it has no locks; check its name", url.path()));
+    }
+    Ok(if is_missing { "memory:".parse()? } else { url })
+}
+
+/// Whether the store is a file that does not exist yet. A missing folder in the user's URL is a mistake, which connecting reports.
+pub(crate) fn lacks_its_file(store: &StoreArgs) -> Result<bool, Failure> {
+    let url = url(store)?;
+    let file = Path::new(url.path());
+    let has_folder = || file.parent().is_some_and(|folder| folder.is_dir() || folder == Path::new(""));
+    Ok(url.path_kind() == Some(PathKind::File)
+        && url.hosts().is_empty()
+        && matches!(file.try_exists(), Ok(false))
+        && (given_url(store)?.is_none() || has_folder()))
+}
+
+pub(crate) fn config(url: StoreUrl, store: &StoreArgs) -> Config {
+    let mut config = Config::new(url);
+    config.prefix = store.prefix.clone();
+    // A URL that is shared with a service may have `lazy=true`, but every command needs the store at once.
+    config.lazy = Some(false);
+    config.wait_through_outages = Some(true);
+    config
+}
+
+/// Retries until the command's limit. The check for a move runs beside the command's own requests.
+pub(crate) async fn connect_with(store: &StoreArgs, config: &Config, note: fn(&str)) -> Result<Locks, Failure> {
+    let locks = retry(store, || open(store, config)).await?;
+    let client = locks.clone();
+    let url = config.url.clone();
+    *locked(&store.context.move_check) = Some(tokio::spawn(async move {
+        if let Some(warning) = client.move_warning(&url).await {
+            note(&format!("warning: {warning}"));
+        }
+    }));
+    Ok(locks)
+}
+
+pub(crate) async fn open(store: &StoreArgs, config: &Config) -> dlocks::Result<Locks> {
+    let locks = store.context.registry.connect_with(config).await?;
+    locked(&store.context.clients).push(locks.clone());
+    Ok(locks)
+}
+
+/// Repeats a request while the store is down, until the command's limit.
+pub(crate) async fn retry<T, F: Future<Output = dlocks::Result<T>>>(
+    store: &StoreArgs,
+    mut request: impl FnMut() -> F,
+) -> Result<T, Failure> {
+    let clock = Clock::system();
+    let has_time = || store.context.wait_until.is_some_and(|until| clock.now() + RETRY_PAUSE < until);
+    let mut is_reported = false;
+    loop {
+        match request().await.map_err(Failure::from) {
+            Err(failure) if failure.code == UNAVAILABLE && has_time() => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    messages::queue(&format!("{}; trying again", failure.message));
+                }
+            }
+            answer => return answer,
+        }
+        clock.sleep(RETRY_PAUSE).await;
+    }
+}
+
+async fn finish_move_check(store: &StoreArgs) {
+    let check = locked(&store.context.move_check).take();
+    if let Some(check) = check {
+        let _ = tokio::time::timeout(MOVE_CHECK_TIMEOUT, check).await;
+    }
+}
+
+/// Closes all clients. This removes their queue entries, ends their sessions, and frees a lock whose ticket nobody has seen. What fails
+/// here ends with its TTL.
+pub(crate) async fn close(store: &StoreArgs) {
+    let clients = std::mem::take(&mut *locked(&store.context.clients));
+    finish_move_check(store).await;
+    join_all(clients.iter().map(Locks::close)).await;
+}

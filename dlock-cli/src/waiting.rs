@@ -1,0 +1,156 @@
+//! [`Wanted`]: how `dlock run` and `dlock acquire` wait for their locks.
+
+use crate::cli::{StoreArgs, WaitArgs};
+use crate::environment::Holding;
+use crate::exit::{Failure, UNAVAILABLE};
+use crate::{environment, messages, store, text};
+use dlocks::{AllGuard, ErrorKind, HolderId, Lock, LockGuard, LockInfo, Locks};
+use futures_util::future::try_join_all;
+use std::time::Duration;
+
+/// The time limit for asking the store who holds the locks.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `dlock` waits for the lock before it prints a message about the wait.
+const QUIET_WAIT: Duration = Duration::from_secs(1);
+/// How many locks a message names.
+const MOST_NAMED: usize = 10;
+
+/// The locks that a command asks for.
+pub(crate) struct Wanted<'a> {
+    pub(crate) store: &'a StoreArgs,
+    pub(crate) locks: &'a Locks,
+    pub(crate) limit: &'a WaitArgs,
+    /// Each lock with its key.
+    pub(crate) parts: Vec<(&'a str, Lock)>,
+    /// Whether one of the locks is enough.
+    pub(crate) is_any: bool,
+    /// Whether other holders are worth no message.
+    pub(crate) is_quiet: bool,
+    /// The locks of the jobs that this command is a part of.
+    pub(crate) outer: &'a [Holding],
+}
+
+pub(crate) enum Acquired {
+    Guards(Vec<LockGuard>),
+    /// Other clients hold the lock. Contains the message for the user.
+    HeldByOthers(String),
+}
+
+impl<'a> Wanted<'a> {
+    /// Takes out the locks that the jobs around this command hold, and returns them.
+    pub(crate) async fn take_own(&mut self) -> Result<Vec<(&'a str, Holding)>, Failure> {
+        let holders = self.outer_holders();
+        let look = || try_join_all(self.parts.iter().map(|(_, lock)| lock.held_by_one_of(&holders)));
+        let mut found = store::retry(self.store, look).await?.into_iter();
+        let mut own = Vec::new();
+        self.parts.retain(|(key, _)| {
+            let holder = found.next().flatten();
+            let holding = self.outer.iter().find(|outer| Some(&outer.holder) == holder.as_ref());
+            own.extend(holding.map(|holding| (*key, holding.clone())));
+            holding.is_none()
+        });
+        Ok(own)
+    }
+
+    fn outer_holders(&self) -> Vec<HolderId> {
+        self.outer.iter().map(|outer| outer.holder.clone()).collect()
+    }
+
+    pub(crate) async fn acquire(&self) -> Result<Acquired, Failure> {
+        if self.limit.is_single_attempt() {
+            return Ok(match self.try_once().await? {
+                Some(guards) => Acquired::Guards(guards),
+                None => self.held_by_others("", &self.look().await.and_then(Result::ok).unwrap_or_default()),
+            });
+        }
+        let mut wait = Box::pin(self.wait());
+        let waited = tokio::select! {
+            waited = &mut wait => waited,
+            () = self.report_wait() => wait.await,
+        };
+        match waited {
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                let within = format!(" within {}", text::duration(self.limit.wait.unwrap_or_default()));
+                // The wait may have timed out because the store is down, and not because another client holds the lock.
+                let Some(seen) = self.look().await else {
+                    let message =
+                        format!("could not get {}{within}, and the store did not answer at the end", self.name());
+                    return Err(Failure::new(UNAVAILABLE, message));
+                };
+                Ok(self.held_by_others(&within, &seen?))
+            }
+            guards => Ok(Acquired::Guards(guards?)),
+        }
+    }
+
+    async fn try_once(&self) -> dlocks::Result<Option<Vec<LockGuard>>> {
+        let parts: Vec<_> = self.parts.iter().map(|(_, lock)| lock).collect();
+        Ok(match parts[..] {
+            [only] => only.try_acquire().await?.map(|guard| vec![guard]),
+            _ if self.is_any => self.locks.any(parts).try_acquire().await?.map(|guard| vec![guard]),
+            _ => self.locks.all(parts).try_acquire().await?.map(AllGuard::into_guards),
+        })
+    }
+
+    async fn wait(&self) -> dlocks::Result<Vec<LockGuard>> {
+        let limited = |lock: Lock| match self.store.context.wait_until {
+            Some(until) => lock.wait_at_most(until.since(self.locks.clock().now())),
+            None => lock,
+        };
+        let parts: Vec<_> = self.parts.iter().map(|(_, lock)| limited(lock.clone())).collect();
+        Ok(match &parts[..] {
+            [only] if self.outer.is_empty() => vec![only.acquire().await?],
+            [_, _, ..] if self.is_any => vec![self.locks.any(parts).acquire().await?],
+            _ => self.locks.all(parts).inside(self.outer_holders()).acquire().await?.into_guards(),
+        })
+    }
+
+    async fn report_wait(&self) {
+        tokio::time::sleep(QUIET_WAIT).await;
+        let seen = self.look().await.and_then(Result::ok).unwrap_or_default();
+        if !self.is_quiet {
+            let held = self.holders(&seen).map_or_else(String::new, |holders| format!(", {holders}"));
+            let is_own = seen.iter().flat_map(|info| &info.holders).any(|holder| environment::is_from(&holder.id));
+            let hint = if is_own {
+                "; that holder has started this command, which is not a part of its job (setsid, sudo?)"
+            } else {
+                ""
+            };
+            messages::queue(&format!("waiting for {}{held}{hint}", self.name()));
+        }
+    }
+
+    /// Asks the store who holds the locks. `None` if it does not answer.
+    async fn look(&self) -> Option<dlocks::Result<Vec<LockInfo>>> {
+        let look = try_join_all(self.parts.iter().map(|(key, _)| self.locks.inspect(key)));
+        let seen = tokio::time::timeout(LOOK_TIMEOUT, look).await.ok()?;
+        Some(seen.inspect(|seen| seen.iter().for_each(warn_if_foreign)))
+    }
+
+    fn held_by_others(&self, within: &str, seen: &[LockInfo]) -> Acquired {
+        let holders = self.holders(seen).unwrap_or_else(|| "held by others".to_owned());
+        Acquired::HeldByOthers(format!("could not get {}{within}: {holders}", self.name()))
+    }
+
+    fn holders(&self, seen: &[LockInfo]) -> Option<String> {
+        if let [only] = seen {
+            return Some(format!("held by {}", text::holders(only)));
+        }
+        let held = seen.iter().filter(|info| info.is_held()).take(MOST_NAMED);
+        let each = held.map(|info| format!("{:?} is held by {}", info.key.as_str(), text::holders(info)));
+        each.reduce(|earlier, next| format!("{earlier}; {next}"))
+    }
+
+    /// Names the locks in a message.
+    pub(crate) fn name(&self) -> String {
+        let which = if self.is_any && self.parts.len() > 1 { "any of " } else { "" };
+        format!("{which}{}", text::locks(self.parts.iter().map(|(key, _)| *key)))
+    }
+}
+
+/// Such a lock never becomes free, so even a quiet command must say so.
+fn warn_if_foreign(info: &LockInfo) {
+    if let Some(warning) = text::foreign_data(info) {
+        messages::queue(&format!("warning: {warning}"));
+    }
+}

@@ -1,0 +1,91 @@
+//! What all commands have in common: warnings, time limits, signals, and looking without creating.
+
+use crate::common::{SOON, TestStore};
+use crate::shell::{expect, finish, start, terminate};
+use crate::{Steps, succeeds};
+
+const EACH_KIND: [&str; 7] = [
+    "run --try k -- true",
+    "acquire k --for 5m >t",
+    "run $(cat t) -- true",
+    "renew $(cat t) --for 5m",
+    "ls",
+    "show k",
+    "release $(cat t)",
+];
+
+#[test]
+fn each_command_warns_of_eviction_and_of_an_ignored_prefix() {
+    let store = TestStore::redis();
+    expect(&store, "redis-cli -u $DLOCK_URL config set maxmemory 1gb maxmemory-policy allkeys-lru", 0, "OK");
+    for line in EACH_KIND {
+        let text = expect(&store, &format!("DLOCK_PREFIX=shop dlock {line}"), 0, "allkeys-lru");
+        assert!(text.contains("DLOCK_PREFIX has no effect"), "{line}: {text}");
+    }
+}
+
+#[test]
+fn each_command_warns_of_a_url_from_before_a_move() {
+    let [old, new] = [TestStore::redis(), TestStore::local()];
+    let steps = Steps::of(&old.url, &new.url);
+    succeeds(&steps.switch());
+    for line in EACH_KIND {
+        expect(&old, &format!("dlock {line}"), 0, "move");
+    }
+    for url in [steps.both, steps.new] {
+        assert_eq!(expect(&old, &format!("dlock --url '{url}' run k -- true"), 0, ""), "");
+    }
+}
+
+#[test]
+fn silent_pipe_outlasts_neither_the_wait_nor_a_signal() {
+    let store = TestStore::redis();
+    let secret = "--url \"$DLOCK_URL?op_timeout=10m&password_file=$PWD/pipe\"";
+    for (source, code) in [("--url-file pipe", 78), (secret, 69)] {
+        for command in ["run k -c true", "acquire k --for 1m"] {
+            expect(&store, &format!("rm -f pipe; mkfifo pipe; dlock {source} {command} --wait 1s"), code, "file");
+            let waiting = start(&store, &format!("exec dlock {source} {command}"));
+            // This returns when `dlock` has opened the pipe.
+            let _writer = std::fs::File::options().write(true).open(store.path("pipe")).unwrap();
+            terminate(&waiting);
+            assert_eq!(finish(waiting).0, Some(143), "{source} {command}");
+        }
+    }
+}
+
+#[test]
+fn hangup_removes_the_queue_entry_of_acquire() {
+    let store = TestStore::redis();
+    expect(&store, "dlock acquire k --for 5m", 0, "");
+    let waiter = start(&store, "exec dlock acquire k --for 5m");
+    store.wait_for_waiter("k");
+    expect(&store, &format!("kill -HUP {}", waiter.id()), 0, "");
+    assert_eq!(finish(waiter).0, Some(129));
+    expect(&store, "dlock show --json k", 0, "\"waiters\": []");
+}
+
+#[test]
+fn looking_creates_no_file_and_no_folder() {
+    for setting in ["", "unset DLOCK_URL; export XDG_STATE_HOME=$PWD/state;"] {
+        let store = TestStore::local();
+        expect(&store, &format!("{setting} dlock ls && dlock show k && dlock jobs && dlock deadlocks"), 0, "");
+        if cfg!(feature = "exporter") {
+            let exporter = start(&store, &format!("{setting} exec dlock exporter --listen 0 2>$J"));
+            store.wait_for("serving", SOON);
+            terminate(&exporter);
+            finish(exporter);
+        }
+        assert_eq!(expect(&store, "rm -f $J; ls -A", 0, ""), "");
+    }
+}
+
+#[test]
+fn slips_get_a_hint_and_pod_names_fit_the_screen() {
+    let store = TestStore::local();
+    let pod = "nightly-report-29012345-7d9f8b6c5d-x2k4p pid 1 report";
+    expect(&store, &format!("dlock acquire deploy/production --for 5m --label '{pod}'"), 0, "");
+    let listed = expect(&store, "COLUMNS=80 dlock ls", 0, pod);
+    assert!(listed.lines().all(|line| line.len() <= 80), "{listed}");
+    expect(&store, "dlock ls 'deploy/*'", 0, "write \"deploy/\"");
+    expect(&store, "dlock rnu k -- true", 64, "`dlock run`");
+}
