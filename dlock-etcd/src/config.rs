@@ -1,23 +1,12 @@
 //! [`Settings`]: the settings that a URL contains.
 
-use crate::EtcdBackend;
 use crate::connection::Members;
 use crate::login::Login;
 use dlock_core::session::EntryNames;
-use dlock_core::{Config, Driver, Error, LockBackend, Result, StoreUrl};
+use dlock_core::{Config, Error, Result, StoreUrl};
 use etcd_client::ConnectOptions;
-use futures_util::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The driver for `etcd:` and `etcds:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("etcd", &["etcd", "etcds"], PARAMETERS, |url| {
-        async move { Ok(Arc::new(EtcdBackend::connect(&url).await?) as Arc<dyn LockBackend>) }.boxed()
-    })
-    .with_login()
-    .with_tls("etcd", "etcds", PORT)
-}
 
 pub(crate) struct Settings {
     pub(crate) members: Arc<Members>,
@@ -25,9 +14,7 @@ pub(crate) struct Settings {
     pub(crate) op_timeout: Duration,
 }
 
-const PARAMETERS: &[&str] = &["ca", "cert", "domain", "key"];
-
-const PORT: u16 = 2379;
+pub(crate) const PORT: u16 = 2379;
 const PREFIX: &str = "dlock/";
 /// How long a connection may be silent before the client pings the server. By default, a server accepts at most one ping per 5 s.
 const PING: Duration = Duration::from_secs(10);
@@ -35,9 +22,8 @@ const PING: Duration = Duration::from_secs(10);
 const PONG: Duration = Duration::from_secs(5);
 
 impl Settings {
-    /// Parses a URL, and reads the certificate files that it refers to.
+    /// Parses a translated URL, and reads the certificate files that it refers to.
     pub(crate) fn read(url: &StoreUrl) -> Result<Self> {
-        let url = &driver().translate(url)?;
         let tls = url.scheme() == "etcds";
         if url.hosts().is_empty() {
             return Err(Error::invalid_config(
@@ -80,7 +66,7 @@ mod tests {
     use dlock_core::LockKey;
 
     fn read(url: &str) -> Result<Settings> {
-        Settings::read(&url.parse().unwrap())
+        Settings::read(&crate::driver().translate(&url.parse().unwrap())?)
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Reads the server's state for `dlock doctor`.
 
-use crate::error::from_etcd;
+use crate::error::{from_etcd, is_out_of_range};
 use dlock_core::{Diagnosis, Result};
 use etcd_client::{Client, GetOptions};
 
@@ -45,9 +45,7 @@ pub(crate) async fn diagnose(mut client: Client, key: String, hosts: usize) -> R
     let revision = status.header().map_or(0, |header| header.revision());
     let advice = "start etcd with --auto-compaction-retention=5m";
     match client.get(key, Some(GetOptions::new().with_revision(1).with_count_only())).await {
-        Err(error) if error.to_string().contains("compacted") => {
-            diagnosis.ok("compaction", "the history has been compacted")
-        }
+        Err(error) if is_out_of_range(&error) => diagnosis.ok("compaction", "the history has been compacted"),
         Ok(_) if revision > LONG_HISTORY => {
             diagnosis.warn(
                 "compaction",

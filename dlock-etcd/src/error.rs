@@ -48,14 +48,16 @@ pub(crate) fn may_be_of_one_member(error: &EtcdError) -> bool {
 
 /// Whether a server has sent the error, for example because it has no leader.
 pub(crate) fn is_from_server(error: &Error) -> bool {
-    error.chain().contains("etcdserver: ")
+    let source = error.source().and_then(|source| source.downcast_ref());
+    // The driver makes a status of its own failures too, so only the text shows the sender.
+    matches!(source, Some(EtcdError::GRpcStatus(status)) if status.message().contains("etcdserver: "))
 }
 
 const OLD_TOKEN: &str = "revision of auth store is old";
 pub(crate) const LEASE_GONE: &str = "lease not found";
 
-/// Whether the client rejected a response because it was too long.
-pub(crate) fn is_too_long(error: &EtcdError) -> bool {
+/// Whether a response was too long for the client, or a requested revision has been compacted.
+pub(crate) fn is_out_of_range(error: &EtcdError) -> bool {
     matches!(error, EtcdError::GRpcStatus(status) if i32::from(status.code()) == code::OUT_OF_RANGE)
 }
 

@@ -6,10 +6,12 @@ mod diagnosis;
 mod error;
 mod login;
 mod names;
+mod notes;
+mod requests;
 mod session;
 mod store;
+mod table;
 mod watches;
 
-pub use config::driver;
 pub use session::EtcdSession;
-pub use store::{EtcdBackend, EtcdStore};
+pub use store::{EtcdBackend, EtcdStore, driver};

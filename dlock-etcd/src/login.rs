@@ -1,6 +1,6 @@
 //! [`Login`]: the password and the certificates, which other programs may replace while the client runs.
 
-use dlock_core::input::{Secret, TlsOptions};
+use dlock_core::backend::input::{Secret, TlsOptions, crypto_provider};
 use dlock_core::{Error, Result, StoreUrl};
 use etcd_client::{Certificate, ConnectOptions, Identity};
 
@@ -28,6 +28,10 @@ impl Login {
             _ => return Err(Error::invalid_config("an etcd URL needs both a user and a password, or neither")),
         };
         let tls = (url.scheme() == "etcds").then(|| TlsOptions::from_url(url)).transpose()?;
+        if tls.is_some() && !cfg!(feature = "ring") {
+            // The driver then uses the provider of the process, and panics if it can't choose one.
+            let _ = (*crypto_provider()?).clone().install_default();
+        }
         Ok(Self { user, tls })
     }
 

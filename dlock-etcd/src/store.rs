@@ -1,26 +1,26 @@
 //! [`EtcdStore`]: stores lock queues and sessions in etcd.
 
-use crate::config::Settings;
+use crate::config::{PORT, Settings};
 use crate::connection::Connection;
-use crate::error::{
-    LEASE_GONE, classify, from_etcd, is_from_server, is_full, is_lease_gone, is_token_old, is_too_long,
-    may_be_of_one_member,
-};
+use crate::error::{LEASE_GONE, from_etcd, is_from_server, is_full, is_lease_gone, is_out_of_range};
 use crate::names::not_shared;
+use crate::notes::Notes;
+use crate::requests::{Requests, revision};
 use crate::session::EtcdSession;
+use crate::table::TABLE;
 use crate::watches::Watches;
 use async_trait::async_trait;
-use dlock_core::backend::retry_connect;
+use dlock_core::backend::{NoteStore, retry_connect};
 use dlock_core::session::{
     EntryMetadata, EntryMove, EntryNames, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue,
 };
 use dlock_core::{
-    Cancel, Capabilities, Clock, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Moment,
-    Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
+    Cancel, Capabilities, Clock, Driver, HolderId, InspectFields, Lifetime, LockBackend, LockInfo, LockKey, Mode,
+    Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
 };
 use etcd_client::{
     Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions, LeaseTimeToLiveResponse,
-    PutOptions, ResponseHeader, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    PutOptions, Txn, TxnOp, TxnOpResponse,
 };
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
@@ -34,12 +34,21 @@ use std::time::Duration;
 /// Locks in etcd. Clones share the same connection and sessions.
 pub type EtcdBackend = SessionBackend<EtcdStore>;
 
+/// The driver for `etcd:` and `etcds:` URLs.
+pub fn driver() -> Driver {
+    Driver::from_table(&TABLE, |url| {
+        Box::pin(async move { Ok(Arc::new(EtcdBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
+    })
+    .with_login()
+    .with_tls("etcd", "etcds", PORT)
+}
+
 /// Stores lock queues and sessions in etcd.
 pub struct EtcdStore {
-    connection: Arc<Connection>,
+    requests: Requests,
     watches: Watches,
     names: EntryNames,
-    op_timeout: Duration,
+    notes: Notes,
 }
 
 // The trait objects for TLS hide that a caller's panic leaves the connection usable.
@@ -52,8 +61,8 @@ struct QueueWithLeases {
     leases: Vec<i64>,
 }
 
-/// The maximum length of a response, in bytes.
-pub(crate) const LONGEST: usize = 256 * 1024 * 1024;
+/// Ten years. etcd grants leases of up to 285 years.
+const LONGEST_PARKING: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// For each lock, the remaining lease time is fetched for at most this many holders.
 const MOST_SESSIONS: usize = 32;
@@ -63,66 +72,18 @@ impl EtcdStore {
         let Settings { members, names, op_timeout } = settings;
         let connection = Connection::open(members.clone(), *op_timeout).await?;
         let watches = Watches::new(connection.clone(), *op_timeout);
-        let store = Self { connection, watches, names: names.clone(), op_timeout: *op_timeout };
+        let requests = Requests { connection, op_timeout: *op_timeout };
+        let notes = Notes { requests: requests.clone(), names: names.clone() };
+        let store = Self { requests, watches, names: names.clone(), notes };
         // With several hosts, the connection has already sent this read.
-        if store.connection.hosts() == 1 {
-            store.get(members.probe_key.clone(), GetOptions::new()).await?;
+        if store.requests.connection.hosts() == 1 {
+            store.requests.get(members.probe_key.clone(), GetOptions::new()).await?;
         }
         Ok(store)
     }
 
-    async fn answer<T>(&self, request: impl Future<Output = Result<T, EtcdError>>) -> Result<T, EtcdError> {
-        self.answer_within(self.op_timeout * 3 / 4, request).await
-    }
-
-    /// Waits for the reply to a request, and replaces outdated credentials. A server that is silent for `max_silence` gets a new
-    /// connection.
-    async fn answer_within<T>(
-        &self,
-        max_silence: Duration,
-        request: impl Future<Output = Result<T, EtcdError>>,
-    ) -> Result<T, EtcdError> {
-        let sent = Clock::system().now();
-        let Some(answer) = self.connection.answer(max_silence, request).await else {
-            return Err(EtcdError::EndpointError("the client has left a member that did not answer".into()));
-        };
-        if answer.as_ref().is_err_and(is_token_old) {
-            // Get a new auth token for the next attempt.
-            let _ = Box::pin(self.connection.client().refresh_token()).await;
-        }
-        if let Err(error) = &answer
-            && self.connection.reload(sent)
-            && classify(error).0 == ErrorKind::Unauthorized
-        {
-            return Err(EtcdError::EndpointError("the client is logging in with its new credentials".into()));
-        }
-        if answer.as_ref().is_err_and(may_be_of_one_member) {
-            self.connection.doubt();
-        }
-        answer
-    }
-
-    async fn txn(&self, txn: Txn) -> Result<TxnResponse, EtcdError> {
-        let mut client = self.connection.client().kv_client().max_decoding_message_size(LONGEST);
-        self.answer(client.txn(txn)).await
-    }
-
-    /// Returns keys together with the revision at which they were read.
-    async fn get(&self, key: String, options: GetOptions) -> Result<(i64, Vec<KeyValue>)> {
-        loop {
-            let handle = self.connection.current();
-            let mut client = handle.client.kv_client().max_decoding_message_size(LONGEST);
-            match self.answer(client.get(key.as_str(), Some(options.clone()))).await {
-                Ok(mut response) => return Ok((revision(response.header()), response.take_kvs())),
-                // A read may be repeated, and `dlock-core` does not repeat all of them.
-                Err(error) if may_be_of_one_member(&error) && self.connection.has_left(handle.member).await => {}
-                Err(error) => return Err(from_etcd(error)),
-            }
-        }
-    }
-
     async fn read(&self, key: &LockKey) -> Result<QueueWithLeases> {
-        let (revision, kvs) = self.get(self.names.folder(key), GetOptions::new().with_prefix()).await?;
+        let (revision, kvs) = self.requests.get(self.names.folder(key), GetOptions::new().with_prefix()).await?;
         Ok(self.to_queue(revision, kvs))
     }
 
@@ -172,10 +133,14 @@ impl EtcdStore {
     async fn time_to_live(&self, lease: i64, keys: bool) -> Result<Option<LeaseTimeToLiveResponse>> {
         let options = LeaseTimeToLiveOptions::new();
         let options = if keys { options.with_keys() } else { options };
-        match self.answer(self.connection.client().lease_client().time_to_live(lease, Some(options))).await {
+        match self
+            .requests
+            .answer(self.requests.connection.client().lease_client().time_to_live(lease, Some(options)))
+            .await
+        {
             Ok(answer) => Ok(Some(answer)),
             Err(error) if is_lease_gone(&error) => Ok(None),
-            Err(error) if is_too_long(&error) => {
+            Err(error) if is_out_of_range(&error) => {
                 tracing::warn!(
                     "a session has more entries than fit into one response, so unneeded ones are not deleted"
                 );
@@ -219,7 +184,7 @@ impl EtcdStore {
         let read = TxnOp::get(folder, Some(GetOptions::new().with_prefix()));
         let read_mark = TxnOp::get(mark_name, None);
         let txn = Txn::new().when(conditions).and_then([put, read.clone()]).or_else([read, read_mark]);
-        let response = session.check(self.txn(txn).await)?;
+        let response = session.check(self.requests.txn(txn).await)?;
         let mut reads = response.op_responses().into_iter().filter_map(|response| match response {
             TxnOpResponse::Get(mut get) => Some(get.take_kvs()),
             _ => None,
@@ -257,7 +222,7 @@ impl EtcdStore {
         let operations: Vec<_> = also.into_iter().chain([TxnOp::delete(name, None)]).collect();
         let is_own = lease.map(|lease| Compare::lease(name, CompareOp::Equal, lease));
         let conditions: Vec<_> = is_same.into_iter().chain(is_own).collect();
-        let responses = self.txn(Txn::new().when(conditions).and_then(operations)).await?.op_responses();
+        let responses = self.requests.txn(Txn::new().when(conditions).and_then(operations)).await?.op_responses();
         Ok(responses.iter().any(|response| matches!(response, TxnOpResponse::Delete(delete) if delete.deleted() > 0)))
     }
 }
@@ -285,21 +250,29 @@ impl SessionStore for EtcdStore {
     };
 
     async fn connect(url: &StoreUrl) -> Result<Self> {
-        let settings = Settings::read(url)?;
+        let settings = Settings::read(&driver().translate(url)?)?;
         let clock = Clock::system();
         let answer_by = clock.now() + settings.op_timeout;
         retry_connect(&clock, answer_by, is_from_server, || Self::connect_once(&settings)).await
     }
 
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(&self.notes)
+    }
+
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
         let key = self.names.mark("connect");
-        Box::pin(crate::diagnosis::diagnose(self.connection.client(), key, self.connection.hosts())).await
+        Box::pin(crate::diagnosis::diagnose(self.requests.connection.client(), key, self.requests.connection.hosts()))
+            .await
     }
 
     async fn open(&self, ttl: Duration) -> Result<(EtcdSession, Duration)> {
         let wanted = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
-        let granted =
-            self.answer(self.connection.client().lease_client().grant(wanted, None)).await.map_err(from_etcd)?;
+        let granted = self
+            .requests
+            .answer(self.requests.connection.client().lease_client().grant(wanted, None))
+            .await
+            .map_err(from_etcd)?;
         let ttl = seconds(granted.ttl()).unwrap_or_default();
         let gone = Cancel::new();
         let stream = tokio::sync::Mutex::default();
@@ -312,8 +285,8 @@ impl SessionStore for EtcdStore {
         // If this future is dropped, the stream must be dropped as well. Otherwise, a late reply would be mistaken for the reply
         // to the next keep-alive (rule V5).
         // A proxy answers on an old stream only after its own next keep-alive, which is up to a third of the TTL later.
-        let handle = self.connection.current();
-        let is_proxied = self.connection.is_proxied.load(Ordering::Relaxed);
+        let handle = self.requests.connection.current();
+        let is_proxied = self.requests.connection.is_proxied.load(Ordering::Relaxed);
         let stream = slot.take().filter(|(member, _)| *member == handle.member && !is_proxied);
         let mut client = handle.client.lease_client();
         let kept = async {
@@ -329,8 +302,8 @@ impl SessionStore for EtcdStore {
             client.keep_alive(session.lease).await
         };
         // All of the session's locks depend on the keep-alives, so replace the connection early if the server stops replying.
-        let max_silence = (session.ttl / 6).min(self.op_timeout * 3 / 4);
-        *slot = Some((handle.member, session.check(self.answer_within(max_silence, kept).await)?));
+        let max_silence = (session.ttl / 6).min(self.requests.op_timeout * 3 / 4);
+        *slot = Some((handle.member, session.check(self.requests.answer_within(max_silence, kept).await)?));
         Ok(())
     }
 
@@ -339,7 +312,7 @@ impl SessionStore for EtcdStore {
     }
 
     async fn end(&self, session: &EtcdSession) -> Result<()> {
-        match self.answer(self.connection.client().lease_client().revoke(session.lease)).await {
+        match self.requests.answer(self.requests.connection.client().lease_client().revoke(session.lease)).await {
             Err(error) if !is_lease_gone(&error) => Err(from_etcd(error)),
             _ => Ok(()),
         }
@@ -418,19 +391,19 @@ impl SessionStore for EtcdStore {
         // Only a move writes an entry twice, and a moved entry belongs to somebody else (rule P2).
         let is_unmoved = Compare::version(entry.as_str(), CompareOp::Less, 2);
         let txn = Txn::new().when([is_unmoved]).and_then([TxnOp::delete(entry, None), mark.clone()]).or_else([mark]);
-        let response = session.check(self.txn(txn).await)?;
+        let response = session.check(self.requests.txn(txn).await)?;
         session.mark.store(revision(response.header()), Ordering::Release);
         Ok(())
     }
 
     async fn inspect(&self, _: Option<&EtcdSession>, key: &LockKey) -> Result<LockInfo> {
         let found = self.read(key).await?;
-        Ok(self.describe(key, &found, Clock::system().now() + self.op_timeout / 4).await)
+        Ok(self.describe(key, &found, Clock::system().now() + self.requests.op_timeout / 4).await)
     }
 
     async fn keys(&self, _: Option<&EtcdSession>, prefix: &str) -> Result<Vec<LockKey>> {
         let Some(entry_prefix) = self.names.entry_prefix(prefix) else { return Ok(Vec::new()) };
-        let (_, kvs) = self.get(entry_prefix, GetOptions::new().with_prefix().with_keys_only()).await?;
+        let (_, kvs) = self.requests.get(entry_prefix, GetOptions::new().with_prefix().with_keys_only()).await?;
         let keys = kvs.iter().filter_map(|kv| Some(self.names.read(std::str::from_utf8(kv.key()).ok()?)?.0));
         Ok(keys.collect())
     }
@@ -462,9 +435,13 @@ impl SessionStore for EtcdStore {
         true
     }
 
+    fn longest_parking(&self) -> Duration {
+        LONGEST_PARKING
+    }
+
     async fn move_entry(&self, step: &EntryMove<'_, EtcdSession>) -> Result<bool> {
         let name = step.entry.name.as_str();
-        let (_, found) = self.get(name.to_owned(), GetOptions::new()).await?;
+        let (_, found) = self.requests.get(name.to_owned(), GetOptions::new()).await?;
         let Some(old) = found.first().filter(|kv| step.applies_to(kv.create_revision(), kv.value())) else {
             return Ok(false);
         };
@@ -477,7 +454,7 @@ impl SessionStore for EtcdStore {
             Compare::mod_revision(own_mark.as_str(), CompareOp::Equal, step.to.mark.load(Ordering::Acquire));
         let operations: Vec<_> = [put].into_iter().chain(mark).collect();
         let txn = Txn::new().when([is_unchanged, is_wanted]).and_then(operations).or_else([TxnOp::get(own_mark, None)]);
-        let response = step.to.check(self.txn(txn).await)?;
+        let response = step.to.check(self.requests.txn(txn).await)?;
         if let Some(TxnOpResponse::Get(present)) = response.op_responses().pop() {
             step.to.mark.store(present.kvs().first().map_or(0, KeyValue::mod_revision), Ordering::Release);
         }
@@ -485,7 +462,11 @@ impl SessionStore for EtcdStore {
         if is_moved && step.from.is_none() {
             // If this fails, the empty session stays until its TTL has expired.
             let _ = self
-                .answer_within(self.op_timeout / 4, self.connection.client().lease_client().revoke(old.lease()))
+                .requests
+                .answer_within(
+                    self.requests.op_timeout / 4,
+                    self.requests.connection.client().lease_client().revoke(old.lease()),
+                )
                 .await;
         }
         Ok(is_moved)
@@ -496,10 +477,6 @@ impl fmt::Debug for EtcdStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EtcdStore").field("names", &self.names).finish_non_exhaustive()
     }
-}
-
-fn revision(header: Option<&ResponseHeader>) -> i64 {
-    header.map_or(0, ResponseHeader::revision)
 }
 
 /// Converts a remaining time in seconds. etcd reports a negative time if the lease is gone.

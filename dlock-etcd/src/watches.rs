@@ -2,7 +2,7 @@
 
 use crate::connection::Connection;
 use crate::error::from_etcd;
-use crate::store::LONGEST;
+use crate::requests::LONGEST;
 use dlock_core::{Clock, Error, ErrorKind, Result, locked};
 use etcd_client::{Compare, CompareOp, Error as EtcdError, ResponseHeader, Txn, WatchOptions, WatchResponse};
 use futures_core::future::BoxFuture;

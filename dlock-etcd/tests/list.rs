@@ -1,7 +1,7 @@
-//! Tests that `list` returns every lock, even if there are many.
+//! Tests that `list` returns every lock, even if there are many, and how notes are stored.
 #![allow(clippy::unwrap_used)]
 
-use dlock_core::{HolderId, LockInfo, Locks};
+use dlock_core::{HolderId, LockBackend, LockInfo, Locks};
 use dlock_etcd::EtcdBackend;
 use dlock_fixtures::EtcdServer;
 use etcd_client::{Client, Txn, TxnOp};
@@ -29,4 +29,25 @@ async fn each_lock_is_listed_once_with_its_whole_queue() {
         let listed: Vec<LockInfo> = locks.list(prefix).try_collect().await.unwrap();
         assert_eq!(listed.len(), count, "{prefix:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn note_keeps_its_stored_layout_and_hides_foreign_data() {
+    let server = EtcdServer::start();
+    let connect = async |path: &str| {
+        EtcdBackend::connect(&format!("etcd://127.0.0.1:{}/{path}", server.port()).parse().unwrap()).await.unwrap()
+    };
+    let backend = connect("dlock/inner").await;
+    let notes = backend.notes().unwrap();
+    let name = dlock_core::LockKey::new("jobs/a.b").unwrap();
+    assert!(notes.swap_note(&name, None, "done").await.unwrap());
+    let mut raw = Client::connect([format!("127.0.0.1:{}", server.port())], None).await.unwrap();
+    let key = "dlock/inner/jobs%2Fa.b%note/text";
+    let stored = raw.get(key, None).await.unwrap().take_kvs().remove(0);
+    assert_eq!((stored.value_str().unwrap(), stored.lease()), ("done", 0));
+    let outer = Locks::new(connect("dlock").await).unwrap();
+    assert!(outer.lock("inner").try_acquire().await.unwrap().is_some(), "the note blocks a lock");
+    raw.put(key, "hunter2\n", None).await.unwrap();
+    let error = notes.read_note(&name).await.unwrap_err();
+    assert!(error.kind() == dlock_core::ErrorKind::Corrupt && !format!("{error:?}").contains("hunter2"), "{error:?}");
 }

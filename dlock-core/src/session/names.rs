@@ -32,6 +32,10 @@ impl EntryNames {
         if self.is_plain { key.to_plain_text("") } else { key.to_segment() }
     }
 
+    fn read_segment(&self, segment: &str) -> Option<LockKey> {
+        if self.is_plain { LockKey::from_plain_text(segment, "") } else { LockKey::from_segment(segment) }
+    }
+
     /// Returns the folder of a lock, including the trailing slash.
     pub fn folder(&self, key: &LockKey) -> String {
         format!("{}{}/", self.prefix, self.segment(key))
@@ -53,6 +57,17 @@ impl EntryNames {
         format!("{}.withdrawn/{session}", self.prefix)
     }
 
+    /// Returns the key of a note. It begins like the folder of a lock, so the rights for a prefix cover both. `suffix` must begin with
+    /// text that no escaped lock key contains.
+    pub fn note(&self, name: &LockKey, suffix: &str) -> String {
+        format!("{}{}{suffix}", self.prefix, self.segment(name))
+    }
+
+    /// Reads the name from the key of a [`note`](Self::note). `None` for any other key.
+    pub fn read_note(&self, key: &str, suffix: &str) -> Option<LockKey> {
+        self.read_segment(key.strip_prefix(&self.prefix)?.strip_suffix(suffix)?)
+    }
+
     /// Converts a prefix of lock keys into the prefix of their entries in the store. `None` if no lock key can begin with
     /// `prefix`.
     pub fn entry_prefix(&self, prefix: &str) -> Option<String> {
@@ -63,8 +78,7 @@ impl EntryNames {
     /// Splits a store key into the key of its lock and the name of the entry. `None` if the key does not belong to a lock.
     pub fn read<'a>(&self, key: &'a str) -> Option<(LockKey, &'a str)> {
         let (segment, name) = key.strip_prefix(&self.prefix)?.split_once('/')?;
-        let key = if self.is_plain { LockKey::from_plain_text(segment, "") } else { LockKey::from_segment(segment) };
-        Some((key?, name))
+        Some((self.read_segment(segment)?, name))
     }
 
     /// Reads the holder id and the mode from the name of an entry. `None` if another program created the entry, or if the entry

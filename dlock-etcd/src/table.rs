@@ -1,0 +1,20 @@
+//! What the URLs of this store may contain.
+
+use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
+
+pub(crate) static TABLE: StoreTable = StoreTable::new("etcd", &["etcd", "etcds"], PathKind::Folder)
+    .examples(&[("etcd", "etcd://host:2379")])
+    .ports(&[("etcd", crate::config::PORT)])
+    .properties(&[Property::HostList, Property::KeepsDoubledSlash])
+    .advice(advice)
+    .parameters(&[Parameter::CA, Parameter::CERT, Parameter::KEY, Parameter::DOMAIN]);
+
+fn advice(text: &str) -> Option<&'static str> {
+    match text.split(':').next()? {
+        "http" => Some("write etcd://h1:2379,h2:2379"),
+        "https" => Some("write etcds://h1:2379,h2:2379"),
+        "etcd3" | "etcd3+http" => Some("write etcd://"),
+        "etcd3+https" => Some("write etcds://"),
+        _ => None,
+    }
+}
