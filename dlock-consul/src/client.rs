@@ -36,7 +36,7 @@ pub(crate) struct ConsulClient {
     /// The latest ACL token. It applies while `token_file` can't be read.
     token: Mutex<Option<HeaderValue>>,
     /// The file that is read for each request.
-    token_file: Option<dlock_core::input::Secret>,
+    token_file: Option<dlock_core::backend::input::Secret>,
     basic_auth: Option<HeaderValue>,
     /// The query parameters that select the locks, such as `dc=east&ns=shop`.
     place: String,
@@ -290,6 +290,13 @@ impl ConsulClient {
         }
     }
 
+    /// `None` if the session has ended, or if the token may not read it.
+    pub(crate) async fn session_ttl(&self, session: &str) -> Result<Option<Duration>> {
+        let reply = self.get(&format!("/v1/session/info/{session}"), "consistent").await?;
+        let sessions: serde_json::Value = read_json(&reply).unwrap_or_default();
+        Ok(sessions[0]["TTL"].as_str().and_then(|ttl| ttl.strip_suffix('s')?.parse().ok()).map(Duration::from_secs))
+    }
+
     /// Runs a transaction. If an operation fails, the server changes nothing. `Ok(Err(_))` contains the failed operations.
     pub(crate) async fn txn(&self, operations: &[Operation<'_>]) -> Result<Result<Vec<KeyValue>, Vec<Refusal>>> {
         // A transaction ignores the namespace and the partition in the query.
@@ -323,6 +330,17 @@ impl ConsulClient {
     /// next change.
     pub(crate) async fn read_all(&self, prefix: &str) -> Result<(u64, Vec<KeyValue>)> {
         self.list(prefix, "recurse").await
+    }
+
+    /// Reads one key. Unlike a listing, which leaves such keys out, this fails if the token may not read the key.
+    pub(crate) async fn read(&self, key: &str) -> Result<Option<KeyValue>> {
+        let reply = self.get(&key_path(key), "consistent").await?;
+        Ok(self.read_keys::<Vec<KeyValue>>(&reply)?.pop())
+    }
+
+    /// Writes a key if it was last modified at this index, and returns whether it was. Index zero means that the key must not exist.
+    pub(crate) async fn swap(&self, key: &str, index: u64, value: &str) -> Result<bool> {
+        read_json(&self.call(Method::PUT, &key_path(key), &format!("cas={index}"), value.into()).await?)
     }
 
     /// The names of all keys that begin with `prefix`.

@@ -1,27 +1,12 @@
 //! [`Settings`]: the settings in a URL.
 
-use crate::ConsulBackend;
 use crate::variables::Variables;
-use dlock_core::input::{Secret, TlsOptions};
+use dlock_core::backend::input::{Secret, TlsOptions};
 use dlock_core::session::EntryNames;
-use dlock_core::{Config, Driver, Error, LockBackend, Result, StoreUrl, Ttl};
+use dlock_core::{Config, Error, Result, StoreUrl, Ttl};
 use dlock_http::http::HeaderValue;
-use futures_util::FutureExt;
 use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
-
-/// The driver for `consul:` and `consuls:` URLs.
-pub fn driver() -> Driver {
-    let parameters = &["ca", "cert", "consul_lock", "dc", "domain", "key", "ns", "partition", "session_ttl_min"];
-    Driver::new("consul", &["consul", "consuls"], parameters, |url| {
-        async move { Ok(Arc::new(ConsulBackend::connect(&url).await?) as Arc<dyn LockBackend>) }.boxed()
-    })
-    .with_login()
-    .with_aliases(&[("token", "password"), ("token_file", "password_file"), ("namespace", "ns")])
-    .with_registry_only(&["ns", "partition"])
-    .with_tls("consul", "consuls", 8501)
-}
 
 pub(crate) struct Settings {
     /// The addresses of the hosts, such as `http://10.0.0.1:8500`.
@@ -50,13 +35,12 @@ const PREFIX: &str = "dlock/";
 pub(crate) const SHORTEST_TTL: Duration = Duration::from_secs(10);
 
 impl Settings {
-    /// Parses a URL, and reads the files that it refers to. The variables of HashiCorp's own tools supply what the URL lacks.
+    /// Parses a translated URL, and reads the files that it refers to. The variables of HashiCorp's own tools supply what the URL lacks.
     pub(crate) fn read(url: &StoreUrl) -> Result<Self> {
         Self::read_with(url, |name| std::env::var(name).ok())
     }
 
     fn read_with(url: &StoreUrl, variable: impl Fn(&str) -> Option<String>) -> Result<Self> {
-        let url = &driver().translate(url)?;
         let variables = Variables(variable);
         if url.username().is_some() {
             return Err(Error::invalid_config(
@@ -143,7 +127,7 @@ mod tests {
     use dlock_core::LockKey;
 
     fn read(url: &str) -> Result<Settings> {
-        Settings::read_with(&url.parse().unwrap(), |_| None)
+        Settings::read_with(&crate::driver().translate(&url.parse().unwrap())?, |_| None)
     }
 
     #[test]
@@ -165,7 +149,7 @@ mod tests {
         for (url, token) in
             [("consul://:hunter2@h", "hunter2"), ("consul://h?token=hunter2", "hunter2"), ("consul://h", "hunter3")]
         {
-            let settings = Settings::read_with(&url.parse().unwrap(), |name| {
+            let settings = Settings::read_with(&crate::driver().translate(&url.parse().unwrap()).unwrap(), |name| {
                 (name == "CONSUL_HTTP_TOKEN").then(|| "hunter3\n".to_owned())
             })
             .unwrap();
@@ -177,7 +161,7 @@ mod tests {
 
     fn read_in(url: &str, variables: &[(&str, &str)]) -> Result<Settings> {
         let variable = |name: &str| Some(variables.iter().find(|(known, _)| *known == name)?.1.to_owned());
-        Settings::read_with(&url.parse().unwrap(), variable)
+        Settings::read_with(&crate::driver().translate(&url.parse().unwrap())?, variable)
     }
 
     #[test]

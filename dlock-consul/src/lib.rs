@@ -5,12 +5,13 @@ mod config;
 mod consul_lock;
 mod error;
 mod moving;
+mod notes;
 mod queues;
 mod session;
 mod store;
+mod table;
 mod txn;
 mod variables;
 
-pub use config::driver;
 pub use session::ConsulSession;
-pub use store::{ConsulBackend, ConsulStore};
+pub use store::{ConsulBackend, ConsulStore, driver};

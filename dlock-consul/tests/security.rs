@@ -69,9 +69,12 @@ async fn token_needs_only_the_rights_that_the_documentation_lists() {
     let billing = token(&server, "billing", &(billing + r#" key_prefix "dlock/.withdrawn/" { policy = "write" }"#));
     let billing = connect(&(url(&billing) + "&prefix=billing")).await.unwrap();
     let _guard = billing.lock("k").acquire().await.unwrap();
+    billing.job("report").once_for("1").run(async |_| Ok::<_, Error>(())).await.unwrap();
+    assert_eq!(billing.jobs("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
     let only_reader = token(&server, "only-reader", r#"key_prefix "dlock/" { policy = "read" }"#);
     for reader in [&reader, &only_reader] {
         let locks = connect(&url(reader)).await.unwrap();
+        assert_eq!(locks.jobs("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
         assert_eq!(locks.list("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
         let error = locks.lock("k").try_acquire().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unauthorized, "{}", error.chain());
