@@ -2,46 +2,14 @@
 
 use crate::login::login;
 use crate::subjects::Subjects;
-use crate::{NatsBackend, NatsStore};
+use crate::tls::with_tls;
 use async_nats::{ConnectOptions, ServerAddr};
-use dlock_core::input::TlsOptions;
 use dlock_core::{
-    Capabilities, Config, Driver, Error, Host, InspectFields, Lifetime, LockBackend, Result, StoreUrl, TokenSurvives,
-    Ttl, TtlRange, Wake,
+    Capabilities, Config, Error, Host, InspectFields, Lifetime, Result, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
 };
-use futures_util::FutureExt;
-use std::sync::Arc;
 use std::time::Duration;
 
-const PARAMETERS: &[&str] = &[
-    "create",
-    "replicas",
-    "clock_margin",
-    "creds",
-    "nkey",
-    "token",
-    "inbox",
-    "ca",
-    "cert",
-    "key",
-    "domain",
-    "tls_first",
-    "js_domain",
-    "max_bytes",
-];
-
-/// Other names for the parameters. With `tls://`, `domain` is the name in the server's certificate.
-const ALIASES: &[(&str, &str)] = &[
-    ("auth_token", "token"),
-    ("token_file", "password_file"),
-    ("credentials", "creds"),
-    ("handshake_first", "tls_first"),
-    ("jetstream_domain", "js_domain"),
-    ("domain", "js_domain"),
-    ("max_bucket_size", "max_bytes"),
-];
-
-const PORT: u16 = 4222;
+pub(crate) const PORT: u16 = 4222;
 const BUCKET: &str = "dlock";
 const INBOX: &str = "_INBOX";
 const MAX_REPLICAS: usize = 5;
@@ -72,19 +40,6 @@ pub const NATS_CAPABILITIES: Capabilities = Capabilities {
     shows: InspectFields { label: true, remaining: true, since: true, waiters: true },
 };
 
-/// The driver for `nats:` and `tls:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("nats", &["nats", "tls"], PARAMETERS, |url| {
-        async move { Ok(Arc::new(NatsBackend::with_store(NatsStore::connect(&url).await?)) as Arc<dyn LockBackend>) }
-            .boxed()
-    })
-    .with_init(|url| async move { NatsStore::init(&url).await }.boxed())
-    .with_login()
-    .with_aliases(ALIASES)
-    .with_registry_only(&["js_domain"])
-    .with_tls("nats", "tls", PORT)
-}
-
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) servers: Vec<ServerAddr>,
@@ -101,9 +56,8 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Parses a URL, and reads the files that it refers to.
+    /// Parses a translated URL, and reads the files that it refers to.
     pub(crate) fn read(url: &StoreUrl) -> Result<(Self, ConnectOptions)> {
-        let url = &driver().translate(url)?;
         if url.hosts().is_empty() {
             return Err(Error::invalid_config(
                 "a NATS URL needs a host; write nats://host:4222/bucket or nats://h1:4222,h2:4222/bucket",
@@ -187,32 +141,13 @@ fn read_size(text: &str) -> Result<i64> {
     })
 }
 
-fn with_tls(mut options: ConnectOptions, url: &StoreUrl) -> Result<ConnectOptions> {
-    let is_first = url.flag("tls_first")?;
-    // A server can demand TLS from a `nats://` client too. The driver then uses the default provider of rustls, which panics if a
-    // program links several providers and has chosen none.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    if url.scheme() != "tls" {
-        let refusal = || Error::invalid_config("the parameter tls_first is for TLS; write tls:// instead of nats://");
-        return if is_first { Err(refusal()) } else { Ok(options) };
-    }
-    let tls = TlsOptions::from_url(url)?;
-    if let Some(domain) = tls.domain() {
-        options = options.tls_server_name(domain);
-    }
-    if is_first {
-        options = options.tls_first();
-    }
-    Ok(options.require_tls(true).tls_client_config(tls.client_config()?))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use dlock_core::ErrorKind;
 
     fn read(url: &str) -> Result<Settings> {
-        Ok(Settings::read(&url.parse().unwrap())?.0)
+        Ok(Settings::read(&crate::driver().translate(&url.parse().unwrap())?)?.0)
     }
 
     #[test]

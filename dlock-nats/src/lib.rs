@@ -6,11 +6,15 @@ mod connection;
 mod diagnosis;
 mod error;
 mod login;
+mod messages;
+mod notes;
 mod reply;
 mod servers;
 mod store;
 mod stream_config;
 mod subjects;
+mod table;
+mod tls;
 
-pub use config::{NATS_CAPABILITIES, driver};
-pub use store::{NatsBackend, NatsStore, Revision};
+pub use config::NATS_CAPABILITIES;
+pub use store::{NatsBackend, NatsStore, Revision, driver};

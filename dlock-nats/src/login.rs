@@ -1,7 +1,7 @@
 //! Logs in with the credentials that a URL names.
 
 use async_nats::{Auth, AuthError, ConnectOptions};
-use dlock_core::input::{describe, read_file};
+use dlock_core::backend::input::{describe, read_file};
 use dlock_core::{Error, Result, StoreUrl};
 use nkeys::KeyPair;
 

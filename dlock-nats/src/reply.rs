@@ -44,6 +44,23 @@ pub(crate) struct StoredMessage {
     pub(crate) sequence: u64,
     #[serde(default, deserialize_with = "base64_text")]
     pub(crate) data: Vec<u8>,
+    time: Option<String>,
+}
+
+impl StoredMessage {
+    pub(crate) fn written(&self) -> Option<StoreTime> {
+        unix_micros(self.time.as_ref()?).map(StoreTime)
+    }
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Purged {
+    #[serde(default)]
+    pub(crate) purged: u64,
+}
+
+fn unix_micros(time: &str) -> Option<u64> {
+    humantime::parse_rfc3339(time).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_micros().try_into().ok()
 }
 
 fn base64_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
@@ -71,8 +88,7 @@ pub(crate) struct StreamState {
 impl StreamInfo {
     /// The server's time. `None` if the server is too old to report it.
     pub(crate) fn reading(&self, sent: Moment, received: Moment) -> Option<ClockReading> {
-        let time = humantime::parse_rfc3339(self.time.as_ref()?).ok()?;
-        let micros = u64::try_from(time.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_micros()).ok()?;
+        let micros = unix_micros(self.time.as_ref()?)?;
         let granularity = Duration::from_micros(1);
         Some(ClockReading { at: StoreTime(micros), granularity, unix_micros: micros, sent, received })
     }

@@ -1,25 +1,27 @@
 //! [`NatsStore`]: stores lock records in a bucket.
-//!
-//! The store builds its four kinds of JetStream requests itself, because the API of the driver's JetStream module changes often.
 
 use crate::bucket::prepare;
-use crate::config::Settings;
+use crate::config::{PORT, Settings};
 use crate::connection::Connection;
-use crate::error::{ApiError, denied, has_too_many_clients, no_responder, too_old};
-use crate::reply::{MessageReply, Published, StoredMessage, StreamInfo, parse};
+use crate::error::{denied, has_too_many_clients};
+use crate::messages::{Messages, SCAN_REQUESTS};
+use crate::reply::{Purged, StoredMessage};
 use crate::servers::{leave_if_sick, open_healthy};
+use crate::table::{ALIASES, TABLE};
 use async_nats::{ConnectOptions, HeaderMap, Subscriber};
 use async_trait::async_trait;
-use dlock_core::backend::retry_connect;
+use dlock_core::backend::{NoteStore, retry_connect};
 use dlock_core::record::{
-    Change, ClockReading, Connect, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Connect, Purge, Purger, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
+    WaiterNotifier,
 };
-use dlock_core::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Moment, Result, StoreUrl, locked};
+use dlock_core::{
+    Capabilities, Clock, Driver, Effect, Error, HolderId, LockBackend, LockKey, Moment, Result, StoreUrl, locked,
+};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use serde::de::DeserializeOwned;
 use serde_json::json;
-use std::collections::BTreeSet;
+use std::future::ready;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -28,19 +30,41 @@ use tokio::task::JoinSet;
 /// Locks in NATS JetStream.
 pub type NatsBackend = RecordBackend<NatsStore>;
 
+/// The driver for `nats:` and `tls:` URLs.
+pub fn driver() -> Driver {
+    Driver::from_table(&TABLE, |url| {
+        Box::pin(async move { Ok(Arc::new(NatsBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
+    })
+    .with_init(|url| Box::pin(async move { NatsStore::init(&url).await }))
+    .with_login()
+    .with_aliases(ALIASES)
+    .with_registry_only(&["js_domain"])
+    .with_tls("nats", "tls", PORT)
+}
+
 /// Stores lock records in a NATS key-value bucket. Clones share the connection.
 #[derive(Clone, Debug)]
-pub struct NatsStore(Arc<StoreInner>);
+pub struct NatsStore(Arc<StoreInner>, Purger);
 
 #[derive(Debug)]
 struct StoreInner {
-    connection: Connection,
-    settings: Settings,
+    connection: Arc<Connection>,
+    settings: Arc<Settings>,
+    messages: Messages,
     /// A random name for this client. Other clients send notifications to this name.
     client: String,
     notifier: WaiterNotifier,
     /// The tasks that receive notifications and leave a sick server. They end when the store is dropped.
     tasks: Mutex<JoinSet<()>>,
+}
+
+struct Scanned {
+    key: LockKey,
+    /// An error if the record can't be decoded.
+    snapshot: Result<Snapshot<Revision>>,
+    written: Option<StoreTime>,
+    /// The server's time before the scan.
+    began: ClockReading,
 }
 
 /// The version of a record: the sequence number of its message.
@@ -66,17 +90,8 @@ impl PartialEq for Revision {
 /// one.
 const REVISION_LIFETIME: Duration = Duration::from_secs(60);
 
-/// The number of records that `scan` reads at the same time.
-const SCAN_REQUESTS: usize = 64;
-
-/// How long to wait if the server is still replicating another write to the same record.
-const REPLICATION_PAUSE: Duration = Duration::from_millis(2);
-
 /// The least time between two searches for a healthier server.
 const SEARCH_PAUSE: Duration = Duration::from_millis(250);
-
-/// With this header, the server accepts a message only if the subject's latest message has the given sequence number.
-const EXPECTED_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
 
 impl NatsStore {
     /// Connects to the bucket named in a `nats://` or `tls://` URL.
@@ -103,12 +118,14 @@ impl NatsStore {
         let StoreInner { connection, settings, .. } = &*store.0;
         let domain = settings.subjects.domain.clone().or_else(|| connection.domain());
         let place = domain.map(|domain| format!(" in the JetStream domain {domain:?}")).unwrap_or_default();
-        Ok(format!("{done} the bucket {}{place}; it is ready", settings.subjects.bucket))
+        Ok(format!("{done} the bucket {}{place}", settings.subjects.bucket))
     }
 
     /// Returns the store, and whether the bucket is new.
     async fn open(url: &StoreUrl, create: bool) -> Result<(Self, bool)> {
-        let (mut settings, options) = Settings::read(url)?;
+        let (mut settings, options) = Settings::read(&driver().translate(url)?)?;
+        // Refuse a wrong value before the bucket is created.
+        Purger::after_of(url)?;
         settings.create |= create;
         let notifier = WaiterNotifier::default();
         let clock = Clock::system();
@@ -120,13 +137,18 @@ impl NatsStore {
         };
         let is_new = retry_connect(&clock, answer_by, |_| true, || prepare(&connection, &settings, answer_by)).await?;
         let client = format!("{:016x}", dlock_core::backend::random_id());
-        let shared = StoreInner { connection, settings, client, notifier, tasks: Mutex::default() };
-        let grants = shared.subscribe_to_grants().await?;
-        locked(&shared.tasks).spawn(receive_grants(grants, shared.notifier.clone()));
+        let messages = Messages { connection: Arc::new(connection), settings: Arc::new(settings) };
+        let Messages { connection, settings } = messages.clone();
+        let shared = StoreInner { connection, settings, messages, client, notifier, tasks: Mutex::default() };
+        if !url.is_read_only() {
+            let grants = shared.subscribe_to_grants().await?;
+            locked(&shared.tasks).spawn(receive_grants(grants, shared.notifier.clone()));
+        }
         let shared = Arc::new(shared);
         let doubts = shared.connection.doubts.clone();
         locked(&shared.tasks).spawn(leave_sick_servers(Arc::downgrade(&shared), doubts, options));
-        Ok((Self(shared), is_new))
+        let purger = Purger::for_url(Self(shared.clone(), Purger::default()), url)?;
+        Ok((Self(shared, purger), is_new))
     }
 }
 
@@ -163,64 +185,39 @@ impl StoreInner {
         }
     }
 
-    /// Sends a request to JetStream's API. `Ok(Err(_))` contains an error that JetStream has reported in its reply.
-    async fn api<T: DeserializeOwned>(
-        &self,
-        operation: &str,
-        request: &serde_json::Value,
-        answer_by: Moment,
-    ) -> Result<Result<T, ApiError>> {
-        let subject = self.settings.subjects.api(operation);
-        let reply = self.connection.request(&subject, HeaderMap::new(), request.to_string().into(), answer_by).await?;
-        parse(&reply.ok_or_else(|| no_responder(&self.settings.subjects.bucket))?)
-    }
-
-    /// Returns the last message on the given subject. NATS also has faster direct reads, but these may return outdated data.
-    async fn message(&self, subject: &str, answer_by: Moment) -> Result<Option<StoredMessage>> {
-        let found = self.api::<MessageReply>("MSG.GET", &json!({ "last_by_subj": subject }), answer_by).await?;
-        match found {
-            Ok(found) => Ok(Some(found.message)),
-            Err(error) if error.is_no_message() => Ok(None),
-            Err(error) => Err(error.explain(&self.settings.subjects.bucket)),
-        }
-    }
-
-    /// Reads the state of the stream and the server's clock. No other reply contains the server's time. Message TTLs
-    /// can't replace it: they count whole seconds, and queue entries need the time too.
-    async fn info(&self, request: &serde_json::Value, answer_by: Moment) -> Result<(StreamInfo, ClockReading)> {
-        let sent = self.connection.clock.now();
-        let info: Result<StreamInfo, _> = self.api("INFO", request, answer_by).await?;
-        let info = info.map_err(|error| error.explain(&self.settings.subjects.bucket))?;
-        // An administrator can change most settings of a bucket that is in use.
-        info.config.check(&self.settings.subjects)?;
-        let reading = info.reading(sent, self.connection.clock.now());
-        Ok((info, reading.ok_or_else(|| too_old("that stores the bucket"))?))
-    }
-
-    /// Returns the subjects of all records in alphabetical order. Also returns a reading of the server's clock.
-    async fn subjects(&self) -> Result<(Vec<String>, ClockReading)> {
-        let mut subjects = BTreeSet::new();
-        loop {
-            // One reply contains only a limited number of subjects.
-            let request = json!({ "subjects_filter": self.settings.subjects.all(), "offset": subjects.len() });
-            let (info, reading) = self.info(&request, Moment::MAX).await?;
-            let known = subjects.len();
-            subjects.extend(info.state.subjects.into_keys());
-            if subjects.len() >= info.total || subjects.len() == known {
-                return Ok((subjects.into_iter().collect(), reading));
-            }
-        }
-    }
-
-    /// A server that is cut off from the others reports that the bucket has no leader.
-    fn doubt_server(&self, error: &Error) {
-        if error.is_retryable() {
-            self.connection.doubts.notify_waiters();
-        }
-    }
-
     fn revision(&self, sequence: u64, connection: &str) -> Revision {
         Revision { sequence, connection: connection.to_owned(), seen: self.connection.clock.now() }
+    }
+
+    fn is_current(&self, revision: &Revision, connection: &str) -> bool {
+        revision.connection == connection && self.connection.clock.now().since(revision.seen) < REVISION_LIFETIME
+    }
+
+    /// Reads the last message of each lock under `prefix`.
+    fn scan(self: Arc<Self>, prefix: String) -> BoxStream<'static, Result<Scanned>> {
+        let scanned = async move {
+            let connection = self.connection.wait_until_connected(Moment::MAX).await?;
+            let (subjects, began) = self.messages.subjects(&self.settings.subjects.all()).await?;
+            let mut keys: Vec<_> = subjects.iter().filter_map(|subject| self.settings.subjects.key(subject)).collect();
+            keys.retain(|key| key.as_str().starts_with(&prefix));
+            let reads = stream::iter(keys).map(move |key| {
+                let this = self.clone();
+                let connection = connection.clone();
+                async move {
+                    let in_list = |error: Error| error.during("list", Some(&key));
+                    let message = this
+                        .messages
+                        .message(&this.settings.subjects.record(&key), Moment::MAX)
+                        .await
+                        .map_err(in_list)?;
+                    let written = message.as_ref().and_then(StoredMessage::written);
+                    let snapshot = this.snapshot(message, &connection).map_err(in_list);
+                    Ok(Scanned { key, snapshot, written, began })
+                }
+            });
+            Ok::<_, Error>(reads.buffered(SCAN_REQUESTS))
+        };
+        stream::once(scanned).try_flatten().boxed()
     }
 
     /// Decodes a record. The snapshot contains no clock reading.
@@ -256,39 +253,22 @@ impl StoreInner {
     /// Writes the next record if the stored record still has the expected version.
     async fn publish(&self, change: &Change<Revision>) -> Result<SwapOutcome<Revision>> {
         let connection = self.connection.wait_until_connected(change.answer_by).await?;
-        let now = self.connection.clock.now();
-        let is_current =
-            |revision: &Revision| revision.connection == connection && now.since(revision.seen) < REVISION_LIFETIME;
-        if change.expected.as_ref().is_some_and(|revision| !is_current(revision)) {
+        if change.expected.as_ref().is_some_and(|revision| !self.is_current(revision, &connection)) {
             return Ok(SwapOutcome::Conflict(None));
         }
         let expected = change.expected.as_ref().map_or(0, |revision| revision.sequence);
-        let mut headers = HeaderMap::new();
-        headers.insert(EXPECTED_SEQUENCE, expected.to_string());
-        let subject = self.settings.subjects.write(&change.key);
-        let clock = &self.connection.clock;
-        let payload = change.next.encode().into_bytes();
-        loop {
-            let request = self.connection.request(&subject, headers.clone(), payload.clone(), change.answer_by);
-            match parse::<Published>(&request.await?.ok_or_else(|| no_responder(&self.settings.subjects.bucket))?)? {
-                Ok(published) => {
-                    let version = Some(self.revision(published.sequence, &connection));
-                    return Ok(SwapOutcome::Written { version, reading: None });
-                }
-                Err(error) if error.is_conflict() => return Ok(SwapOutcome::Conflict(None)),
-                // The server is still replicating another write to this record, and refuses further writes until it has finished.
-                Err(error) if error.is_write_in_flight() && clock.now() < change.answer_by => {
-                    clock.sleep(REPLICATION_PAUSE).await;
-                }
-                Err(error) => return Err(error.explain(&self.settings.subjects.bucket)),
-            }
-        }
+        let subject = self.settings.subjects.record(&change.key);
+        let written = self.messages.replace(&subject, expected, &change.next.encode(), change.answer_by).await?;
+        Ok(written.map_or(SwapOutcome::Conflict(None), |sequence| SwapOutcome::Written {
+            version: Some(self.revision(sequence, &connection)),
+            reading: None,
+        }))
     }
 }
 
 #[async_trait]
 impl Connect for NatsStore {
-    const CAPABILITIES: Capabilities = crate::NATS_CAPABILITIES;
+    const CAPABILITIES: Capabilities = crate::config::NATS_CAPABILITIES;
 
     async fn connect(url: &StoreUrl) -> Result<Self> {
         Self::connect(url).await
@@ -329,13 +309,13 @@ impl RecordStore for NatsStore {
         let subject = this.settings.subjects.record(key);
         let no_details = json!({});
         let (message, (_, reading)) =
-            tokio::try_join!(this.message(&subject, answer_by), this.info(&no_details, answer_by))
-                .inspect_err(|error| this.doubt_server(error))?;
+            tokio::try_join!(this.messages.message(&subject, answer_by), this.messages.info(&no_details, answer_by))
+                .inspect_err(|error| this.messages.doubt_server(error))?;
         Ok(Snapshot { reading: Some(reading), ..this.snapshot(message, &connection)? })
     }
 
     async fn swap(&self, change: &Change<Revision>) -> Result<SwapOutcome<Revision>> {
-        let outcome = self.0.publish(change).await.inspect_err(|error| self.0.doubt_server(error));
+        let outcome = self.0.publish(change).await.inspect_err(|error| self.0.messages.doubt_server(error));
         let is_written = match &outcome {
             Ok(SwapOutcome::Written { .. }) => true,
             Ok(SwapOutcome::Conflict(_) | SwapOutcome::Throttled(_)) => false,
@@ -362,32 +342,19 @@ impl RecordStore for NatsStore {
     }
 
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<Revision>)>> {
-        let this = self.0.clone();
-        let prefix = prefix.to_owned();
-        let records = async move {
-            let connection = this.connection.wait_until_connected(Moment::MAX).await?;
-            let (subjects, reading) = this.subjects().await?;
-            let keys = subjects.into_iter().filter_map(move |subject| {
-                let key = this.settings.subjects.key(&subject)?;
-                key.as_str().starts_with(&prefix).then(|| (this.clone(), key, subject))
-            });
-            let reads = stream::iter(keys).map(move |(this, key, subject)| {
-                let connection = connection.clone();
-                async move {
-                    let found = this.message(&subject, Moment::MAX).await;
-                    let snapshot = found.and_then(|message| this.snapshot(message, &connection));
-                    snapshot.map_err(|error| error.during("list", Some(&key))).map(|snapshot| (key, snapshot))
-                }
-            });
-            // Attach the server's time to the first record only. During a long scan, the time would become stale and could be mistaken for
-            // a clock jump on the server (rule C2).
-            let mut reading = Some(reading);
-            let records = reads
-                .buffered(SCAN_REQUESTS)
-                .map_ok(move |(key, snapshot)| (key, Snapshot { reading: reading.take(), ..snapshot }));
-            Ok::<_, Error>(records)
-        };
-        stream::once(records).try_flatten().boxed()
+        // Attach the server's time to the first record only. During a long scan, the time would become stale and could be mistaken for
+        // a clock jump on the server (rule C2).
+        let mut is_first = true;
+        let records = self.0.clone().scan(prefix.to_owned()).map(move |scanned| {
+            let Scanned { key, snapshot, began, .. } = scanned?;
+            let snapshot = snapshot?;
+            Ok((key, Snapshot { reading: std::mem::take(&mut is_first).then_some(began), ..snapshot }))
+        });
+        records.boxed()
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(&self.0.messages)
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
@@ -395,8 +362,35 @@ impl RecordStore for NatsStore {
     }
 
     async fn close(&self) -> Result<()> {
+        self.1.stop();
         locked(&self.0.tasks).abort_all();
         self.0.connection.close().await;
         Ok(())
+    }
+}
+
+#[async_trait]
+impl Purge for NatsStore {
+    fn scan_unused(
+        &self,
+        prefix: &str,
+        unused_for: Duration,
+    ) -> BoxStream<'static, Result<(LockKey, Snapshot<Revision>)>> {
+        let if_unused = move |Scanned { key, snapshot, written, began }| {
+            let snapshot = snapshot.ok().filter(|_| written.is_some_and(|written| written + unused_for < began.at));
+            ready(Ok(snapshot.map(|snapshot| (key, Snapshot { reading: Some(began), ..snapshot }))))
+        };
+        self.0.clone().scan(prefix.to_owned()).try_filter_map(if_unused).boxed()
+    }
+
+    async fn delete(&self, key: &LockKey, version: &Revision) -> Result<bool> {
+        let this = &*self.0;
+        if !this.is_current(version, &this.connection.wait_until_connected(Moment::MAX).await?) {
+            return Ok(false);
+        }
+        // The server removes only the messages before `seq`, so a newer record stays.
+        let request = json!({ "filter": this.settings.subjects.record(key), "seq": version.sequence + 1 });
+        let reply = this.messages.api::<Purged>("PURGE", &request, Moment::MAX).await?;
+        Ok(reply.map_err(|error| error.explain(&this.settings.subjects.bucket))?.purged > 0)
     }
 }

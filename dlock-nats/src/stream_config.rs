@@ -44,6 +44,17 @@ impl StreamConfig {
         Err(Error::invalid_config(message).with_effect(Effect::NotApplied))
     }
 
+    /// Fails if the stream receives only the subjects of records, which is enough for locks.
+    pub(crate) fn check_for_notes(&self, subjects: &Subjects) -> Result<()> {
+        let has_all_keys = |pattern: &String| subjects.are_matched_by(pattern) && pattern.ends_with('>');
+        if self.subjects.iter().any(has_all_keys) {
+            return Ok(());
+        }
+        let message =
+            format!("the stream {} can't store notes; change its subjects to {}", subjects.stream(), subjects.all());
+        Err(Error::invalid_config(message).with_effect(Effect::NotApplied))
+    }
+
     /// Describes the first unfit setting, and names it. A value that only a later server knows counts as unfit.
     fn problem(&self, subjects: &Subjects) -> Option<(&'static str, &'static str)> {
         let has_limit = self.max_msgs > 0 || self.max_bytes > 0;

@@ -24,11 +24,11 @@ impl Subjects {
         }
     }
 
-    /// The subject to which the client publishes a lock's record. `$KV.>` does not leave a domain.
-    pub(crate) fn write(&self, key: &LockKey) -> String {
+    /// The subject to which the client publishes a message for the bucket. `$KV.>` does not leave a domain.
+    pub(crate) fn write(&self, subject: &str) -> String {
         match &self.domain {
-            Some(domain) => format!("$JS.{domain}.API.{}", self.record(key)),
-            None => self.record(key),
+            Some(domain) => format!("$JS.{domain}.API.{subject}"),
+            None => subject.to_owned(),
         }
     }
 
@@ -57,6 +57,21 @@ impl Subjects {
     pub(crate) fn key(&self, subject: &str) -> Option<LockKey> {
         let name = subject.strip_prefix("$KV.")?.strip_prefix(self.bucket.as_str())?.strip_prefix('.')?;
         LockKey::from_plain_text(name, "/")
+    }
+
+    /// The subject of a note. It has one part more than a record's, so the server can list the notes alone.
+    pub(crate) fn note(&self, name: &LockKey) -> String {
+        format!("$KV.{}.notes.{}", self.bucket, name.to_plain_text("/"))
+    }
+
+    /// A pattern that matches the subjects of all notes.
+    pub(crate) fn all_notes(&self) -> String {
+        format!("$KV.{}.notes.*", self.bucket)
+    }
+
+    /// Returns the name for a note's subject.
+    pub(crate) fn note_name(subject: &str) -> Option<LockKey> {
+        LockKey::from_plain_text(subject.rsplit_once('.')?.1, "/")
     }
 
     /// The subject that notifies a client when one of its waiters gets a lock.

@@ -1,6 +1,9 @@
 //! Tests that clients can create and find the bucket: at the same time, within an account's limits, and through leaf nodes.
 #![allow(clippy::unwrap_used)]
 
+mod common;
+mod stored;
+
 use dlock_core::{ErrorKind, Locks, Registry, Result, StoreUrl};
 use dlock_fixtures::{Certificate, NatsOptions, NatsServer, Peer, free_port};
 use dlock_nats::NatsStore;
@@ -108,4 +111,23 @@ async fn server_may_demand_the_handshake_first() {
     NatsStore::init(&format!("{url}&tls_first=true").parse().unwrap()).await.unwrap();
     let error = NatsStore::connect(&format!("{url}&op_timeout=1s").parse().unwrap()).await.unwrap_err();
     assert!(error.to_string().contains("tls_first=true"), "{}", error.chain());
+}
+
+/// The test runs itself in a separate process, in which the system's authorities are the server's.
+#[tokio::test(flavor = "multi_thread")]
+async fn server_may_demand_tls_and_no_provider_is_installed() {
+    let registry = Registry::new().with(dlock_nats::driver());
+    if let Ok(url) = std::env::var("DLOCK_TEST_URL_IN_CHILD") {
+        registry.connect(&url).await.unwrap().lock("k").run(async |_| ()).await.unwrap();
+        return assert!(rustls::crypto::CryptoProvider::get_default().is_none());
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let files = Certificate::make(folder.path());
+    let server = NatsServer::start_with(&NatsOptions { certificate: Some(files.clone()), ..NatsOptions::default() });
+    let url = format!("nats://127.0.0.1:{}?create=true", server.port());
+    let error = registry.connect(&url).await.unwrap_err().chain();
+    assert!(error.contains("UnknownIssuer") || error.contains("tls://"), "{error}");
+    let mut test = std::process::Command::new(std::env::current_exe().unwrap());
+    test.args(["--exact", "server_may_demand_tls_and_no_provider_is_installed"]).env("DLOCK_TEST_URL_IN_CHILD", url);
+    assert!(test.env("SSL_CERT_FILE", files.certificate).status().unwrap().success());
 }
