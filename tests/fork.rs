@@ -137,7 +137,10 @@ fn forked_workers_have_their_own_clients() {
         child_can_not_use_or_harm_the_client_of_its_parent(&url);
     }
     let zookeeper = ZooKeeperServer::start();
-    assert_eq!(Worker::fork(|| toggles(&zookeeper.url())).ask("next"), "true");
+    let parent = runtime();
+    let _unused = parent.block_on(dlocks::connect(&(zookeeper.url() + "?lazy=true"))).unwrap();
+    let mut workers = [(); 2].map(|()| Worker::fork(|| toggles(&zookeeper.url())));
+    assert_eq!([0, 1, 0, 1].map(|worker| workers[worker].ask("next")), ["true", "false", "false", "true"]);
     runtime().block_on(dlocks::connect(&zookeeper.url())).unwrap();
     let refusal = Worker::fork(|| toggles(&zookeeper.url())).ask("next");
     assert!(refusal.contains("connect only after the fork"), "{refusal}");

@@ -1,25 +1,9 @@
 //! [`Settings`]: the settings that a URL contains.
 
-use crate::ZkBackend;
-use dlock_core::{Config, Driver, Error, LockBackend, Result, StoreUrl};
-use futures_util::FutureExt;
+use dlock_core::{Config, Error, Result, StoreUrl};
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::time::Duration;
 use zookeeper_client::{Acls, Client, Connector, CreateMode, CreateOptions};
-
-/// The driver for `zk:` URLs and, with the `tls` feature, for `zks:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("zookeeper", Settings::SCHEMES, Settings::PARAMETERS, |url| {
-        async move { Ok(Arc::new(ZkBackend::connect(&url).await?) as Arc<dyn LockBackend>) }.boxed()
-    })
-    .with_login()
-    .with_refused(&[("sasl", NO_SASL), ("sasl_mechanism", NO_SASL), ("jaas", NO_SASL), ("keytab", NO_SASL)])
-    .with_tls("zk", "zks", PORT)
-}
-
-const NO_SASL: &str =
-    "dlock has no SASL or Kerberos login, so use a user and a password (digest), or a client certificate";
 
 /// The default folder for locks.
 const ROOT: &str = "/dlock";
@@ -34,7 +18,7 @@ pub(crate) struct Settings {
     pub(crate) root: String,
     pub(crate) op_timeout: Duration,
     acls: Acls<'static>,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-no-provider")]
     certificates: Option<crate::tls::Certificates>,
 }
 
@@ -46,12 +30,8 @@ impl std::fmt::Debug for Settings {
 }
 
 impl Settings {
-    const SCHEMES: &[&str] = if cfg!(feature = "tls") { &["zk", "zks"] } else { &["zk"] };
-    const PARAMETERS: &[&str] = if cfg!(feature = "tls") { &["ca", "cert", "key"] } else { &[] };
-
-    /// Parses a URL, and reads the certificate files that it refers to.
+    /// Parses a translated URL, and reads the certificate files that it refers to.
     pub(crate) fn read(url: &StoreUrl) -> Result<Self> {
-        let url = &driver().translate(url)?;
         if url.hosts().is_empty() {
             return Err(Error::invalid_config(
                 "a ZooKeeper URL needs a host; write zk://host:2181 or zk://h1:2181,h2:2181/folder",
@@ -77,14 +57,14 @@ impl Settings {
             }
             _ => return Err(Error::invalid_config("a ZooKeeper URL needs both a user and a password, or neither")),
         };
-        #[cfg(not(feature = "tls"))]
+        #[cfg(not(feature = "tls-no-provider"))]
         if secure {
             let message = "zks URLs need the cargo feature `tls` of dlock-zk; build with it";
             return Err(Error::new(dlock_core::ErrorKind::Unsupported, message));
         }
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         let certificates = secure.then(|| crate::tls::Certificates::read(url)).transpose()?;
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         if let Some(certificates) = &certificates {
             connector = certificates.add_to(connector);
         }
@@ -95,14 +75,14 @@ impl Settings {
             root: root(url.path())?,
             op_timeout,
             acls,
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-no-provider")]
             certificates,
         })
     }
 
     /// Reads the certificates again, so that the driver's next connection uses renewed ones.
     pub(crate) fn reload(&self) {
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-no-provider")]
         if let Some(certificates) = &self.certificates {
             certificates.reload();
         }
@@ -155,7 +135,7 @@ mod tests {
     use dlock_core::ErrorKind;
 
     fn settings(url: &str) -> Result<Settings> {
-        Settings::read(&url.parse()?)
+        Settings::read(&crate::driver().translate(&url.parse()?)?)
     }
 
     #[test]

@@ -12,12 +12,23 @@ const NO_LEADER: &str =
 /// How long a server may take to report its state.
 const LIMIT: Duration = Duration::from_millis(500);
 
+#[derive(Debug)]
+struct NoLeader;
+
+impl std::fmt::Display for NoLeader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(NO_LEADER)
+    }
+}
+
+impl std::error::Error for NoLeader {}
+
 pub(crate) fn no_leader() -> Error {
-    Error::new(ErrorKind::Unavailable, NO_LEADER).with_effect(Effect::NotApplied)
+    Error::new(ErrorKind::Unavailable, NO_LEADER).with_effect(Effect::NotApplied).with_source(NoLeader)
 }
 
 pub(crate) fn is_no_leader(error: &Error) -> bool {
-    error.to_string().contains(NO_LEADER)
+    std::error::Error::source(error).is_some_and(|source| source.is::<NoLeader>())
 }
 
 /// Whether a server is up, but does not serve clients yet. A port with TLS does not answer this question.

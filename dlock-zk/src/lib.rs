@@ -1,13 +1,16 @@
 #![doc = include_str!("../README.md")]
 
+mod clients;
 mod config;
 mod counter;
 mod election;
 mod error;
+mod folders;
 mod names;
+mod notes;
 mod store;
-#[cfg(feature = "tls")]
+mod table;
+#[cfg(feature = "tls-no-provider")]
 mod tls;
 
-pub use config::driver;
-pub use store::{ZkBackend, ZkSession, ZkStore};
+pub use store::{ZkBackend, ZkSession, ZkStore, driver};

@@ -1,38 +1,50 @@
 //! [`ZkStore`]: stores lock queues and sessions in ZooKeeper.
 
-use crate::config::Settings;
+use crate::clients::{Clients, terminated};
+use crate::config::{PORT, Settings};
 use crate::counter::restart_counter;
 use crate::election::{is_any_electing, is_no_leader, no_leader};
-use crate::error::{from_zk, not_a_folder};
+use crate::error::from_zk;
+use crate::folders::{check_format, delete, latest_children, leave, read_folder, read_labels, read_latest};
 use crate::names::{entry, folder, is_past_the_counter, prefix, queue};
+use crate::notes::Notes;
+use crate::table::{REFUSED, TABLE};
 use async_trait::async_trait;
-use dlock_core::backend::{Process, retry_connect};
+use dlock_core::backend::{NoteStore, Process, retry_connect};
 use dlock_core::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
 use dlock_core::{
-    Capabilities, Clock, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockInfo, LockKey, Mode, Request,
-    Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
+    Capabilities, Clock, Driver, Effect, Error, ErrorKind, HolderId, InspectFields, Lifetime, LockBackend, LockInfo,
+    LockKey, Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
 };
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
-use futures_util::future::{join, ready, select_all, try_join_all};
+use futures_util::future::{OptionFuture, join, join3, ready, select_all, try_join_all};
+use std::collections::HashSet;
 use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
-use zookeeper_client::{
-    Client, CreateMode, Error as Zk, MultiReadResult, MultiWriteError, OneshotWatcher, SessionState, Stat, StateWatcher,
-};
+use zookeeper_client::{Client, CreateMode, Error as Zk, OneshotWatcher, SessionState, StateWatcher};
 
 /// Locks in ZooKeeper. Clones share the same sessions.
 pub type ZkBackend = SessionBackend<ZkStore>;
 
+/// The driver for `zk:` URLs and, with the `tls` feature, for `zks:` URLs.
+pub fn driver() -> Driver {
+    Driver::from_table(&TABLE, |url| {
+        Box::pin(async move { Ok(Arc::new(ZkBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
+    })
+    .with_login()
+    .with_refused(REFUSED)
+    .with_tls("zk", "zks", PORT)
+}
+
 /// Stores lock queues and sessions in ZooKeeper.
 pub struct ZkStore {
-    settings: Settings,
-    /// The longest session timeout that the servers allow.
-    longest: Duration,
-    /// The connection used to inspect locks while the client has no session.
-    reader: tokio::sync::Mutex<Option<Arc<Client>>>,
+    clients: Arc<Clients>,
+    notes: Notes,
+    /// The locks whose folders probably exist, and until when.
+    recent: Mutex<(Moment, HashSet<LockKey>)>,
 }
 
 /// A ZooKeeper session.
@@ -43,8 +55,8 @@ pub struct ZkSession {
     states: StateWatcher,
 }
 
-/// The maximum number of nodes to read in one request.
-const READ_AT_ONCE: usize = 200;
+/// How long the client assumes that a folder which it has used still exists. By default, the server removes empty ones every minute.
+const RECENTLY: Duration = Duration::from_secs(1);
 
 /// The maximum number of holders listed in an error message.
 const SHOWN: usize = 32;
@@ -70,32 +82,22 @@ impl ZkStore {
         if let Some(session) = session {
             return session.client();
         }
-        let mut reader = self.reader.lock().await;
-        if let Some(client) = reader.as_ref().filter(|client| !client.state().is_terminated()) {
-            return Ok(client.clone());
-        }
-        let client = Arc::new(self.settings.connect(self.longest).await.map_err(from_zk)?);
-        Ok(reader.insert(client).clone())
+        self.clients.spare().await
     }
 
     fn folder(&self, key: &LockKey) -> String {
-        folder(&self.settings.root, key)
+        folder(self.clients.root(), key)
     }
 
-    /// Creates the folder of a lock. The server removes the folder after it has been empty for a while.
-    async fn create_folder(&self, client: &Client, folder: &str) -> Result<(), Zk> {
-        let container = self.settings.options(CreateMode::Container);
-        for root_is_missing in [false, true] {
-            if root_is_missing {
-                client.mkdir(&self.settings.root, &self.settings.options(CreateMode::Persistent)).await?;
-            }
-            match client.create(folder, &[], &container).await {
-                Err(Zk::NoNode) if !root_is_missing => {}
-                Ok(_) | Err(Zk::NodeExists) => return Ok(()),
-                Err(error) => return Err(error),
-            }
+    /// Remembers that a lock is used now. Returns `false` if it was used recently.
+    fn remember(&self, key: &LockKey) -> bool {
+        let (until, keys) = &mut *locked(&self.recent);
+        let now = Clock::system().now();
+        if now >= *until {
+            *until = now + RECENTLY;
+            *keys = HashSet::new();
         }
-        Ok(())
+        keys.insert(key.clone())
     }
 
     /// Creates the request's node, and reads the queue.
@@ -105,11 +107,17 @@ impl ZkStore {
         let id = request.holder();
         let mode = request.mode();
         let prefix = format!("{folder}/{}", prefix(&id, mode));
+        let settings = &self.clients.settings;
+        let container = settings.options(CreateMode::Container);
+        let options = settings.options(CreateMode::EphemeralSequential);
+        let data = EntryMetadata::write(request);
+        let mut may_lack_folder = self.remember(request.key());
         loop {
-            // Send both requests at once. The server creates the node first, so the list contains the new node.
-            let options = self.settings.options(CreateMode::EphemeralSequential);
-            let create = client.create(&prefix, &EntryMetadata::write(request), &options);
-            let (created, listed) = join(create, client.get_children(&folder)).await;
+            // Send all requests at once. The server carries them out in order, so the list contains the new node. Even a refused
+            // request for the folder costs the server a write, so a busy lock goes without it.
+            let create_folder = OptionFuture::from(may_lack_folder.then(|| client.create(&folder, &[], &container)));
+            let create = client.create(&prefix, &data, &options);
+            let (created_folder, created, listed) = join3(create_folder, create, client.get_children(&folder)).await;
             match created {
                 Ok((stat, sequence)) => {
                     let name = format!("{prefix}{sequence}");
@@ -118,8 +126,15 @@ impl ZkStore {
                     return Ok((own, queue));
                 }
                 Err(Zk::NoNode) => {
-                    let created = self.create_folder(&client, &folder).await;
-                    created.map_err(|error| from_zk(error).with_effect(Effect::NotApplied))?;
+                    may_lack_folder = true;
+                    let prepared = match created_folder {
+                        None | Some(Ok(_) | Err(Zk::NodeExists)) => Ok(()),
+                        Some(Err(Zk::NoNode)) => {
+                            client.mkdir(&settings.root, &settings.options(CreateMode::Persistent)).await
+                        }
+                        Some(Err(error)) => Err(error),
+                    };
+                    prepared.map_err(|error| from_zk(error).with_effect(Effect::NotApplied))?;
                 }
                 Err(error) => return Err(from_zk(error)),
             }
@@ -166,7 +181,7 @@ impl ZkStore {
             let mut others = queue.clone();
             others.entries.retain(|entry| entry.name != own.name);
             others.entries.truncate(SHOWN);
-            let (read, left) = join(read_notes(&client, &mut others.entries), leave(&client, &own, &queue)).await;
+            let (read, left) = join(read_labels(&client, &mut others.entries), leave(&client, &own, &queue)).await;
             if left.map_err(from_zk)? {
                 read.map_err(from_zk)?;
                 others.check_format()?;
@@ -177,78 +192,10 @@ impl ZkStore {
     }
 }
 
-/// Deletes this client's node if other nodes still block it. Returns `false` if the node remains in the queue.
-///
-/// The check and the deletion happen in one transaction. Otherwise, two concurrent attempts could both fail even though the lock is free
-/// (rule Q4).
-async fn leave(client: &Client, own: &QueueEntry, queue: &Queue) -> Result<bool, Zk> {
-    // An exclusive node can hold the lock only if it is first in the queue. So just check that the current first node still
-    // exists.
-    let blocking = if own.mode == Mode::Exclusive { &queue.entries[..1] } else { queue.blocking(own) };
-    let mut transaction = client.new_multi_writer();
-    for entry in blocking {
-        transaction.add_check_version(&entry.name, -1)?;
-    }
-    transaction.add_delete(&own.name, None)?;
-    match transaction.commit().await {
-        Ok(_) => Ok(true),
-        // `index` identifies the operation that failed. If the deletion failed, the node was already gone.
-        Err(MultiWriteError::OperationFailed { index, source: Zk::NoNode }) => Ok(index >= blocking.len()),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// Reads the label and the join time of each queue entry. Only dlock's own nodes contain these values.
-async fn read_notes(client: &Client, entries: &mut [QueueEntry]) -> Result<(), Zk> {
-    for entries in entries.chunks_mut(READ_AT_ONCE) {
-        let mut reader = client.new_multi_reader();
-        for entry in &*entries {
-            reader.add_get_data(&entry.name)?;
-        }
-        for (entry, result) in entries.iter_mut().zip(reader.commit().await?) {
-            if let MultiReadResult::Data { data, stat } = result {
-                (entry.revision, entry.metadata) = (Some(stat.czxid), EntryMetadata::read(&data));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Fails if the data of a node shows a newer format. A waiter sees such data only when it sets its watches.
-fn check_format<'a>(entries: &[QueueEntry], data: impl Iterator<Item = &'a [u8]>) -> Result<()> {
-    let with_data =
-        |(entry, data): (&QueueEntry, _)| QueueEntry { metadata: EntryMetadata::read(data), ..entry.clone() };
-    Queue { revision: 0, entries: entries.iter().zip(data).map(with_data).collect() }.check_format()
-}
-
-/// Reads the queue of a lock. The result includes all changes that were made before this call.
-async fn read_latest(client: &Client, folder: &str) -> Result<Queue> {
-    // Send both requests at once. The server carries out `sync` first.
-    let (synced, listed) = join(client.sync(folder), client.get_children(folder)).await;
-    synced.map_err(from_zk)?;
-    read_folder(folder, listed)
-}
-
-/// Returns the queue in a lock's folder. The queue is empty if the folder does not exist.
-fn read_folder(folder: &str, listed: Result<(Vec<String>, Stat), Zk>) -> Result<Queue> {
-    match listed {
-        Ok((_, stat)) if stat.ephemeral_owner != 0 => Err(not_a_folder()),
-        Ok((children, _)) => Ok(queue(folder, &children)),
-        Err(Zk::NoNode) => Ok(Queue::default()),
-        Err(error) => Err(from_zk(error)),
-    }
-}
-
 /// Resolves when the watch fires or the session ends.
 async fn event(watch: OneshotWatcher) {
     // The driver panics here if its own task has ended.
     let _ = AssertUnwindSafe(watch.changed()).catch_unwind().await;
-}
-
-async fn terminated(mut states: StateWatcher) {
-    while !states.state().is_terminated() {
-        states.changed().await;
-    }
 }
 
 async fn disconnected(mut states: StateWatcher) {
@@ -282,17 +229,18 @@ impl SessionStore for ZkStore {
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Self::CAPABILITIES;
-        capabilities.ttl.max = self.longest;
+        capabilities.ttl.max = self.clients.longest;
         capabilities
     }
 
     async fn connect(url: &StoreUrl) -> Result<Self> {
-        let settings = Settings::read(url)?;
-        // The driver does all its I/O on one global thread, which a forked child does not have.
+        let settings = Settings::read(&driver().translate(url)?)?;
+        // The driver does all its I/O on one global thread, which a forked child does not have. No other thread can take
+        // over, because that one has locked the reactor, and the child shares the reactor's descriptors with its parent.
         static DRIVER: LazyLock<Process> = LazyLock::new(Process::current);
         if !DRIVER.is_current() {
             let message = "the ZooKeeper driver can't work in a process that was forked after its parent had used the driver; \
-                           connect only after the fork";
+                           connect only after the fork, or give the parent lazy=true and no calls";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         let attempt = || async {
@@ -307,11 +255,16 @@ impl SessionStore for ZkStore {
         };
         let clock = Clock::system();
         let longest = retry_connect(&clock, clock.now() + settings.op_timeout, is_no_leader, attempt).await?;
-        Ok(Self { settings, longest, reader: tokio::sync::Mutex::default() })
+        let clients = Arc::new(Clients::new(settings, longest));
+        Ok(Self { notes: Notes(clients.clone()), clients, recent: Mutex::new((Moment::MIN, HashSet::new())) })
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(&self.notes)
     }
 
     async fn open(&self, ttl: Duration) -> Result<(ZkSession, Duration)> {
-        let client = self.settings.connect(ttl).await.map_err(from_zk)?;
+        let client = self.clients.settings.connect(ttl).await.map_err(from_zk)?;
         let granted = client.session_timeout();
         if granted < ttl {
             let message = format!(
@@ -328,8 +281,8 @@ impl SessionStore for ZkStore {
     /// Sends a `sync`, which only the leader answers. A read is not enough, because a partitioned server may still answer reads after the
     /// session has ended.
     async fn keep_alive(&self, session: &ZkSession) -> Result<()> {
-        self.settings.reload();
-        session.client()?.sync(&self.settings.root).await.map_err(from_zk)
+        self.clients.settings.reload();
+        session.client()?.sync(self.clients.root()).await.map_err(from_zk)
     }
 
     async fn ended(&self, session: &ZkSession) {
@@ -344,16 +297,12 @@ impl SessionStore for ZkStore {
     }
 
     async fn close(&self) {
-        let Some(reader) = self.reader.lock().await.take() else { return };
-        let states = reader.state_watcher();
-        // The driver ends the session when the last clone is dropped.
-        drop(reader);
-        terminated(states).await;
+        self.clients.close().await;
     }
 
     async fn entries(&self, session: &ZkSession) -> Result<Vec<QueueEntry>> {
         let client = session.client()?;
-        let root = &self.settings.root;
+        let root = self.clients.root();
         let (synced, listed) = join(client.sync(root), client.list_ephemerals(root)).await;
         synced.map_err(from_zk)?;
         Ok(listed.map_err(from_zk)?.iter().filter_map(|path| entry(path)).collect())
@@ -435,19 +384,13 @@ impl SessionStore for ZkStore {
     async fn inspect(&self, session: Option<&ZkSession>, key: &LockKey) -> Result<LockInfo> {
         let client = self.any_client(session).await?;
         let mut queue = read_latest(&client, &self.folder(key)).await?;
-        read_notes(&client, &mut queue.entries).await.map_err(from_zk)?;
+        read_labels(&client, &mut queue.entries).await.map_err(from_zk)?;
         Ok(queue.info(key))
     }
 
     async fn keys(&self, session: Option<&ZkSession>, prefix: &str) -> Result<Vec<LockKey>> {
         let client = self.any_client(session).await?;
-        let root = &self.settings.root;
-        let (synced, listed) = join(client.sync(root), client.list_children(root)).await;
-        synced.map_err(from_zk)?;
-        let folders = match listed {
-            Err(Zk::NoNode) => Vec::new(),
-            listed => listed.map_err(from_zk)?,
-        };
+        let folders = latest_children(&client, self.clients.root()).await?;
         let keys = folders.iter().filter_map(|folder| LockKey::from_segment(folder));
         Ok(keys.filter(|key| key.as_str().starts_with(prefix)).collect())
     }
@@ -462,18 +405,9 @@ impl SessionStore for ZkStore {
     }
 }
 
-/// Deletes a node. Returns whether the node existed.
-async fn delete(client: &Client, entry: &QueueEntry) -> Result<bool> {
-    match client.delete(&entry.name, None).await {
-        Ok(()) => Ok(true),
-        Err(Zk::NoNode) => Ok(false),
-        Err(error) => Err(from_zk(error)),
-    }
-}
-
 impl fmt::Debug for ZkStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ZkStore").field("settings", &self.settings).finish_non_exhaustive()
+        f.debug_struct("ZkStore").field("settings", &self.clients.settings).finish_non_exhaustive()
     }
 }
 

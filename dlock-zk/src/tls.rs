@@ -1,6 +1,6 @@
 //! [`Certificates`]: the TLS settings, which follow their files.
 
-use dlock_core::input::TlsOptions;
+use dlock_core::backend::input::{TlsOptions, crypto_provider};
 use dlock_core::{Error, Result, StoreUrl};
 use zookeeper_client::{Connector, TlsCa, TlsCerts, TlsDynamicCerts, TlsIdentity};
 
@@ -12,8 +12,8 @@ pub(crate) struct Certificates {
 
 impl Certificates {
     pub(crate) fn read(url: &StoreUrl) -> Result<Self> {
-        // If a program links several crypto providers, rustls panics unless one is chosen.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        // The driver uses only the provider of the process, and panics if a program links several and has chosen none.
+        let _ = (*crypto_provider()?).clone().install_default();
         let given = TlsOptions::from_url(url)?;
         let mut certs = TlsCerts::builder().with_ca(authorities(&given)?);
         if let Some(identity) = identity(&given)? {

@@ -1,4 +1,4 @@
-//! Abandoned acquire requests leave nothing behind in ZooKeeper.
+//! Abandoned acquire requests leave nothing behind in ZooKeeper. Notes stay.
 #![allow(clippy::unwrap_used)]
 
 mod support;
@@ -117,4 +117,19 @@ async fn attempts_during_a_release_leave_no_nodes() {
         tokio::time::timeout(LIMIT, attempts.join_all()).await.expect("attempts do not wait");
         assert_eq!(nodes(&raw).await, [""; 0], "round {round}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn note_keeps_its_stored_layout_and_hides_foreign_data() {
+    let server = ZooKeeperServer::start();
+    let backend = backend(&server).await;
+    let notes = backend.notes().unwrap();
+    let name = dlock_core::LockKey::new("jobs/a.b").unwrap();
+    assert!(notes.swap_note(&name, None, "done").await.unwrap());
+    let raw = raw(&server).await;
+    let (data, stat) = raw.get_data("/dlock/jobs%2Fa.b%note").await.unwrap();
+    assert_eq!((data.as_slice(), stat.ephemeral_owner), (&b"done"[..], 0));
+    raw.set_data("/dlock/jobs%2Fa.b%note", b"hunter2\n", None).await.unwrap();
+    let error = notes.read_note(&name).await.unwrap_err();
+    assert!(error.kind() == dlock_core::ErrorKind::Corrupt && !format!("{error:?}").contains("hunter2"), "{error:?}");
 }

@@ -107,3 +107,42 @@ async fn clients_work_again_after_an_outage_longer_than_the_ttl() {
     let raw = raw(&server).await;
     eventually("no node is left", async || nodes(&raw).await.is_empty()).await;
 }
+
+/// On one thread, the driver writes the requests of a round trip at once.
+#[tokio::test]
+async fn new_key_takes_two_round_trips_also_after_silence() {
+    let server = ZooKeeperServer::start();
+    let relay = dlock_fixtures::Relay::slow(server.port(), Duration::from_millis(40));
+    let url = relay.url(&server.url()) + "?ttl=60s&op_timeout=30s";
+    let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&url).await.unwrap();
+    locks.lock("first").acquire().await.unwrap().release().await.unwrap();
+    for silence in [Duration::ZERO, Duration::from_millis(1_300)] {
+        // A ping, a keep-alive or the holder's watch may fall into a count, but not into every one.
+        eventually("a new key takes two round trips", async || {
+            Clock::system().sleep(silence).await;
+            relay.take_round_trips();
+            let guard = locks.lock(dlock_core::HolderId::random().as_str()).acquire().await.unwrap();
+            let to_acquire = relay.round_trips();
+            Clock::system().sleep(silence).await;
+            relay.take_round_trips();
+            guard.release().await.unwrap();
+            let counts = (to_acquire, relay.round_trips());
+            println!("{counts:?} round trips to acquire and release after {silence:?}");
+            counts == (1, 1)
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn folder_that_was_removed_just_after_its_use_is_created_again() {
+    let server = ZooKeeperServer::start();
+    let locks = client(&server).await;
+    let raw = raw(&server).await;
+    for _ in 0..5 {
+        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        // The server may have been faster.
+        let _ = raw.delete("/dlock/k", None).await;
+        raw.delete("/dlock", None).await.unwrap();
+    }
+}

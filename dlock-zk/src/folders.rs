@@ -1,0 +1,92 @@
+//! Reads and changes the nodes in a lock's folder.
+
+use crate::error::{from_zk, not_a_folder};
+use crate::names::queue;
+use dlock_core::session::{EntryMetadata, Queue, QueueEntry};
+use dlock_core::{Mode, Result};
+use futures_util::future::join;
+use zookeeper_client::{Client, Error as Zk, MultiReadResult, MultiWriteError, Stat};
+
+/// The maximum number of nodes to read in one request.
+const READ_AT_ONCE: usize = 200;
+
+/// Deletes this client's node if other nodes still block it. Returns `false` if the node remains in the queue.
+///
+/// The check and the deletion happen in one transaction. Otherwise, two concurrent attempts could both fail even though the lock is free
+/// (rule Q4).
+pub(crate) async fn leave(client: &Client, own: &QueueEntry, queue: &Queue) -> Result<bool, Zk> {
+    // An exclusive node can hold the lock only if it is first in the queue. So just check that the current first node still
+    // exists.
+    let blocking = if own.mode == Mode::Exclusive { &queue.entries[..1] } else { queue.blocking(own) };
+    let mut transaction = client.new_multi_writer();
+    for entry in blocking {
+        transaction.add_check_version(&entry.name, -1)?;
+    }
+    transaction.add_delete(&own.name, None)?;
+    match transaction.commit().await {
+        Ok(_) => Ok(true),
+        // `index` identifies the operation that failed. If the deletion failed, the node was already gone.
+        Err(MultiWriteError::OperationFailed { index, source: Zk::NoNode }) => Ok(index >= blocking.len()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Reads the label and the join time of each queue entry. Only dlock's own nodes contain these values.
+pub(crate) async fn read_labels(client: &Client, entries: &mut [QueueEntry]) -> Result<(), Zk> {
+    for entries in entries.chunks_mut(READ_AT_ONCE) {
+        let mut reader = client.new_multi_reader();
+        for entry in &*entries {
+            reader.add_get_data(&entry.name)?;
+        }
+        for (entry, result) in entries.iter_mut().zip(reader.commit().await?) {
+            if let MultiReadResult::Data { data, stat } = result {
+                (entry.revision, entry.metadata) = (Some(stat.czxid), EntryMetadata::read(&data));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Fails if the data of a node shows a newer format. A waiter sees such data only when it sets its watches.
+pub(crate) fn check_format<'a>(entries: &[QueueEntry], data: impl Iterator<Item = &'a [u8]>) -> Result<()> {
+    let with_data =
+        |(entry, data): (&QueueEntry, _)| QueueEntry { metadata: EntryMetadata::read(data), ..entry.clone() };
+    Queue { revision: 0, entries: entries.iter().zip(data).map(with_data).collect() }.check_format()
+}
+
+/// Reads the queue of a lock. The result includes all changes that were made before this call.
+pub(crate) async fn read_latest(client: &Client, folder: &str) -> Result<Queue> {
+    // Send both requests at once. The server carries out `sync` first.
+    let (synced, listed) = join(client.sync(folder), client.get_children(folder)).await;
+    synced.map_err(from_zk)?;
+    read_folder(folder, listed)
+}
+
+/// Returns the queue in a lock's folder. The queue is empty if the folder does not exist.
+pub(crate) fn read_folder(folder: &str, listed: Result<(Vec<String>, Stat), Zk>) -> Result<Queue> {
+    match listed {
+        Ok((_, stat)) if stat.ephemeral_owner != 0 => Err(not_a_folder()),
+        Ok((children, _)) => Ok(queue(folder, &children)),
+        Err(Zk::NoNode) => Ok(Queue::default()),
+        Err(error) => Err(from_zk(error)),
+    }
+}
+
+/// Deletes a node. Returns whether the node existed.
+pub(crate) async fn delete(client: &Client, entry: &QueueEntry) -> Result<bool> {
+    match client.delete(&entry.name, None).await {
+        Ok(()) => Ok(true),
+        Err(Zk::NoNode) => Ok(false),
+        Err(error) => Err(from_zk(error)),
+    }
+}
+
+/// Lists the children of a node, with all changes that were made before this call. A missing node has none.
+pub(crate) async fn latest_children(client: &Client, path: &str) -> Result<Vec<String>> {
+    let (synced, listed) = join(client.sync(path), client.list_children(path)).await;
+    synced.map_err(from_zk)?;
+    match listed {
+        Err(Zk::NoNode) => Ok(Vec::new()),
+        listed => listed.map_err(from_zk),
+    }
+}
