@@ -1,31 +1,19 @@
-//! The driver for `local:` URLs.
+//! Reads a `local:` URL.
 
-use crate::{LocalBackend, LocalStore};
-use dlock_core::{Driver, Error, LockBackend, Result, StoreUrl};
-use futures_util::FutureExt;
+use crate::lock_file::Access;
+use dlock_core::{Error, Result, StoreUrl};
 use std::path::PathBuf;
-use std::sync::Arc;
 
-/// The driver for `local:` URLs.
-pub fn driver() -> Driver {
-    Driver::new("local", &["local"], &["sync"], |url| connect(url).boxed())
-}
-
-async fn connect(url: StoreUrl) -> Result<Arc<dyn LockBackend>> {
-    Ok(Arc::new(LocalBackend::with_store(open(&url).await?)))
-}
-
-/// Opens the lock file that a URL names.
-pub(crate) async fn open(url: &StoreUrl) -> Result<LocalStore> {
+pub(crate) fn read(url: &StoreUrl) -> Result<(PathBuf, Access)> {
     if !url.hosts().is_empty() {
         return Err(Error::invalid_config("a local URL can't have a host; write local:/path/to/locks.db"));
     }
     if url.path().is_empty() {
         return Err(Error::invalid_config("the local URL has no path; write local:/path/to/locks.db"));
     }
-    let full_sync = match url.param("sync") {
-        None | Some("normal") => false,
-        Some("full") => true,
+    let access = match url.param("sync") {
+        None | Some("normal") => Access::Write,
+        Some("full") => Access::WriteWithFullSync,
         Some(_) => return Err(Error::invalid_config("the parameter sync of a local URL must be normal or full")),
     };
     let first = url.path().split('/').next().unwrap_or_default();
@@ -34,5 +22,5 @@ pub(crate) async fn open(url: &StoreUrl) -> Result<LocalStore> {
             "the folder {first} does not exist, and looks like a variable or a ~ that was not expanded; write the whole path"
         )));
     }
-    LocalStore::open_with(PathBuf::from(url.path()), full_sync).await
+    Ok((PathBuf::from(url.path()), if url.is_read_only() { Access::Look } else { access }))
 }

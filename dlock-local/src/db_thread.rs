@@ -1,17 +1,18 @@
 //! [`DbThread`]: the thread that owns the SQLite connection.
 
+use crate::busy;
+use crate::database::Database;
 use crate::error::{JobError, JobResult};
-use dlock_core::backend::{Process, locked};
+use crate::fork::{close_before_each_fork, without_fork};
 use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result};
 use rusqlite::Connection;
-use rusqlite::config::DbConfig;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-type Job = Box<dyn FnOnce(&mut Connection) + Send>;
+type Job = Box<dyn FnOnce(&Database) + Send>;
 
 /// How long the caller keeps waiting after a job's deadline. This lets it receive SQLite's error instead of a timeout.
 const SQLITE_HEAD_START: Duration = Duration::from_millis(50);
@@ -23,50 +24,33 @@ pub(crate) struct DbThread {
     /// Dropping this channel ends the thread.
     jobs: Option<mpsc::Sender<Job>>,
     thread: Option<JoinHandle<()>>,
-    /// Only the thread uses the connection. A forked child has no such thread, and closes the connection here.
-    connection: Arc<Mutex<Option<Connection>>>,
-    process: Process,
+    pub(crate) database: Arc<Database>,
 }
 
 impl DbThread {
-    pub(crate) fn start(connection: Connection) -> Result<Self> {
-        let connection = Arc::new(Mutex::new(Some(connection)));
-        let shared = connection.clone();
+    pub(crate) fn start(database: Database) -> Result<Self> {
+        let database = Arc::new(database);
+        close_before_each_fork(&database);
+        let shared = database.clone();
         let (jobs, received) = mpsc::channel::<Job>();
         let run = move || {
             for job in received {
                 // If a job panics, its transaction is rolled back, and `run` returns `JobError::Panicked`.
-                let _ = catch_unwind(AssertUnwindSafe(|| locked(&shared).as_mut().map(job)));
+                let _ = catch_unwind(AssertUnwindSafe(|| without_fork(|| job(&shared))));
             }
-            locked(&shared).take();
+            without_fork(|| shared.close());
         };
         let thread = thread::Builder::new().name("dlock-local".to_owned()).spawn(run);
         let no_thread =
             |error| Error::new(ErrorKind::Unexpected, "can't start a thread for the lock file").with_source(error);
-        Ok(Self { jobs: Some(jobs), thread: Some(thread.map_err(no_thread)?), connection, process: Process::current() })
+        Ok(Self { jobs: Some(jobs), thread: Some(thread.map_err(no_thread)?), database })
     }
 
     pub(crate) fn is_in_this_process(&self) -> bool {
-        self.process.is_current()
+        self.database.process.is_current()
     }
 
-    /// Closes the copy of the connection in a forked child. A child does not inherit its parent's file locks, but while this copy is
-    /// open, SQLite assumes that the child has them.
-    pub(crate) fn close_after_fork(&self) -> JobResult<()> {
-        let Ok(mut connection) = self.connection.try_lock() else {
-            let message =
-                "this process was forked while its parent used a lock file; close the parent's clients before the fork";
-            return Err(Error::new(ErrorKind::Closed, message).into());
-        };
-        if let Some(connection) = connection.as_ref() {
-            // Leave the log file to the parent.
-            connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        }
-        *connection = None;
-        Ok(())
-    }
-
-    pub(crate) fn send(&self, job: impl FnOnce(&mut Connection) + Send + 'static) {
+    fn send(&self, job: impl FnOnce(&Database) + Send + 'static) {
         if let Some(jobs) = &self.jobs {
             // If the thread has ended, the job is dropped.
             let _ = jobs.send(Box::new(job));
@@ -81,11 +65,20 @@ impl DbThread {
         answer_by: Moment,
         job: impl FnOnce(&mut Connection) -> JobResult<T> + Send + 'static,
     ) -> JobResult<T> {
+        if !self.is_in_this_process() {
+            return Err(Error::new(
+                ErrorKind::Closed,
+                "the lock file was opened before a fork; connect again in this process",
+            )
+            .into());
+        }
         let (answer, answered) = oneshot::channel();
         let job_clock = clock.clone();
-        self.send(move |connection| {
+        self.send(move |database| {
+            busy::wait_until(answer_by);
             let is_in_time = job_clock.now() < answer_by;
-            let _ = answer.send(if is_in_time { job(connection) } else { Err(JobError::TooLate(Effect::NotApplied)) });
+            let _ =
+                answer.send(if is_in_time { database.run(job) } else { Err(JobError::TooLate(Effect::NotApplied)) });
         });
         match clock.timeout_at(answer_by + SQLITE_HEAD_START, answered).await {
             Some(Ok(answer)) => answer,
@@ -100,7 +93,6 @@ impl Drop for DbThread {
         if !self.is_in_this_process() {
             // The thread exists only in the parent.
             std::mem::forget((self.jobs.take(), self.thread.take()));
-            let _ = self.close_after_fork();
             return;
         }
         drop(self.jobs.take());

@@ -4,7 +4,6 @@
 //! sends the waiter's id there. The waiter then reads the record, so a lost or forged message only costs time.
 
 use dlock_core::HolderId;
-use dlock_core::backend::Process;
 use dlock_core::record::WaiterNotifier;
 use std::fs::{File, Permissions};
 use std::io;
@@ -29,7 +28,6 @@ pub(crate) struct Doorbell {
     sender: UnixDatagram,
     /// Set at the first wait, to `None` if this process can't have a socket. Its thread ends when this reference is gone.
     listening: OnceLock<Option<Arc<()>>>,
-    process: Process,
 }
 
 /// Whether a process hears the doorbell.
@@ -49,15 +47,7 @@ impl Doorbell {
         let sender = UnixDatagram::unbound()?;
         // The other process may be paused.
         sender.set_nonblocking(true)?;
-        let process = Process::current();
-        Ok(Self {
-            folder,
-            _open_folder: open_folder,
-            name: name.to_owned(),
-            sender,
-            listening: OnceLock::new(),
-            process,
-        })
+        Ok(Self { folder, _open_folder: open_folder, name: name.to_owned(), sender, listening: OnceLock::new() })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -111,7 +101,7 @@ impl Doorbell {
 
 impl Drop for Doorbell {
     fn drop(&mut self) {
-        if self.listening.take().is_some() && self.process.is_current() {
+        if self.listening.take().is_some() {
             self.ring(&self.name, None);
             let _ = std::fs::remove_file(self.path(&self.name));
         }

@@ -2,18 +2,23 @@
 
 mod busy;
 mod config;
+mod database;
 mod db_thread;
 mod doorbell;
 mod error;
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod filesystem;
+mod fork;
 mod links;
 mod liveness;
+mod lock_file;
 mod lock_owner;
+mod looking;
+mod notes;
 mod parked;
 mod rows;
 mod schema;
 mod store;
+mod table;
 
-pub use config::driver;
-pub use store::{LocalBackend, LocalStore};
+pub use store::{LocalBackend, LocalStore, driver};

@@ -10,6 +10,7 @@
 //! Each process takes an exclusive lock on its own file. To check whether a process is alive, other processes try to get a shared
 //! lock on its file. Several processes can run this check at the same time.
 
+use crate::fork::OwnFile;
 use dlock_core::{Clock, Error, ErrorKind, HolderId, Moment, Result, locked};
 use std::collections::HashMap;
 use std::fs::{DirEntry, File, Permissions, TryLockError};
@@ -25,7 +26,8 @@ use uuid::Uuid;
 #[derive(Debug)]
 pub(crate) struct LivenessFile {
     folder: PathBuf,
-    file: File,
+    /// `None` if the client only looks.
+    file: Option<OwnFile>,
     origin: Origin,
     origin_text: String,
     /// The number of the next command. The name of the command's liveness file ends with this number, as in `<name>.0`.
@@ -87,16 +89,25 @@ impl LivenessFile {
         let name = HolderId::random().to_string();
         let file = create_locked(&folder, &name).map_err(failed)?;
         let inode = file.metadata().map_err(failed)?.ino();
+        Ok(Self::new(folder, Some(OwnFile::new(file)), name, inode))
+    }
+
+    /// Checks other processes without a file of its own.
+    pub(crate) fn for_looking(lock_file: &Path) -> Self {
+        Self::new(crate::links::liveness_folder(lock_file), None, HolderId::random().to_string(), 0)
+    }
+
+    fn new(folder: PathBuf, file: Option<OwnFile>, name: String, inode: u64) -> Self {
         let origin = Origin { clock: clock_name(&name), file: name, inode };
         let origin_text = format!("{} {} {}", origin.clock, origin.file, origin.inode);
-        Ok(Self {
+        Self {
             folder,
             file,
             origin,
             origin_text,
             commands: AtomicU32::new(0),
             recent: Mutex::new((Moment::MIN, HashMap::new())),
-        })
+        }
     }
 
     pub(crate) fn origin(&self) -> &str {
@@ -118,7 +129,7 @@ impl LivenessFile {
 
     /// Tells other processes that this one rings their doorbells. The files of older clients are empty.
     pub(crate) fn announce_ringing(&self) {
-        let _ = self.file.set_len(1);
+        let _ = self.file.as_ref().map(|file| file.with(|file| file.set_len(1)));
     }
 
     /// Whether the process of an entry wakes the waiters to which it grants the lock. A parked lock has no process to wait for.
@@ -141,10 +152,11 @@ impl LivenessFile {
 
     /// Returns a file descriptor for a command to inherit. The file stays locked until every copy of the descriptor is closed.
     pub(crate) fn for_command(&self) -> io::Result<File> {
+        let own = self.file.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let number = self.commands.fetch_add(1, Ordering::Relaxed);
         // If creating the command's liveness file fails, the command shares this process's file instead. Other processes
         // then treat this process as alive until the command ends.
-        create_locked(&self.folder, &command_file(&self.origin, number)).or_else(|_| self.file.try_clone())
+        create_locked(&self.folder, &command_file(&self.origin, number)).or_else(|_| own.with(File::try_clone))
     }
 
     pub(crate) fn liveness(&self, origin: Option<&str>) -> Liveness {
@@ -172,7 +184,8 @@ impl LivenessFile {
         let belongs = |file: &DirEntry| file.file_name().to_string_lossy().starts_with(&prefix);
         match std::fs::read_dir(&self.folder) {
             Ok(files) => files.flatten().filter(belongs).any(is_locked),
-            Err(error) => error.kind() != io::ErrorKind::NotFound,
+            // A user who may only read the lock file goes by the expiry times.
+            Err(error) => error.kind() != io::ErrorKind::NotFound && self.file.is_some(),
         }
     }
 

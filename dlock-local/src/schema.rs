@@ -1,12 +1,15 @@
 //! Opens the SQLite file, creates it if it is missing, and checks it.
 
+use crate::busy;
 use crate::error::JobResult;
-use dlock_core::{Error, ErrorKind};
-use rusqlite::{Connection, OpenFlags, TransactionBehavior};
+use dlock_core::{Clock, Error, ErrorKind};
+use rusqlite::{Connection, ErrorCode, OpenFlags, TransactionBehavior};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
 use std::fs::{File, Permissions};
 use std::io;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Marks a SQLite file as a lock file: "dlck" in ASCII.
@@ -15,28 +18,56 @@ const APPLICATION_ID: i64 = 0x646c_636b;
 const FORMAT: i64 = 1;
 
 /// How long this process waits for another process that is creating the file.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The disk space that is reserved for the lock file. The same amount is reserved for its write-ahead log. Locks can therefore be
 /// renewed and released even if the disk is full.
 const RESERVED_SPACE: u64 = 64 * 1024;
 
-pub(crate) fn open(path: &Path, full_sync: bool) -> JobResult<Connection> {
-    if path.is_dir() {
-        let message = format!("{} is a folder; use the path of a file in the folder", path.display());
-        return Err(Error::new(ErrorKind::InvalidConfig, message).into());
-    }
+pub(crate) fn open(path: &Path) -> JobResult<Connection> {
     // Ignore errors, because the file may already exist. SQLite reports all other problems.
     let _ = create(path);
     // `SQLITE_OPEN_URI` is not set, so SQLite does not interpret the path as a URI.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let mut connection = Connection::open_with_flags(path, flags)?;
-    prepare(&mut connection, path, full_sync)?;
-    let mut log = path.as_os_str().to_owned();
+    busy::wait_until(Clock::system().now() + OPEN_TIMEOUT);
+    connection.busy_handler(Some(busy::handler))?;
+    prepare(&mut connection, path)?;
+    with_log(connection, path)
+}
+
+/// Opens a file that [`open`] has checked.
+pub(crate) fn reopen(path: &Path) -> JobResult<Connection> {
+    let mut connection =
+        Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
+    connection.busy_handler(Some(busy::handler))?;
+    with_log(connection, path)
+}
+
+/// The write-ahead log, which is next to the real file.
+pub(crate) fn log_of(path: &Path) -> PathBuf {
+    let mut log = path.canonicalize().unwrap_or_else(|_| path.to_owned()).into_os_string();
     log.push("-wal");
+    log.into()
+}
+
+pub(crate) fn is_write_protected(path: &Path) -> bool {
+    matches!(accessat(CWD, path, Access::WRITE_OK, AS_EFFECTIVE_USER), Err(Errno::ACCESS | Errno::ROFS))
+}
+
+#[cfg(not(target_os = "android"))]
+const AS_EFFECTIVE_USER: AtFlags = AtFlags::EACCESS;
+#[cfg(target_os = "android")]
+const AS_EFFECTIVE_USER: AtFlags = AtFlags::empty();
+
+fn with_log(connection: Connection, path: &Path) -> JobResult<Connection> {
+    // A checkpoint moves notes out of the log, so on macOS it must also empty the disk's cache.
+    connection.execute_batch("PRAGMA synchronous = normal; PRAGMA checkpoint_fullfsync = on")?;
+    // This read makes SQLite create the log.
+    connection.query_row("SELECT count(*) FROM removed", [], |_| Ok(()))?;
     // Closing a file releases all of this process's locks on it. This is harmless here, because SQLite does not lock the
     // write-ahead log.
-    if let Ok(log) = File::options().write(true).open(log) {
+    if let Ok(log) = File::options().write(true).open(log_of(path)) {
         reserve_space(&log);
     }
     Ok(connection)
@@ -61,28 +92,22 @@ fn create(path: &Path) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(mode | (mode & 0o022) << 1))
 }
 
-/// Makes this connection flush each change to disk.
-pub(crate) fn sync_fully(connection: &mut Connection) {
-    if let Err(error) = connection.pragma_update(None, "synchronous", "full") {
-        tracing::warn!(%error, "changes of the lock file do not wait for the disk");
-    }
-}
-
-fn prepare(connection: &mut Connection, path: &Path, full_sync: bool) -> JobResult<()> {
-    connection.busy_timeout(OPEN_TIMEOUT)?;
-    let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
-    let number = |pragma: &str| transaction.pragma_query_value(None, pragma, |row| row.get::<_, i64>(0));
-    let application = number("application_id")?;
-    let format = number("user_version")?;
-    let tables: i64 = transaction.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0))?;
-    if (application, format, tables) == (0, 0, 0) {
-        transaction.execute_batch(&format!(
-            "PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {FORMAT};
+pub(crate) fn create_tables(connection: &Connection) -> rusqlite::Result<()> {
+    connection.execute_batch(&format!(
+        "PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {FORMAT};
              CREATE TABLE locks (key TEXT PRIMARY KEY, version INTEGER NOT NULL, record TEXT NOT NULL)
              STRICT, WITHOUT ROWID;
              CREATE TABLE removed (last_token INTEGER NOT NULL) STRICT;
              INSERT INTO removed VALUES (0);"
-        ))?;
+    ))
+}
+
+/// Returns `false` for an empty file, and fails for any other file that this version can't use.
+pub(crate) fn has_tables(connection: &Connection, path: &Path) -> JobResult<bool> {
+    let sql = "SELECT application_id, user_version, (SELECT count(*) FROM sqlite_schema) FROM pragma_application_id, pragma_user_version";
+    let (application, format, tables): (i64, i64, i64) = connection.query_row(sql, [], |row| row.try_into())?;
+    if (application, format, tables) == (0, 0, 0) {
+        return Ok(false);
     } else if application != APPLICATION_ID {
         let message = format!(
             "{} is a SQLite file of another program; it was left as it is, so choose another path",
@@ -96,11 +121,27 @@ fn prepare(connection: &mut Connection, path: &Path, full_sync: bool) -> JobResu
         );
         return Err(Error::new(ErrorKind::Unsupported, message).into());
     }
-    transaction.commit()?;
+    Ok(true)
+}
+
+fn prepare(connection: &mut Connection, path: &Path) -> JobResult<()> {
+    // A client of a busy file might wait long for the write lock. Take it only to create the tables, or to get SQLite's refusal.
+    if !has_tables(connection, path)? || is_write_protected(path) {
+        let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
+        if !has_tables(&transaction, path)? {
+            create_tables(&transaction)?;
+        }
+        transaction.commit()?;
+    }
     // With a write-ahead log, readers do not wait for the writer. Turn on the write-ahead log last, so that the application id
-    // and the format version are stored in the lock file itself.
-    connection.pragma_update_and_check(None, "journal_mode", "wal", |_| Ok(()))?;
-    connection.pragma_update(None, "synchronous", if full_sync { "full" } else { "normal" })?;
-    // This read makes SQLite create the log, so that `open` can reserve disk space for it.
-    Ok(connection.query_row("SELECT count(*) FROM removed", [], |_| Ok(()))?)
+    // and the format version are stored in the lock file itself. SQLite does not wait if another process does the same.
+    let mut tries = 0;
+    loop {
+        match connection.pragma_update_and_check(None, "journal_mode", "wal", |_| Ok(())) {
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) && busy::handler(tries) => {
+                tries += 1
+            }
+            result => return Ok(result?),
+        }
+    }
 }

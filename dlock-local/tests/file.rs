@@ -1,8 +1,10 @@
-//! Tests how dlock handles files of other programs, replaced lock files, and reboots.
+//! Tests how dlock handles files of other programs, replaced lock files, reboots and forks.
 #![allow(clippy::unwrap_used)]
 
+mod forks;
+
 use dlock_core::record::{Record, StoreTime};
-use dlock_core::{Clock, Config, ErrorKind, Locks, Registry};
+use dlock_core::{Clock, Config, ErrorKind, LockBackend, Locks, Registry};
 use dlock_local::{LocalBackend, LocalStore};
 use rusqlite::Connection;
 use std::os::unix::fs::MetadataExt;
@@ -169,4 +171,43 @@ async fn locks_from_before_a_reboot_are_free() {
         assert!(locks.lock(key).try_acquire().await.unwrap().is_some(), "{key}");
         drop(guard);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn note_keeps_its_stored_layout_and_hides_foreign_data() {
+    let folder = TempDir::new().unwrap();
+    let path = folder.path().join("locks.db");
+    let backend = LocalBackend::with_store(LocalStore::open(&path).await.unwrap());
+    let notes = backend.notes().unwrap();
+    let name = dlock_core::LockKey::new("jobs/a.b").unwrap();
+    assert!(notes.swap_note(&name, None, "done").await.unwrap());
+    let sql = Connection::open(&path).unwrap();
+    let all = "SELECT name, text, user_version, (SELECT count(*) FROM locks) FROM notes, pragma_user_version";
+    assert_eq!(sql.query_row(all, [], |row| row.try_into()), Ok(("jobs/a.b".to_owned(), "done".to_owned(), 1, 0)));
+    sql.execute("UPDATE notes SET text = ?1", ["hunter2\n"]).unwrap();
+    let error = notes.read_note(&name).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Corrupt && !format!("{error:?}").contains("hunter2"), "{error:?}");
+}
+
+async fn look_at(path: &Path) -> Locks {
+    let url: dlock_core::StoreUrl = format!("local:{}", path.display()).parse().unwrap();
+    Registry::new().with(dlock_local::driver()).connect_with(&Config::new(url.read_only())).await.unwrap()
+}
+
+#[tokio::test]
+async fn client_that_only_looks_creates_nothing_and_finds_the_file_later() {
+    let folder = TempDir::new().unwrap();
+    let path = folder.path().join("locks.db");
+    let observer = look_at(&path).await;
+    assert!(!observer.inspect("k").await.unwrap().is_held());
+    assert!(observer.job("j").history().await.unwrap().runs.is_empty());
+    assert_eq!(observer.lock("k").try_acquire().await.unwrap_err().kind(), ErrorKind::Unauthorized);
+    assert_eq!(folder.path().read_dir().unwrap().count(), 0);
+    let writer = locks(&path).await;
+    let _guard = writer.lock("k").acquire().await.unwrap();
+    writer.job("j").run(async |_| Ok::<_, dlock_core::Error>(())).await.unwrap();
+    assert!(observer.inspect("k").await.unwrap().is_held());
+    assert_eq!(observer.job("j").history().await.unwrap().runs.len(), 1);
+    assert_eq!(observer.lock("l").try_acquire().await.unwrap_err().kind(), ErrorKind::Unauthorized);
+    assert_eq!(folder.path().join("locks.db-alive").read_dir().unwrap().count(), 1);
 }

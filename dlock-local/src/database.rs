@@ -1,0 +1,110 @@
+//! [`Database`]: the connection to a lock file, which is opened again after a `fork`.
+
+use crate::error::JobResult;
+use crate::{looking, schema};
+use dlock_core::backend::{Process, locked};
+use dlock_core::{Error, ErrorKind, Result};
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The device and the inode, which change if a file is replaced.
+pub(crate) type Identity = (u64, u64);
+
+/// Twice the size at which SQLite starts its log over. It can't do so if there is a `fork` after each write.
+const LONGEST_LOG: u64 = 8 << 20;
+
+/// No `fork` may happen during a call of a method that uses the connection.
+#[derive(Debug)]
+pub(crate) struct Database {
+    path: PathBuf,
+    /// `None` if the client only looks. It then opens the file for each job.
+    identity: Option<Identity>,
+    connection: Mutex<Option<Open>>,
+    wants_full_sync: AtomicBool,
+    pub(crate) process: Process,
+}
+
+#[derive(Debug)]
+struct Open {
+    connection: Connection,
+    has_full_sync: bool,
+}
+
+pub(crate) fn identity(path: &Path) -> Result<Identity> {
+    let found = std::fs::metadata(path).map_err(|error| {
+        Error::new(ErrorKind::Unexpected, format!("can't read the metadata of {}", path.display())).with_source(error)
+    })?;
+    Ok((found.dev(), found.ino()))
+}
+
+impl Database {
+    /// Without a connection, the client only looks.
+    pub(crate) fn new(path: &Path, opened: Option<(Identity, Connection)>) -> Self {
+        let (identity, connection) = opened.unzip();
+        let connection = Mutex::new(connection.map(|connection| Open { connection, has_full_sync: false }));
+        Self {
+            path: path.to_owned(),
+            identity,
+            connection,
+            wants_full_sync: AtomicBool::new(false),
+            process: Process::current(),
+        }
+    }
+
+    /// Makes each later change wait for the disk.
+    pub(crate) fn sync_fully(&self) {
+        self.wants_full_sync.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn run<T>(&self, job: impl FnOnce(&mut Connection) -> JobResult<T>) -> JobResult<T> {
+        if self.identity.is_none() {
+            return looking::run(&self.path, job);
+        }
+        self.check_identity()?;
+        let mut slot = locked(&self.connection);
+        let open = match &mut *slot {
+            Some(open) => open,
+            closed => {
+                let connection = schema::reopen(&self.path)?;
+                self.check_identity()?;
+                closed.insert(Open { connection, has_full_sync: false })
+            }
+        };
+        if self.wants_full_sync.load(Ordering::Relaxed) && !open.has_full_sync {
+            open.connection.pragma_update(None, "synchronous", "full")?;
+            open.has_full_sync = true;
+        }
+        job(&mut open.connection)
+    }
+
+    fn check_identity(&self) -> Result<()> {
+        if identity(&self.path).ok() == self.identity {
+            return Ok(());
+        }
+        let message =
+            format!("{} was deleted or replaced while it was in use; restart this program", self.path.display());
+        Err(Error::new(ErrorKind::Unexpected, message))
+    }
+
+    pub(crate) fn close(&self) {
+        locked(&self.connection).take();
+    }
+
+    /// A process that has given up its rights to the file keeps the connection, because it could not open another one.
+    pub(crate) fn close_for_fork(&self) {
+        let can_close = |_: &mut Open| self.process.is_current() && !schema::is_write_protected(&self.path);
+        if let Some(Open { connection, .. }) = locked(&self.connection).take_if(can_close) {
+            // Emptying the log would make the `fork` wait for the disk.
+            let is_long = schema::log_of(&self.path).metadata().is_ok_and(|log| log.len() > LONGEST_LOG);
+            let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, !is_long);
+        }
+    }
+
+    pub(crate) fn is_inherited(&self, file: Identity) -> bool {
+        !self.process.is_current() && self.identity == Some(file) && locked(&self.connection).is_some()
+    }
+}
