@@ -1,13 +1,14 @@
 //! [`Bells`]: wakes waiters on MySQL, which has no notifications.
 //!
 //! An acquisition holds a named lock of the server, its *bell*, and releases it after its entry has left the record. The waiter behind it
-//! waits for that named lock, and then reads the record. A bell never grants a lock, because it vanishes with its connection. Waiters also
-//! keep polling, so a bell that is missing or rings too early only costs time.
+//! waits for that named lock, and reads the record in the same request. A bell never grants a lock, because it vanishes with its connection.
+//! Waiters also keep polling, so a bell that is missing or rings too early only costs time.
 
 use crate::config::POLL_INTERVAL;
-use crate::connections::Connections;
-use crate::database::Arg;
-use dlock_core::record::{Entry, Record, WaiterNotifier};
+use crate::lock_table::LockTable;
+use crate::reply::snapshot;
+use crate::statements::Arg;
+use dlock_core::record::{Entry, Record};
 use dlock_core::{Clock, HolderId, LockKey, Mode, Moment, locked};
 use sqlx::MySql;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,12 +18,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Takes the own bell if it is free, and waits up to a second for another one. Returns [`NO_BELL`], [`STILL_HELD`], or 1.
-const LISTEN: &str = "SELECT IF(IS_FREE_LOCK(?), GET_LOCK(?, 0), 0), \
-                      CASE WHEN IS_FREE_LOCK(?) THEN -1 WHEN GET_LOCK(?, 1) THEN RELEASE_LOCK(?) ELSE 0 END AS number";
+const LISTEN: &str = "SELECT IF(IS_FREE_LOCK($2), GET_LOCK($2, 0), 0), \
+                      CASE WHEN IS_FREE_LOCK($3) THEN -1 WHEN GET_LOCK($3, 1) THEN RELEASE_LOCK($3) ELSE 0 END AS number";
 const NO_BELL: i64 = -1;
 const STILL_HELD: i64 = 0;
 const LONGEST_LISTEN: Duration = Duration::from_secs(1);
-const RING: &str = "DO RELEASE_LOCK(?)";
+const RING: &str = "DO RELEASE_LOCK($1)";
 
 /// Returns a row if every connection that this user can see could open a second one.
 const HAS_ROOM: &str = "SELECT 1 FROM DUAL WHERE (SELECT COUNT(*) FROM information_schema.processlist) * 2 \
@@ -35,10 +36,7 @@ const SHORT_HOLD: Duration = Duration::from_millis(10);
 
 #[derive(Debug)]
 pub(crate) struct Bells {
-    connections: Arc<Connections<MySql>>,
-    notifier: WaiterNotifier,
-    /// The origin of this client's entries. Only entries with an origin may have a bell.
-    origin: String,
+    table: Arc<LockTable<MySql>>,
     lines: Mutex<Vec<Line>>,
     /// Bells get at most half of the pool. The rest is for statements.
     slots: Arc<Semaphore>,
@@ -74,20 +72,11 @@ impl Wish {
 }
 
 impl Bells {
-    pub(crate) fn new(connections: Arc<Connections<MySql>>, notifier: WaiterNotifier, origin: String) -> Arc<Self> {
-        let slots = Arc::new(Semaphore::new(connections.pool.options().get_max_connections() as usize / 2));
+    pub(crate) fn new(table: Arc<LockTable<MySql>>) -> Arc<Self> {
+        let slots = Arc::new(Semaphore::new(table.connections.pool.options().get_max_connections() as usize / 2));
         let usable = Mutex::new((false, Moment::MIN));
         let closed = CancellationToken::new();
-        Arc::new(Self {
-            connections,
-            notifier,
-            origin,
-            lines: Mutex::default(),
-            slots,
-            usable,
-            writes: AtomicU64::new(0),
-            closed,
-        })
+        Arc::new(Self { table, lines: Mutex::default(), slots, usable, writes: AtomicU64::new(0), closed })
     }
 
     /// See [`RecordStore::expect_turn`](dlock_core::record::RecordStore::expect_turn).
@@ -128,7 +117,8 @@ impl Bells {
     /// Like [`seen`](Self::seen), and gives a bell to this client's exclusive holder if it has none.
     pub(crate) fn written(self: &Arc<Self>, key: &LockKey, record: &Record) {
         self.seen(key, record);
-        let is_own = |entry: &&Entry| entry.mode == Mode::Exclusive && entry.origin.as_ref() == Some(&self.origin);
+        let is_own =
+            |entry: &&Entry| entry.mode == Mode::Exclusive && entry.origin.as_ref() == Some(&self.table.origin);
         let Some(entry) = record.holders.first().map(|holder| &holder.entry).filter(is_own) else { return };
         let mut lines = self.lines();
         // Nobody may be waiting for this holder, so leave the last slot to a waiter.
@@ -160,7 +150,14 @@ impl Bells {
         let (wish, wishes) = watch::channel(wish);
         let line = Line { key: key.clone(), id: id.clone(), wish, heard_nothing: Arc::default() };
         let writes = self.writes.load(Ordering::Relaxed);
-        self.connections.runtime.spawn(self.clone().run(id.clone(), wishes, line.heard_nothing.clone(), writes, slot));
+        self.table.connections.runtime.spawn(self.clone().run(
+            key.clone(),
+            id.clone(),
+            wishes,
+            line.heard_nothing.clone(),
+            writes,
+            slot,
+        ));
         Some(line)
     }
 
@@ -176,6 +173,7 @@ impl Bells {
 
     async fn run(
         self: Arc<Self>,
+        key: LockKey,
         id: HolderId,
         mut wishes: watch::Receiver<Wish>,
         heard_nothing: Arc<AtomicBool>,
@@ -191,7 +189,7 @@ impl Bells {
                 return;
             }
         }
-        match self.closed.run_until_cancelled(self.serve(&id, &mut wishes, &heard_nothing)).await {
+        match self.closed.run_until_cancelled(self.serve(&key, &id, &mut wishes, &heard_nothing)).await {
             None | Some(Ok(true)) => return,
             Some(Ok(false)) => {}
             Some(Err(error)) => {
@@ -200,12 +198,13 @@ impl Bells {
             }
         }
         // The waiter goes back to reading early.
-        self.notifier.notify(&id);
+        self.table.notifier.notify(&id);
     }
 
     /// Returns `false` if the server has no connections to spare.
     async fn serve(
         &self,
+        key: &LockKey,
         id: &HolderId,
         wishes: &mut watch::Receiver<Wish>,
         heard_nothing: &AtomicBool,
@@ -213,20 +212,32 @@ impl Bells {
         let clock = Clock::system();
         let has_room = match self.known_to_be_usable() {
             Some(known) => known,
-            None => self.remember(!self.connections.run(HAS_ROOM, &[], Moment::MAX).await?.rows.is_empty()),
+            None => self.remember(!self.table.connections.run(HAS_ROOM, &[], Moment::MAX).await?.rows.is_empty()),
         };
         if !has_room {
             return Ok(false);
         }
-        let mut connection = self.connections.reserve().await?;
+        let mut connection = self.table.connections.reserve().await?;
         let own = name(id.as_str());
+        let listen_and_read = format!("{LISTEN}; {}", self.table.sql.read);
         // The entry in front that has already been found without a bell.
         let mut without_bell = None;
         'listen: while wishes.has_changed().is_ok() && clock.now() < wishes.borrow().until {
             let behind = wishes.borrow_and_update().behind.clone();
             let other = name(behind.as_ref().map_or("", HolderId::as_str));
-            let args = [&own, &own, &other, &other, &other].map(|name| Arg::Text(name));
-            let heard = connection.run(LISTEN, &args, LONGEST_LISTEN).await?.rows.first().and_then(|row| row.number);
+            let args = [Arg::key(key), Arg::Text(&own), Arg::Text(&other)];
+            let sent = clock.now();
+            let sql = if behind.is_some() { &listen_and_read } else { LISTEN };
+            let rows = connection.run(sql, &args, LONGEST_LISTEN).await?.rows;
+            let heard = rows.first().and_then(|row| row.number);
+            if let Some(Ok(read)) = rows.get(1).map(|row| snapshot(row, sent))
+                && read.record.holder(id).is_some()
+                && wishes.borrow().behind.is_some()
+            {
+                self.seen(key, &read.record);
+                self.table.keep_prefetched(key.clone(), read);
+                self.table.notifier.notify(id);
+            }
             let now_behind = wishes.borrow_and_update().behind.clone();
             if now_behind.is_some() && (heard == Some(STILL_HELD) || now_behind != behind) {
                 continue;
@@ -235,7 +246,7 @@ impl Bells {
             heard_nothing.store(!has_bell, Ordering::Relaxed);
             // A missing bell may also have rung just before.
             if behind.is_some() && (has_bell || std::mem::replace(&mut without_bell, behind.clone()) != behind) {
-                self.notifier.notify(id);
+                self.table.notifier.notify(id);
             }
             loop {
                 let until = wishes.borrow().until;

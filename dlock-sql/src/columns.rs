@@ -1,10 +1,9 @@
 //! The columns that are for display only: the holders, the expiry time and the last token. dlock itself never reads them.
 
-use crate::database::Arg;
-use dlock_core::LockKey;
+use crate::statements::Arg;
 use dlock_core::record::Record;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Columns {
     /// The labels of the holders.
     pub(crate) holders: String,
@@ -41,9 +40,9 @@ impl Columns {
     }
 
     /// The arguments with which each write of one row begins.
-    pub(crate) fn args<'a>(&'a self, version: i64, record: &'a str, key: &'a LockKey) -> Vec<Arg<'a>> {
+    pub(crate) fn args<'a>(&'a self, version: i64, record: &'a str, key: &'a str) -> Vec<Arg<'a>> {
         let [version, expires, last_token] = [Some(version), self.expires, Some(self.last_token)].map(Arg::Int);
-        vec![version, Arg::Text(record), Arg::Text(&self.holders), expires, last_token, Arg::key(key)]
+        vec![version, Arg::Text(record), Arg::Text(&self.holders), expires, last_token, Arg::Key(key.as_bytes())]
     }
 }
 

@@ -1,12 +1,7 @@
-//! The driver for database URLs, and the capabilities of the PostgreSQL and MySQL backends.
+//! The capabilities of the PostgreSQL and MySQL backends.
 
 use crate::options::{CLOCK_MARGIN, SqlOptions};
-use crate::parameters;
-use crate::target::is_postgres;
-use crate::{MySqlBackend, MySqlStore, PostgresBackend, PostgresStore};
-use dlock_core::{Capabilities, Driver, InspectFields, Lifetime, LockBackend, TokenSurvives, Ttl, TtlRange, Wake};
-use futures_util::FutureExt;
-use std::sync::Arc;
+use dlock_core::{Capabilities, InspectFields, Lifetime, TokenSurvives, Ttl, TtlRange, Wake};
 use std::time::Duration;
 
 /// The poll interval of waiters that get no notifications.
@@ -39,33 +34,4 @@ impl SqlOptions {
     pub(crate) fn capabilities(&self, wake: Wake) -> Capabilities {
         Capabilities { wake, lateness: self.clock_margin.saturating_add(LATENESS), ..POSTGRES_CAPABILITIES }
     }
-}
-
-/// The driver for `postgres:`, `postgresql:`, `mysql:` and `mariadb:` URLs.
-pub fn driver() -> Driver {
-    driver_for_any_caller().with_registry_only(parameters::SELECTING)
-}
-
-pub(crate) fn driver_for_any_caller() -> Driver {
-    let schemes = &["postgres", "postgresql", "mysql", "mariadb"];
-    Driver::new("sql", schemes, parameters::OWN, move |url| {
-        async move {
-            let backend: Arc<dyn LockBackend> = if is_postgres(&url) {
-                Arc::new(PostgresBackend::with_store(PostgresStore::connect(&url).await?))
-            } else {
-                Arc::new(MySqlBackend::with_store(MySqlStore::connect(&url).await?))
-            };
-            Ok(backend)
-        }
-        .boxed()
-    })
-    .with_init(move |url| {
-        async move { if is_postgres(&url) { PostgresStore::init(&url).await } else { MySqlStore::init(&url).await } }
-            .boxed()
-    })
-    .with_login()
-    .with_tls_aliases()
-    .with_aliases(parameters::ALIASES)
-    .with_ignored(&parameters::IGNORED.split(' ').collect::<Vec<_>>())
-    .with_refused(parameters::REFUSED)
 }

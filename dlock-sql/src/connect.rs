@@ -1,9 +1,104 @@
-//! Gives both backends `connect` and `CAPABILITIES`.
+//! Opens a store from a URL.
 
-use crate::{MYSQL_CAPABILITIES, MySqlStore, POSTGRES_CAPABILITIES, PostgresStore};
+use crate::config::{MYSQL_CAPABILITIES, POSTGRES_CAPABILITIES};
+use crate::database::SqlDatabase;
+use crate::environment::{environment, is_postgres};
+use crate::lock_table::LockTable;
+use crate::login::Login;
+use crate::options::SqlOptions;
+use crate::store::{MySqlStore, PostgresStore, SqlStore};
+use crate::table::TABLE;
+use crate::target::Target;
+use crate::{connections, parameters};
 use async_trait::async_trait;
-use dlock_core::record::Connect;
-use dlock_core::{Capabilities, Result, StoreUrl};
+use dlock_core::record::{Connect, RecordBackend};
+use dlock_core::{Capabilities, Driver, LockBackend, Result, StoreUrl};
+use futures_util::FutureExt;
+use sqlx::{Pool, Postgres};
+use std::sync::Arc;
+
+/// The driver for `postgres:`, `postgresql:`, `mysql:` and `mariadb:` URLs.
+pub fn driver() -> Driver {
+    driver_for_any_caller::<Postgres>(None).with_registry_only(parameters::SELECTING)
+}
+
+/// Like [`driver`], but sends its statements through the application's own `sqlx` 0.9 pool: see [`SqlStore::from_pool`].
+///
+/// The pool serves each URL that names the pool's host, port, database and user, or leaves them out, as `postgres://?prefix=shop` does.
+/// The pool's password and TLS settings then apply instead of the URL's. Any other URL, such as the other half of a move, gets
+/// connections of its own.
+pub fn driver_with<DB: SqlDatabase>(pool: Pool<DB>) -> Driver {
+    driver_for_any_caller(Some(pool)).with_registry_only(parameters::SELECTING)
+}
+
+pub(crate) fn driver_for_any_caller<DB: SqlDatabase>(pool: Option<Pool<DB>>) -> Driver {
+    let pool_for_init = pool.clone();
+    Driver::from_table(&TABLE, move |url| connect(url, pool.clone()).boxed())
+        .with_init(move |url| init(url, pool_for_init.clone()).boxed())
+        .with_login()
+        .with_tls_aliases()
+        .with_aliases(parameters::ALIASES)
+        .with_ignored(&parameters::IGNORED.split(' ').collect::<Vec<_>>())
+        .with_refused(parameters::REFUSED)
+}
+
+async fn connect<DB: SqlDatabase>(url: StoreUrl, pool: Option<Pool<DB>>) -> Result<Arc<dyn LockBackend>> {
+    Ok(match through_pool(&url, pool)? {
+        Some(table) => Arc::new(RecordBackend::with_store(SqlStore::open(table).await?)),
+        None if is_postgres(&url) => Arc::new(RecordBackend::with_store(PostgresStore::connect(&url).await?)),
+        None => Arc::new(RecordBackend::with_store(MySqlStore::connect(&url).await?)),
+    })
+}
+
+async fn init<DB: SqlDatabase>(url: StoreUrl, pool: Option<Pool<DB>>) -> Result<String> {
+    match through_pool(&url, pool)? {
+        Some(table) => table.init().await,
+        None if is_postgres(&url) => PostgresStore::init(&url).await,
+        None => MySqlStore::init(&url).await,
+    }
+}
+
+/// Returns `None` unless the application's pool leads to the URL's database.
+fn through_pool<DB: SqlDatabase>(url: &StoreUrl, pool: Option<Pool<DB>>) -> Result<Option<Arc<LockTable<DB>>>> {
+    let Some(pool) = pool else { return Ok(None) };
+    if !DB::URL_SCHEMES.contains(&url.scheme()) || !DB::endpoint(&pool.connect_options()).serves(url)? {
+        tracing::info!(%url, "opening separate connections, because the pool has another server, database, user or options");
+        return Ok(None);
+    }
+    Ok(Some(LockTable::new(pool, SqlOptions::of(url)?, None)))
+}
+
+fn with_own_pool<DB: SqlDatabase>(url: &StoreUrl) -> Result<Arc<LockTable<DB>>> {
+    let url = &driver().translate(url)?;
+    let options = SqlOptions::of(url)?;
+    let target = Target::of(url, &environment)?;
+    Ok(LockTable::new(connections::pool(&target, options.op_timeout), options, Some(Login::new(url, &target))))
+}
+
+impl<DB: SqlDatabase> SqlStore<DB> {
+    /// Connects to the database that a `postgres://` or `mysql://` URL specifies.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the URL is wrong, or if the database does not reply within `op_timeout`. Also fails if the table is missing or has a
+    /// different schema version.
+    pub async fn connect(url: &StoreUrl) -> Result<Self> {
+        Self::open(with_own_pool(url)?).await
+    }
+
+    /// Creates or upgrades the tables in the database at the given URL. Returns a message for `dlock init`.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, MySQL may have created only some of the tables. Call `init` again to create the rest.
+    ///
+    /// # Errors
+    /// Fails if the database does not reply within `op_timeout`, or if the user is not allowed to create tables.
+    pub async fn init(url: &StoreUrl) -> Result<String> {
+        with_own_pool::<DB>(url)?.init().await
+    }
+}
 
 #[async_trait]
 impl Connect for PostgresStore {

@@ -1,21 +1,23 @@
 //! [`Connections`]: runs statements on the connections of a pool.
 
-use crate::database::{Arg, Query, Reply, SqlDatabase};
+use crate::dialect::Dialect;
 use crate::error::{Problem, classify, is_cut_off, pool_exhausted};
 use crate::login::Login;
+use crate::reply::Reply;
+use crate::statements::{Arg, Query};
 use crate::target::Target;
 use dlock_core::{Clock, Moment, locked};
 use sqlx::pool::{PoolConnection, PoolOptions};
 use sqlx::{Connection, Pool};
 use std::io::ErrorKind;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 #[derive(Debug)]
-pub(crate) struct Connections<DB: SqlDatabase> {
+pub(crate) struct Connections<DB: Dialect> {
     pub(crate) pool: Pool<DB>,
     /// `None` if the pool belongs to the application. dlock then returns each connection at once, and leaves the pool open.
     pub(crate) login: Option<Login>,
@@ -24,39 +26,43 @@ pub(crate) struct Connections<DB: SqlDatabase> {
     /// Idle connections that the client keeps for its next statements instead of returning them to the pool: see [`KEEP`].
     kept: Mutex<Vec<Borrowed<DB>>>,
     /// How many statements the server has answered.
-    answers: AtomicU32,
+    answers: AtomicU64,
     /// The number of [`Reserved`] connections.
     reserved: AtomicU32,
     pub(crate) runtime: Handle,
     /// The default time limit for statements.
     pub(crate) op_timeout: Duration,
-    /// Whether each connection has its own server session. Behind a transaction pooler, connections share sessions.
-    pub(crate) has_sessions: AtomicBool,
+    /// Whether prepared statements work. Behind a transaction pooler for PostgreSQL, connections share sessions, so they don't.
+    pub(crate) can_prepare: AtomicBool,
+    /// Signals that the server has answered [`PREPARE_AFTER`] statements.
+    pub(crate) is_busy: Notify,
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
     pub(crate) demoted: Notify,
 }
 
 /// A connection that the client has taken from the pool.
 #[derive(Debug)]
-struct Borrowed<DB: SqlDatabase> {
+struct Borrowed<DB: Dialect> {
     connection: PoolConnection<DB>,
     /// The time at which the connection goes back to the pool.
     until: Moment,
+    /// When the server last answered on this connection.
+    answered: Moment,
 }
 
 /// A connection whose session has state. It is closed unless it is [given back](Self::give_back).
-pub(crate) struct Reserved<'a, DB: SqlDatabase> {
+pub(crate) struct Reserved<'a, DB: Dialect> {
     connections: &'a Connections<DB>,
     borrowed: Option<Borrowed<DB>>,
     _permit: SemaphorePermit<'a>,
 }
 
-impl<DB: SqlDatabase> Reserved<'_, DB> {
+impl<DB: Dialect> Reserved<'_, DB> {
     /// Runs a statement that may wait in the server for the time `waits`.
     pub(crate) async fn run(&mut self, sql: &str, args: &[Arg<'_>], waits: Duration) -> sqlx::Result<Reply> {
         let clock = Clock::system();
         let connection = &mut self.borrowed.as_mut().ok_or(sqlx::Error::PoolClosed)?.connection;
-        let reply = DB::send(connection, DB::query(sql, args, true)?);
+        let reply = DB::send(connection, DB::query(sql, args, false)?);
         clock.timeout_at(clock.now() + waits + self.connections.op_timeout, reply).await.ok_or_else(timed_out)?
     }
 
@@ -65,7 +71,7 @@ impl<DB: SqlDatabase> Reserved<'_, DB> {
     }
 }
 
-impl<DB: SqlDatabase> Drop for Reserved<'_, DB> {
+impl<DB: Dialect> Drop for Reserved<'_, DB> {
     fn drop(&mut self) {
         self.borrowed.take().into_iter().for_each(|borrowed| drop(borrowed.connection.detach()));
         self.connections.reserved.fetch_sub(1, Ordering::Relaxed);
@@ -73,17 +79,27 @@ impl<DB: SqlDatabase> Drop for Reserved<'_, DB> {
 }
 
 /// How long the client keeps a connection for further statements. The pool pings the server each time a connection comes back, so
-/// returning it after each statement would double the number of round trips.
-const KEEP: Duration = Duration::from_millis(100);
+/// returning it after each statement would double the number of round trips. Only the pool closes old and unused connections.
+const KEEP: Duration = Duration::from_secs(300);
 
-/// The client pings the server before it uses a connection that has been idle for this long.
+/// A kept connection needs no ping before a statement if the server has answered on it within this time. Gateways drop connections
+/// only after minutes.
+const TRUST: Duration = Duration::from_secs(20);
+
+/// A background task pings a kept connection that has been idle for this long. Renewals with the default TTL come earlier.
+const KEEP_ALIVE: Duration = Duration::from_secs(12);
+
+/// The client pings the server before it uses a connection that has been in the pool for this long.
 const PING_AFTER: Duration = Duration::from_secs(1);
+
+/// Preparing a statement costs a round trip per connection, so a client sends this many statements as text.
+const PREPARE_AFTER: u64 = 100;
 
 /// The time limit for a ping.
 const PING: Duration = Duration::from_secs(1);
 
 /// The pool connects when it is first used.
-pub(crate) fn pool<DB: SqlDatabase>(target: &Target, op_timeout: Duration) -> Pool<DB> {
+pub(crate) fn pool<DB: Dialect>(target: &Target, op_timeout: Duration) -> Pool<DB> {
     let pool = PoolOptions::<DB>::new()
         .max_connections(target.pool)
         .acquire_timeout(op_timeout)
@@ -106,21 +122,56 @@ fn timed_out() -> sqlx::Error {
     sqlx::Error::Io(ErrorKind::TimedOut.into())
 }
 
-impl<DB: SqlDatabase> Connections<DB> {
+impl<DB: Dialect> Connections<DB> {
     /// Must be called on the client's runtime, which runs the statements.
-    pub(crate) fn new(pool: Pool<DB>, login: Option<Login>, op_timeout: Duration) -> Self {
-        Self {
+    pub(crate) fn new(pool: Pool<DB>, login: Option<Login>, op_timeout: Duration) -> Arc<Self> {
+        let this = Arc::new(Self {
             permits: Semaphore::new(pool.options().get_max_connections() as usize),
             kept: Mutex::default(),
-            answers: AtomicU32::new(0),
+            answers: AtomicU64::new(0),
             reserved: AtomicU32::new(0),
             runtime: Handle::current(),
-            has_sessions: AtomicBool::new(false),
+            can_prepare: AtomicBool::new(false),
+            is_busy: Notify::new(),
             demoted: Notify::new(),
             pool,
             login,
             op_timeout,
+        });
+        if this.login.is_some() {
+            this.runtime.spawn(Self::keep_alive(Arc::downgrade(&this)));
         }
+        this
+    }
+
+    async fn keep_alive(this: Weak<Self>) {
+        loop {
+            Clock::system().sleep((TRUST - KEEP_ALIVE) / 2).await;
+            let Some(this) = this.upgrade().filter(|this| !this.pool.is_closed()) else { return };
+            this.return_overdue();
+            while this.ping_one().await.is_some() {}
+        }
+    }
+
+    /// Returns `None` if no further connection needs a ping.
+    async fn ping_one(&self) -> Option<()> {
+        let clock = Clock::system();
+        let _permit = self.permits.try_acquire().ok()?;
+        let is_due = |borrowed: &mut Borrowed<DB>| borrowed.answered + KEEP_ALIVE <= clock.now();
+        let mut borrowed = locked(&self.kept).extract_if(.., is_due).next()?;
+        match clock.timeout_at(clock.now() + PING, borrowed.connection.ping()).await {
+            Some(Ok(())) => self.keep(borrowed),
+            _ => {
+                drop(borrowed.connection.detach());
+                self.return_kept();
+            }
+        }
+        Some(())
+    }
+
+    /// Replaces [`Moment::MAX`] with the end of `op_timeout`.
+    pub(crate) fn limit(&self, answer_by: Moment) -> Moment {
+        if answer_by == Moment::MAX { Clock::system().now() + self.op_timeout } else { answer_by }
     }
 
     /// Runs a statement. Returns by `answer_by`. If that is [`Moment::MAX`], `op_timeout` applies instead.
@@ -130,8 +181,9 @@ impl<DB: SqlDatabase> Connections<DB> {
     /// # Cancel safety
     /// If the future is dropped, the statement still runs.
     pub(crate) async fn run(self: &Arc<Self>, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
-        let answer_by = if answer_by == Moment::MAX { Clock::system().now() + self.op_timeout } else { answer_by };
-        let query = DB::query(sql, args, self.has_sessions.load(Ordering::Relaxed))?;
+        let answer_by = self.limit(answer_by);
+        let is_busy = self.answers.load(Ordering::Relaxed) >= PREPARE_AFTER;
+        let query = DB::query(sql, args, is_busy && self.can_prepare.load(Ordering::Relaxed))?;
         let this = self.clone();
         let task = self.runtime.spawn(async move { this.send(query, answer_by).await });
         task.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
@@ -160,18 +212,25 @@ impl<DB: SqlDatabase> Connections<DB> {
             // Close the connection instead of returning it. The pool would ping it without a time limit, so a dead connection would
             // occupy a slot in the pool forever.
             drop(borrowed.connection.detach());
+            self.return_kept();
             return Err(timed_out());
         };
         match &reply {
             Ok(_) => {
-                self.answers.fetch_add(1, Ordering::Relaxed);
+                if self.answers.fetch_add(1, Ordering::Relaxed) == PREPARE_AFTER {
+                    self.is_busy.notify_one();
+                }
                 self.keep(borrowed);
             }
             Err(error) if classify(error).0 == Problem::ReadOnly || is_cut_off(error) => {
                 drop(borrowed.connection.detach());
                 self.leave_server();
             }
-            Err(_) => self.return_to_pool(borrowed),
+            Err(error) if classify(error).0 == Problem::Conflict => self.keep(borrowed),
+            Err(_) => {
+                self.return_to_pool(borrowed);
+                self.return_kept();
+            }
         }
         reply
     }
@@ -201,7 +260,7 @@ impl<DB: SqlDatabase> Connections<DB> {
     }
 
     /// Takes a kept connection, or else a connection from the pool.
-    async fn borrow(self: &Arc<Self>) -> sqlx::Result<Borrowed<DB>> {
+    async fn borrow(&self) -> sqlx::Result<Borrowed<DB>> {
         // Return overdue connections first. If this process was paused, the server may have closed them in the meantime.
         self.return_overdue();
         if let Some(borrowed) = locked(&self.kept).pop() {
@@ -209,16 +268,9 @@ impl<DB: SqlDatabase> Connections<DB> {
         }
         self.refresh_login();
         let connection = self.pool.acquire().await?;
-        if self.login.is_none() {
-            return Ok(Borrowed { connection, until: Moment::MIN });
-        }
-        let until = Clock::system().now() + KEEP;
-        let this = self.clone();
-        self.runtime.spawn(async move {
-            Clock::system().sleep_until(until).await;
-            this.return_overdue();
-        });
-        Ok(Borrowed { connection, until })
+        let answered = Clock::system().now();
+        let until = if self.login.is_some() { answered + KEEP } else { Moment::MIN };
+        Ok(Borrowed { connection, until, answered })
     }
 
     pub(crate) fn refresh_login(&self) {
@@ -229,14 +281,22 @@ impl<DB: SqlDatabase> Connections<DB> {
 
     /// Keeps a connection for the next statement, unless it is time to return the connection to the pool.
     fn keep(&self, borrowed: Borrowed<DB>) {
-        locked(&self.kept).push(borrowed);
+        locked(&self.kept).push(Borrowed { answered: Clock::system().now(), ..borrowed });
         self.return_overdue();
     }
 
     fn return_overdue(&self) {
         let now = if self.pool.is_closed() { Moment::MAX } else { Clock::system().now() };
-        let overdue: Vec<_> = locked(&self.kept).extract_if(.., |borrowed| borrowed.until <= now).collect();
+        let overdue: Vec<_> = locked(&self.kept)
+            .extract_if(.., |borrowed| borrowed.until.min(borrowed.answered + TRUST) <= now)
+            .collect();
         overdue.into_iter().for_each(|borrowed| self.return_to_pool(borrowed));
+    }
+
+    /// Lets the pool check all kept connections. What has broken one connection has probably broken the others.
+    pub(crate) fn return_kept(&self) {
+        let kept = std::mem::take(&mut *locked(&self.kept));
+        kept.into_iter().for_each(|borrowed| self.return_to_pool(borrowed));
     }
 
     fn return_to_pool(&self, mut borrowed: Borrowed<DB>) {
@@ -266,7 +326,7 @@ impl<DB: SqlDatabase> Connections<DB> {
     }
 }
 
-impl<DB: SqlDatabase> Drop for Connections<DB> {
+impl<DB: Dialect> Drop for Connections<DB> {
     fn drop(&mut self) {
         // Dropping a pooled connection spawns a task, which panics outside a runtime. So close the connections instead.
         locked(&self.kept).drain(..).for_each(|borrowed| drop(borrowed.connection.detach()));

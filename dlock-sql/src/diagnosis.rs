@@ -1,7 +1,7 @@
 //! Judges the server's settings for `dlock doctor`.
 
 use crate::clustered::Cluster;
-use crate::database::Reply;
+use crate::reply::Reply;
 use crate::schema::Found;
 use dlock_core::Diagnosis;
 

@@ -70,8 +70,31 @@ pub(crate) fn classify(error: &sqlx::Error) -> (Problem, Effect) {
 
 /// Whether the server is a Galera node that does not reach most of the others. A new connection may lead to another node.
 pub(crate) fn is_cut_off(error: &sqlx::Error) -> bool {
-    let error = error.as_database_error().and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
-    error.is_some_and(|error| error.number() == 1047)
+    mysql_number(error) == Some(1047)
+}
+
+pub(crate) fn mysql_number(error: &sqlx::Error) -> Option<u16> {
+    Some(error.as_database_error()?.try_downcast_ref::<MySqlDatabaseError>()?.number())
+}
+
+pub(crate) fn has_state(error: &sqlx::Error, states: &[&str]) -> bool {
+    error.as_database_error().and_then(|error| error.code()).is_some_and(|state| states.contains(&&*state))
+}
+
+/// Whether the server or a gateway has closed the connection.
+pub(crate) fn is_disconnected(error: &sqlx::Error) -> bool {
+    use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    matches!(error, sqlx::Error::Io(error) if matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof))
+        || has_state(error, &["57P01", "57P02", "57P05", "25P03"])
+        || matches!(mysql_number(error), Some(1927 | 4031))
+}
+
+/// Whether the client has refused the server's certificate.
+pub(crate) fn is_untrusted(error: &Error) -> bool {
+    let Some(sqlx::Error::Io(error)) = std::error::Error::source(error).and_then(|source| source.downcast_ref()) else {
+        return false;
+    };
+    matches!(error.get_ref().and_then(|inner| inner.downcast_ref()), Some(rustls::Error::InvalidCertificate(_)))
 }
 
 pub(crate) fn read_only() -> sqlx::Error {
@@ -97,7 +120,7 @@ fn classify_postgres(state: &str) -> (Problem, Effect) {
         "25006" => (Problem::ReadOnly, NotApplied),
         // The server is starting up, the database accepts no connections, the statement waited too long for a row, or an idle session
         // was closed.
-        "55000" | "55P03" | "57P03" | "57P05" => (Problem::Busy, NotApplied),
+        "55000" | "55P03" | "57P03" | "57P05" | "25P03" => (Problem::Busy, NotApplied),
         // The server has run out of disk space, memory or connections.
         state if state.starts_with("53") => (Problem::Busy, NotApplied),
         // The server is shutting down, the statement was cancelled, or a pooler has lost its connection to the server.
@@ -127,8 +150,8 @@ fn classify_mysql(number: u16) -> (Problem, Effect) {
         1290 | 1792 | 1836 | 1048 => (Problem::ReadOnly, NotApplied),
         // A row lock wait timed out, a connection limit was reached, or the server ran out of disk space or memory.
         1205 | 1040 | 1203 | 1226 | 1047 | 1021 | 1037 | 1038 | 1041 | 1114 | 1135 => (Problem::Busy, NotApplied),
-        // The server is in offline mode.
-        3032 => (Problem::Busy, NotApplied),
+        // The server is in offline mode, or has closed an idle session.
+        3032 | 4031 => (Problem::Busy, NotApplied),
         // The node has lost its cluster during the commit, or while it waited for the other nodes' writes.
         1180 | 3100 | 3796..=3798 => (Problem::Busy, Unknown),
         // The server is shutting down, the statement was interrupted, or the connection is lost.
@@ -153,7 +176,7 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
     let (problem, effect) = classify(&error);
     let io = if let sqlx::Error::Io(error) = &error { Some(error.kind()) } else { None };
     let message = match problem {
-        Problem::Login if error.to_string().contains("insecure transport") => {
+        Problem::Login if mysql_number(&error) == Some(3159) => {
             "the database refuses connections without TLS; write tls=require or tls=verify-full".into()
         }
         Problem::Login => "the database refused the credentials; check the user and the password in the URL".into(),

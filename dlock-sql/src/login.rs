@@ -1,7 +1,9 @@
 //! [`Login`]: keeps a pool's password and certificates up to date, because other programs replace these files before they expire.
 
-use crate::database::SqlDatabase;
-use crate::target::{Target, environment};
+use crate::dialect::Dialect;
+use crate::environment::environment;
+use crate::error::is_untrusted;
+use crate::target::Target;
 use dlock_core::{Error, ErrorKind, StoreUrl, locked};
 use sqlx::Pool;
 use std::io;
@@ -36,7 +38,7 @@ impl Login {
 
     /// Call this before the pool may open a connection. If a file can't be used, for example because it is half written, the pool keeps
     /// its settings.
-    pub(crate) fn refresh<DB: SqlDatabase>(&self, pool: &Pool<DB>) {
+    pub(crate) fn refresh<DB: Dialect>(&self, pool: &Pool<DB>) {
         let stamp = |file: &PathBuf| file.metadata().and_then(|found| Ok((found.modified()?, found.len()))).ok();
         let current: Vec<_> = self.files.iter().map(stamp).collect();
         let mut stamps = locked(&self.stamps);
@@ -53,7 +55,7 @@ impl Login {
     pub(crate) async fn explain(&self, error: Error) -> Error {
         let chain = error.chain();
         let (host, port) = &self.address;
-        if self.replaces_channel_binding && chain.contains("invalid peer certificate") {
+        if self.replaces_channel_binding && is_untrusted(&error) {
             return Error::invalid_config(
                 "channel_binding is not supported, so the client checks the server's certificate instead, and does not trust it; add \
                  ca= with a PEM file of its authority, or remove channel_binding",

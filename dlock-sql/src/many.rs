@@ -1,27 +1,28 @@
 //! Reads and writes the rows of many locks with one statement.
 
-use crate::SqlStore;
 use crate::columns::Columns;
-use crate::database::{Arg, SqlDatabase};
+use crate::dialect::Dialect;
 use crate::error::no_row;
-use crate::store::{reading, snapshot};
-use dlock_core::record::{Change, RecordStore, Snapshot, SwapOutcome};
+use crate::lock_table::LockTable;
+use crate::reply::{reading, snapshot};
+use crate::statements::Arg;
+use dlock_core::record::{Change, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, LockKey, Moment, Result};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 
-pub(crate) async fn read<DB: SqlDatabase>(
-    store: &SqlStore<DB>,
+pub(crate) async fn read<DB: Dialect>(
+    table: &LockTable<DB>,
     keys: &[LockKey],
     answer_by: Moment,
 ) -> Result<Vec<Result<Snapshot<i64>>>> {
     let sent = Clock::system().now();
     let names = Value::from_iter(keys.iter().map(|key| json!({ "name": key.as_str() }))).to_string();
-    let reply = match store.run(&store.0.sql.read_many, &[Arg::Text(&names)], answer_by).await {
+    let reply = match table.run(&table.sql.read_many, &[Arg::Text(&names)], answer_by).await {
         // Older servers have no `JSON_TABLE`.
         Err(error) if !error.is_retryable() => {
-            return Ok(join_all(keys.iter().map(|key| store.read(key, answer_by))).await);
+            return Ok(join_all(keys.iter().map(|key| table.read(key, answer_by))).await);
         }
         reply => reply?,
     };
@@ -30,11 +31,8 @@ pub(crate) async fn read<DB: SqlDatabase>(
     Ok(keys.iter().map(find).collect())
 }
 
-pub(crate) async fn swap<DB: SqlDatabase>(
-    store: &SqlStore<DB>,
-    changes: &[Change<i64>],
-) -> Result<Vec<SwapOutcome<i64>>> {
-    let sql = &store.0.sql;
+pub(crate) async fn swap<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
+    let sql = &table.sql;
     let sent = Clock::system().now();
     let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap_or(sent);
     let versions: Vec<i64> = changes.iter().map(|_| dlock_core::backend::random_id().cast_signed()).collect();
@@ -47,7 +45,7 @@ pub(crate) async fn swap<DB: SqlDatabase>(
             continue;
         }
         let rows = Value::from_iter(some.iter().map(|index| row(&changes[*index], versions[*index]))).to_string();
-        let reply = store.write(statement, &[Arg::Text(&rows)], answer_by).await;
+        let reply = table.write(statement, &[Arg::Text(&rows)], answer_by).await;
         let reply = if has_written { reply.map_err(in_doubt)? } else { reply? };
         has_written |= reply.affected > 0;
         let written = |index: usize| SwapOutcome::Written {
@@ -60,7 +58,7 @@ pub(crate) async fn swap<DB: SqlDatabase>(
         }
         // The reply only counts the rows. A row that another client has written since then no longer shows whether it was among them.
         let keys: Vec<_> = some.iter().map(|index| changes[*index].key.clone()).collect();
-        let present = read(store, &keys, answer_by).await.map_err(in_doubt)?;
+        let present = read(table, &keys, answer_by).await.map_err(in_doubt)?;
         let present: Vec<_> = some.into_iter().zip(present.into_iter().map(Result::ok)).collect();
         let is_own = |index: usize, row: &Option<Snapshot<i64>>| {
             row.as_ref().is_some_and(|row| row.version == Some(versions[index]))

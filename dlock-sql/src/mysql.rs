@@ -1,20 +1,26 @@
 //! The parts that are specific to MySQL and MariaDB.
 
-use crate::MySqlStore;
 use crate::bells::Bells;
 use crate::clustered::Cluster;
-use crate::database::{Arg, Query, Reply, SqlDatabase, Statements, fetch};
+use crate::database::SqlDatabase;
 use crate::diagnosis::Replication;
+use crate::dialect::Dialect;
 use crate::error::Caller;
-use crate::options::{LEAST_IDLE, invalid};
-use crate::purge::BATCH;
+use crate::lock_table::LockTable;
+use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::target::Target;
+use crate::statements::{Arg, PAGE, Query, Statements, in_text};
+use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
+use crate::waking::Waking;
 use async_trait::async_trait;
-use dlock_core::{Clock, Moment, Result};
+use dlock_core::fence::SqlFence;
+use dlock_core::record::Purger;
+use dlock_core::{Clock, Error, Moment, Result};
 use sqlx::mysql::{MySqlArguments, MySqlConnectOptions, MySqlSslMode};
 use sqlx::{Arguments, AssertSqlSafe, MySql, MySqlConnection};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The SQL that creates the tables in MySQL or MariaDB. `dlock init` and `create=true` also update older tables.
 pub fn mysql_schema(table: &str) -> String {
@@ -45,40 +51,35 @@ const MICROS: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))
 const READ_ONLY: &str = "(CONCAT(@@global.read_only) NOT IN ('0', 'OFF') OR @@global.innodb_read_only)";
 
 /// Converts the JSON argument of `update_many` to rows.
-const CHANGES: &str = "JSON_TABLE(?, '$[*]' COLUMNS (name varchar(255) CHARACTER SET utf8mb4 PATH '$.name', \
+const CHANGES: &str = "JSON_TABLE($1, '$[*]' COLUMNS (name varchar(255) CHARACTER SET utf8mb4 PATH '$.name', \
                        expected bigint PATH '$.expected', next bigint PATH '$.next', \
                        record mediumtext CHARACTER SET utf8mb4 PATH '$.record', \
                        holders text CHARACTER SET utf8mb4 PATH '$.holders', expires bigint PATH '$.expires', \
                        last_token bigint PATH '$.last_token')) c";
 
-async fn cluster_of(store: &MySqlStore) -> Result<Option<Cluster>> {
-    let connections = &store.0.connections;
+/// Some server defaults would break locks. Without `autocommit`, no write would be committed. Some SQL modes turn an empty
+/// string into NULL. With READ UNCOMMITTED, a waiter could see a grant that is then rolled back.
+const ON_CONNECT: &str = "SET autocommit = 1, sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION'; \
+                          SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ";
+
+async fn cluster_of(table: &LockTable<MySql>) -> Result<Option<Cluster>> {
+    let connections = &table.connections;
     let clock = Clock::system();
+    // Otherwise, the pool may have no connection left.
+    connections.return_kept();
     let ask = async { Cluster::of(&mut *connections.pool.acquire().await?, "").await };
     let cluster = clock.timeout_at(clock.now() + connections.op_timeout, Box::pin(ask)).await;
-    cluster.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| store.explain(error, Caller::Store))
+    cluster.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| table.explain(error, Caller::Store))
 }
 
 #[async_trait]
-impl SqlDatabase for MySql {
-    /// Some server defaults would break locks. Without `autocommit`, no write would be committed. Some SQL modes turn an empty
-    /// string into NULL. With READ UNCOMMITTED, a waiter could see a grant that is then rolled back.
-    const ON_CONNECT: &'static str = "SET autocommit = 1, sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION'; \
-                                      SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ";
-
+impl Dialect for MySql {
     async fn on_connect(connection: &mut MySqlConnection) -> sqlx::Result<()> {
-        let cluster = Cluster::of(connection, &format!("{}; ", Self::ON_CONNECT)).await?;
+        let cluster = Cluster::of(connection, &format!("{ON_CONNECT}; ")).await?;
         if let Some(statement) = cluster.and_then(|cluster| cluster.lacks) {
             Self::send(connection, (AssertSqlSafe(statement.to_owned()), None)).await?;
         }
         Ok(())
-    }
-
-    async fn replication(store: &MySqlStore) -> Result<Replication> {
-        // Without the right PROCESS, the list of processes silently leaves out those of other users, but this table is refused.
-        let is_hidden =
-            store.run("SELECT COUNT(*) FROM information_schema.innodb_trx", &[], Moment::MAX).await.is_err();
-        Ok(Replication { is_hidden, cluster: cluster_of(store).await? })
     }
 
     fn connect_options(target: &Target) -> MySqlConnectOptions {
@@ -108,17 +109,37 @@ impl SqlDatabase for MySql {
         options
     }
 
-    fn statements(table: &str) -> Statements {
+    fn endpoint(options: &MySqlConnectOptions) -> Endpoint {
+        Endpoint {
+            host: options.get_socket().map_or_else(|| options.get_host().to_owned(), |path| path.display().to_string()),
+            port: options.get_port(),
+            database: options.get_database().unwrap_or_default().to_owned(),
+            user: options.get_username().to_owned(),
+            options: String::new(),
+        }
+    }
+
+    fn statements(table: &str, has_pooler: bool) -> Statements {
         let create = mysql_schema(table);
-        let least_idle = LEAST_IDLE.as_secs();
+        let least_idle = Purger::MIN_UNUSED.as_secs();
         let (schema, name) = match table.split_once('.') {
             Some((schema, name)) => (format!("'{schema}'"), name),
             None => ("DATABASE()".to_owned(), table),
         };
         let is_table = format!("table_schema = {schema} AND table_name = '{name}'");
-        let expires = "TIMESTAMPADD(MICROSECOND, ?, '1970-01-01')";
+        let expires = "TIMESTAMPADD(MICROSECOND, $4, '1970-01-01')";
         // The reply contains the server's time as its "last insert id", which saves a second request.
         let returns_time = format!("LAST_INSERT_ID({MICROS}) > 0");
+        // A write can't return a row, so a read travels in the same request. It goes first, so that its failure hides no write. A
+        // pooler might send such a request to a replica.
+        let present = |condition: &str| match has_pooler {
+            true => String::new(),
+            false => format!(
+                "SELECT {MICROS} AS number, version, record FROM {table} WHERE `key` = $6 AND NOT {READ_ONLY}{condition}; "
+            ),
+        };
+        let if_exists = present("");
+        let if_differs = present(" AND version <> $7");
         // MySQL has no `ADD COLUMN IF NOT EXISTS`, so this script first looks up which columns the table has.
         let migrate = format!(
             "{create}; SELECT CONCAT('ALTER TABLE {table} ', IF(SUM(column_name = 'last_token') > 0, '', 'ADD ({ADDED}), '), \
@@ -146,19 +167,20 @@ impl SqlDatabase for MySql {
                 "SELECT IF(table_comment LIKE 'dlock schema %', CAST(SUBSTRING(table_comment, 14) AS SIGNED), 1) AS version \
                  FROM information_schema.tables WHERE {is_table}"
             ),
+            session: "SELECT CAST(@@autocommit AS SIGNED) AS number",
             read: format!(
                 "SELECT {MICROS} AS number, version, record, {READ_ONLY} AS read_only \
-                 FROM (SELECT 1) one LEFT JOIN {table} ON `key` = ?"
+                 FROM (SELECT 1) one LEFT JOIN {table} ON `key` = $1"
             ),
             // Privileged users can write even to a read-only server. On such a server, the insert writes NULL as the version,
             // which causes an error.
             insert: format!(
-                "INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
-                 VALUES (IF({returns_time} AND NOT {READ_ONLY}, ?, NULL), ?, ?, {expires}, ?, ?, UTC_TIMESTAMP(6))"
+                "{if_exists}INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
+                 VALUES (IF({returns_time} AND NOT {READ_ONLY}, $1, NULL), $2, $3, {expires}, $5, $6, UTC_TIMESTAMP(6))"
             ),
             update: format!(
-                "UPDATE {table} SET version = IF({returns_time}, ?, NULL), record = ?, holders = ?, expires = {expires}, \
-                 last_token = ?, changed = UTC_TIMESTAMP(6) WHERE `key` = ? AND version = ? AND NOT {READ_ONLY}"
+                "{if_differs}UPDATE {table} SET version = IF({returns_time}, $1, NULL), record = $2, holders = $3, expires = {expires}, \
+                 last_token = $5, changed = UTC_TIMESTAMP(6) WHERE `key` = $6 AND version = $7 AND NOT {READ_ONLY}"
             ),
             update_and_notify: None,
             // After a conflict, a client needs two statements to join the queue, and would keep losing against releases that never conflict.
@@ -187,16 +209,16 @@ impl SqlDatabase for MySql {
             // use the primary key; UTF-8 has no byte FF.
             scan: format!(
                 "SELECT {MICROS} AS number, `key`, version, record, {READ_ONLY} AS read_only \
-                 FROM (SELECT CAST(? AS BINARY) AS prefix) one \
-                 LEFT JOIN {table} ON `key` >= prefix AND `key` < CONCAT(prefix, X'FF')"
+                 FROM (SELECT CAST($1 AS BINARY) AS prefix) one \
+                 LEFT JOIN {table} l ON `key` >= prefix AND `key` < CONCAT(prefix, X'FF')"
             ),
             now: "UTC_TIMESTAMP(6)",
             unused: format!(
                 "SELECT {MICROS} AS number, `key`, version, record FROM {table} \
-                 WHERE `key` > ? AND changed < UTC_TIMESTAMP(6) - INTERVAL ? SECOND ORDER BY `key` LIMIT {BATCH}"
+                 WHERE `key` > $1 AND changed < UTC_TIMESTAMP(6) - INTERVAL $2 SECOND ORDER BY `key` LIMIT {PAGE}"
             ),
             purge: format!(
-                "DELETE FROM {table} WHERE `key` = ? AND version = ? \
+                "DELETE FROM {table} WHERE `key` = $1 AND version = $2 \
                  AND changed < UTC_TIMESTAMP(6) - INTERVAL {least_idle} SECOND"
             ),
         }
@@ -206,25 +228,30 @@ impl SqlDatabase for MySql {
         mysql_fences(table)
     }
 
-    fn raise_fence(table: &str) -> String {
-        format!(
-            "INSERT INTO {table} (resource, token, changed) VALUES (?, LAST_INSERT_ID(?), UTC_TIMESTAMP(6)) \
-             ON DUPLICATE KEY UPDATE token = LAST_INSERT_ID(GREATEST(token, VALUES(token))), changed = VALUES(changed)"
-        )
+    fn fence() -> SqlFence {
+        SqlFence::mysql()
     }
 
-    fn query(sql: &str, args: &[Arg<'_>], _has_session: bool) -> sqlx::Result<Query<Self>> {
+    fn query(sql: &str, args: &[Arg<'_>], may_prepare: bool) -> sqlx::Result<Query<Self>> {
+        // The server can't prepare a script of several statements.
+        if !may_prepare || args.is_empty() || sql.contains(';') {
+            return Ok((AssertSqlSafe(in_text(sql, args, literal)), None));
+        }
+        let mut in_order = Vec::new();
+        let sql = in_text(sql, args, |arg| {
+            in_order.push(arg);
+            "?".to_owned()
+        });
         let mut bound = MySqlArguments::default();
-        for arg in args {
-            let added = match *arg {
+        for arg in in_order {
+            let added = match arg {
                 Arg::Text(text) => bound.add(text),
                 Arg::Key(key) => bound.add(key),
                 Arg::Int(number) => bound.add(number),
             };
             added.map_err(sqlx::Error::Encode)?;
         }
-        // The server can't prepare a script of several statements. Such a script has no arguments.
-        Ok((AssertSqlSafe(sql.to_owned()), Some(bound).filter(|_| !args.is_empty())))
+        Ok((AssertSqlSafe(sql), Some(bound)))
     }
 
     async fn send(connection: &mut MySqlConnection, query: Query<Self>) -> sqlx::Result<Reply> {
@@ -232,27 +259,60 @@ impl SqlDatabase for MySql {
         let number = i64::try_from(result.last_insert_id()).ok();
         Ok(Reply { rows, affected: result.rows_affected(), number })
     }
+}
 
-    async fn start(store: &MySqlStore) -> Result<()> {
-        let uncommitted = store.run("SELECT 1 FROM DUAL WHERE NOT @@autocommit", &[], Moment::MAX).await?;
-        if uncommitted.rows.is_empty() {
-            let shared = &store.0;
-            // The sessions of an application's pool are not dlock's to change.
-            if shared.connections.login.is_none()
-                && let Some(error) = cluster_of(store).await?.and_then(Cluster::problem)
-            {
-                tracing::warn!(error, "the pool's reads may be outdated");
-            }
-            // A pool of the application has no connections to spare, and a pooler would have to reserve its own.
-            if shared.connections.login.is_some() && !shared.options.pooler {
-                let bells = Bells::new(shared.connections.clone(), shared.notifier.clone(), shared.origin.clone());
-                shared.bells.get_or_init(|| bells);
-            }
-            return Ok(());
+#[async_trait]
+impl SqlDatabase for MySql {
+    async fn replication(table: &LockTable<Self>) -> Result<Replication> {
+        // Without the right PROCESS, the list of processes silently leaves out those of other users, but this table is refused.
+        let is_hidden =
+            table.run("SELECT COUNT(*) FROM information_schema.innodb_trx", &[], Moment::MAX).await.is_err();
+        Ok(Replication { is_hidden, cluster: cluster_of(table).await? })
+    }
+
+    async fn start(table: &Arc<LockTable<Self>>, has_autocommit: bool) -> Result<Waking> {
+        if !has_autocommit {
+            return Err(Error::invalid_config(
+                "the connections of this pool have autocommit off, so no lock would be committed; run SET autocommit = 1 in the pool's \
+                 after_connect",
+            ));
         }
-        Err(invalid(
-            "the connections of this pool have autocommit off, so no lock would be committed; run SET autocommit = 1 in the pool's \
-             after_connect",
-        ))
+        table.connections.can_prepare.store(true, Ordering::Relaxed);
+        let has_own_pool = table.connections.login.is_some();
+        // The sessions of an application's pool are not dlock's to change.
+        if !has_own_pool && let Some(error) = cluster_of(table).await?.and_then(Cluster::problem) {
+            tracing::warn!(error, "the pool's reads may be outdated");
+        }
+        // A pool of the application has no connections to spare, and a pooler would have to reserve its own.
+        let bells = (has_own_pool && !table.options.pooler).then(|| Bells::new(table.clone()));
+        Ok(Waking { listener: None, bells })
+    }
+}
+
+/// The literal is safe for any content, any `sql_mode` and any character set of the connection, because it escapes nothing.
+fn literal(arg: Arg<'_>) -> String {
+    let (introducer, bytes) = match arg {
+        Arg::Text(text) => ("_utf8mb4", text.as_bytes()),
+        Arg::Key(key) => ("_binary", key),
+        Arg::Int(number) => return number.map_or_else(|| "NULL".to_owned(), |number| format!("({number})")),
+    };
+    if !bytes.is_empty() && bytes.iter().all(|byte| matches!(byte, b' '..=b'~') && !b"'\\".contains(byte)) {
+        return format!("{introducer}'{}'", String::from_utf8_lossy(bytes));
+    }
+    let digits =
+        bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]).filter_map(|digit| char::from_digit(digit.into(), 16));
+    format!("{introducer} X'{}'", digits.collect::<String>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_in_the_text_cannot_end_their_quotes() {
+        let args =
+            [Arg::Text("a $2"), Arg::Text("'"), Arg::Key(b"\\"), Arg::Text("é"), Arg::Text(""), Arg::Int(Some(-1))];
+        let expected = "_utf8mb4'a $2' _utf8mb4 X'27' _binary X'5c' _utf8mb4 X'c3a9' _utf8mb4 X'' (-1) '$.name'";
+        assert_eq!(in_text("$1 $2 $3 $4 $5 $6 '$.name'", &args, literal), expected);
     }
 }

@@ -1,8 +1,9 @@
 //! [`SqlOptions`]: how locks are stored in a database.
 
-use crate::target::is_postgres;
-use dlock_core::input::parse_duration;
-use dlock_core::{Config, Error, ErrorKind, LocksBuilder, Result, StoreUrl};
+use crate::environment::is_postgres;
+use dlock_core::fence::SqlFence;
+use dlock_core::record::Purger;
+use dlock_core::{Config, Error, LocksBuilder, Result, StoreUrl};
 use std::time::Duration;
 
 /// Options for [`SqlStore::from_pool`](crate::SqlStore::from_pool). In a URL, parameters with the same names set these options.
@@ -21,15 +22,7 @@ pub struct SqlOptions {
 /// The default value of `clock_margin`.
 pub(crate) const CLOCK_MARGIN: Duration = Duration::from_millis(200);
 
-/// The minimum time for which an unused row is kept. A late request could recreate a deleted row, but no request arrives more
-/// than an hour late (rule R3).
-pub(crate) const LEAST_IDLE: Duration = HOUR;
-
 const HOUR: Duration = Duration::from_secs(60 * 60);
-
-pub(crate) fn invalid(message: impl Into<String>) -> Error {
-    Error::new(ErrorKind::InvalidConfig, message.into())
-}
 
 impl Default for SqlOptions {
     fn default() -> Self {
@@ -54,14 +47,10 @@ impl SqlOptions {
     /// Uses another table. The name may contain letters, digits and underscores, and may begin with a schema, as in `app.locks`.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidConfig`] if the name is not valid.
+    /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the name is not valid.
     pub fn table(mut self, table: &str) -> Result<Self> {
-        let is_name = |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-        if table.len() > 120 || table.split('.').count() > 2 || !table.split('.').all(is_name) {
-            return Err(invalid(format!(
-                "{table:?} is not a valid table name; use letters, digits and underscores, as in app.locks"
-            )));
-        }
+        // The same names are valid for both tables.
+        SqlFence::postgres().table(table)?;
         table.clone_into(&mut self.table);
         self.names_schema = table.contains('.');
         Ok(self)
@@ -102,10 +91,10 @@ impl SqlOptions {
     /// are deleted.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidConfig`] if the duration is shorter than an hour.
+    /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the duration is shorter than an hour.
     pub fn purge_after(mut self, unused_for: Duration) -> Result<Self> {
-        if unused_for < LEAST_IDLE {
-            return Err(invalid(
+        if unused_for < Purger::MIN_UNUSED {
+            return Err(Error::invalid_config(
                 "the parameter purge_after is too short, because a late request could bring an old token back; use 1h or more",
             ));
         }
@@ -126,25 +115,15 @@ impl SqlOptions {
             let table = format!("{schema}.{}", this.table);
             this = Self { names_schema: false, ..this.table(&table)? };
         }
-        if let Some(unused_for) = purge_after(url)? {
-            this = this.purge_after(unused_for)?;
-        }
+        this.purge_after = Purger::after_of(url)?;
         if let Some(clock_margin) = url.duration("clock_margin")? {
             if clock_margin > HOUR {
-                return Err(invalid("the parameter clock_margin is too long; use a duration up to 1h"));
+                return Err(Error::invalid_config("the parameter clock_margin is too long; use a duration up to 1h"));
             }
             this.clock_margin = clock_margin;
         }
         Ok(this)
     }
-}
-
-/// Reads the parameter `purge_after`. Its unit `M` means months, because no row may be purged after minutes.
-fn purge_after(url: &StoreUrl) -> Result<Option<Duration>> {
-    url.duration("purge_after").or_else(|error| {
-        let in_months = url.param("purge_after").unwrap_or_default().replace('M', "months");
-        parse_duration(&in_months).map(Some).map_err(|_| error)
-    })
 }
 
 #[cfg(test)]
@@ -155,7 +134,7 @@ mod tests {
     fn rows_can_be_purged_after_months() {
         let days = |text: &str| {
             let url = format!("postgres://h/d?purge_after={text}").parse().unwrap();
-            purge_after(&url).map(|after| after.unwrap().as_secs() / 86_400).ok()
+            SqlOptions::of(&url).map(|options| options.purge_after.unwrap().as_secs() / 86_400).ok()
         };
         assert_eq!(["1M", "6M", "1M 2d", "7d", "M"].map(days), [Some(30), Some(182), Some(32), Some(7), None]);
     }

@@ -1,25 +1,6 @@
 //! The parameters of database URLs, under the names of libpq, JDBC, SQLAlchemy, Prisma, Rails, Doctrine, and the drivers for Go and Node.
 
-pub(crate) const OWN: &[&str] = &[
-    "ca",
-    "cert",
-    "clock_margin",
-    "create",
-    "dbname",
-    "host",
-    "key",
-    "options",
-    "pool",
-    "pooler",
-    "port",
-    "purge_after",
-    "schema",
-    "socket",
-    "table",
-    "tls",
-];
-
-/// These select the server or the table.
+/// These select the server or the table, and a store's own `connect` of earlier releases ignores them.
 pub(crate) const SELECTING: &[&str] = &["dbname", "host", "options", "port", "schema", "socket"];
 
 pub(crate) const ALIASES: &[(&str, &str)] = &[

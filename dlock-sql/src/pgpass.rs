@@ -1,27 +1,34 @@
 //! Reads libpq's password file. The driver's own reader logs the lines that it can't parse, with their passwords.
 
-use crate::target::{Target, Variables, in_home};
-use dlock_core::input::read_file;
+use crate::environment::{Variables, in_home};
+use dlock_core::backend::input::read_file;
 use dlock_core::{Result, StoreUrl};
 use sqlx::postgres::PgConnectOptions;
+use std::path::PathBuf;
 
-/// Sets the password from the first line of the file that matches the target.
-pub(crate) fn apply(target: &mut Target, url: &StoreUrl, variables: Variables<'_>) -> Result<()> {
+/// Returns the password from the first line that matches, and adds the file to `files`.
+pub(crate) fn password(
+    url: &StoreUrl,
+    (host, port): (&str, u16),
+    database: &str,
+    variables: Variables<'_>,
+    files: &mut Vec<PathBuf>,
+) -> Result<Option<String>> {
     let named = url.param("passfile").map(str::to_owned);
     let Some(file) = named.clone().or_else(|| variables("PGPASSFILE")).or_else(|| in_home(variables, ".pgpass")) else {
-        return Ok(());
+        return Ok(None);
     };
     let text = match read_file("the passfile", &file) {
         Err(error) if named.is_some() => return Err(error),
         // The server may need no password.
         text => text.unwrap_or_default(),
     };
-    let user = target.user.clone().unwrap_or_else(|| PgConnectOptions::new_without_pgpass().get_username().to_owned());
-    let port = target.port.to_string();
-    let find = |host| find(&text, [host, &port, &target.database, &user]);
-    target.password = find(&target.host).or_else(|| find("localhost").filter(|_| target.host.starts_with('/')));
-    target.files.push(file.into());
-    Ok(())
+    let defaults = PgConnectOptions::new_without_pgpass();
+    let user = url.username().unwrap_or(defaults.get_username());
+    let port = port.to_string();
+    let find = |host| find(&text, [host, &port, database, user]);
+    files.push(file.into());
+    Ok(find(host).or_else(|| find("localhost").filter(|_| host.starts_with('/'))))
 }
 
 /// Each line is `host:port:database:user:password`. A `*` matches anything, and a backslash escapes the next character.

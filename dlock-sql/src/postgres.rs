@@ -1,19 +1,23 @@
 //! The parts that are specific to PostgreSQL.
 
-use crate::PostgresStore;
 use crate::config::POLL_INTERVAL;
-use crate::database::{Arg, Query, Reply, SqlDatabase, Statements, fetch};
-use crate::listen::listen;
-use crate::options::LEAST_IDLE;
-use crate::purge::BATCH;
+use crate::database::SqlDatabase;
+use crate::dialect::Dialect;
+use crate::listen::Listener;
+use crate::lock_table::LockTable;
+use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::target::Target;
+use crate::statements::{Arg, PAGE, Query, Statements, in_text};
+use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
+use crate::waking::Waking;
 use async_trait::async_trait;
 use dlock_core::Result;
+use dlock_core::fence::SqlFence;
+use dlock_core::record::Purger;
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgSslMode};
 use sqlx::{Arguments, AssertSqlSafe, PgConnection, Postgres};
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 
 /// The SQL that creates the tables in PostgreSQL, or updates older ones.
 ///
@@ -60,9 +64,7 @@ const CHANGES: &str = "unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) cha
                        c (name text, expected bigint, next bigint, record text, holders text, expires bigint, last_token bigint)";
 
 #[async_trait]
-impl SqlDatabase for Postgres {
-    const ON_CONNECT: &'static str = "";
-
+impl Dialect for Postgres {
     fn connect_options(target: &Target) -> PgConnectOptions {
         // Poolers reject start-up parameters that they do not recognise, such as `extra_float_digits`.
         let mut options = PgConnectOptions::new_without_pgpass()
@@ -94,9 +96,19 @@ impl SqlDatabase for Postgres {
         options
     }
 
-    fn statements(table: &str) -> Statements {
+    fn endpoint(options: &PgConnectOptions) -> Endpoint {
+        Endpoint {
+            host: options.get_socket().map_or_else(|| options.get_host().to_owned(), |path| path.display().to_string()),
+            port: options.get_port(),
+            database: options.get_database().unwrap_or(options.get_username()).to_owned(),
+            user: options.get_username().to_owned(),
+            options: options.get_options().unwrap_or_default().to_owned(),
+        }
+    }
+
+    fn statements(table: &str, _has_pooler: bool) -> Statements {
         let create = postgres_schema(table);
-        let least_idle = LEAST_IDLE.as_secs();
+        let least_idle = Purger::MIN_UNUSED.as_secs();
         let expires = "timestamptz 'epoch' + $4 * interval '1 microsecond'";
         let write = |record: &str, condition: &str| {
             format!(
@@ -144,6 +156,9 @@ impl SqlDatabase for Postgres {
             read: format!(
                 "SELECT {MICROS}, version, record, {READ_ONLY} FROM (VALUES (1)) one LEFT JOIN {table} ON key = $1"
             ),
+            // The driver sends both settings when it logs in. A pooler has logged in before, and applies them with `SET`.
+            session: "SELECT count(*) / 2 AS number FROM pg_settings \
+                      WHERE name IN ('DateStyle', 'TimeZone') AND source = 'client'",
             // The second SELECT does not see the row that this statement inserts.
             insert: format!(
                 "WITH inserted AS (INSERT INTO {table} (version, record, holders, expires, last_token, key, changed) \
@@ -160,7 +175,10 @@ impl SqlDatabase for Postgres {
             hand_over: Some(format!(
                 "WITH changed AS ({hand_over}, version, record) SELECT number, version, record, {notify} FROM changed"
             )),
-            update,
+            update: format!(
+                "WITH changed AS ({update}) SELECT number, NULL::bigint AS version, NULL::text AS record FROM changed \
+                 UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6 AND version <> $7"
+            ),
             update_many: format!(
                 "UPDATE {table} l SET version = c.next, record = c.record, holders = c.holders, \
                  expires = timestamptz 'epoch' + c.expires * interval '1 microsecond', last_token = c.last_token, \
@@ -186,7 +204,7 @@ impl SqlDatabase for Postgres {
             now: "statement_timestamp()",
             unused: format!(
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record FROM {table} l WHERE l.key > $1 \
-                 AND changed < clock_timestamp() - $2 * interval '1 second' ORDER BY l.key LIMIT {BATCH}"
+                 AND changed < clock_timestamp() - $2 * interval '1 second' ORDER BY l.key LIMIT {PAGE}"
             ),
             purge: format!(
                 "DELETE FROM {table} WHERE key = $1 AND version = $2 \
@@ -199,18 +217,13 @@ impl SqlDatabase for Postgres {
         postgres_fences(table)
     }
 
-    fn raise_fence(table: &str) -> String {
-        format!(
-            "INSERT INTO {table} AS fence (resource, token, changed) VALUES ($1, $2, clock_timestamp()) \
-             ON CONFLICT (resource) DO UPDATE SET token = greatest(fence.token, excluded.token), changed = excluded.changed \
-             RETURNING token AS number"
-        )
+    fn fence() -> SqlFence {
+        SqlFence::postgres()
     }
 
-    /// Behind a transaction pooler, prepared statements may fail, so the arguments are written into the SQL text.
-    fn query(sql: &str, args: &[Arg<'_>], has_session: bool) -> sqlx::Result<Query<Self>> {
-        if !has_session || args.is_empty() {
-            return Ok((AssertSqlSafe(in_text(sql, args)), None));
+    fn query(sql: &str, args: &[Arg<'_>], may_prepare: bool) -> sqlx::Result<Query<Self>> {
+        if !may_prepare || args.is_empty() {
+            return Ok((AssertSqlSafe(in_text(sql, args, literal)), None));
         }
         let mut bound = PgArguments::default();
         for arg in args {
@@ -226,44 +239,25 @@ impl SqlDatabase for Postgres {
 
     async fn send(connection: &mut PgConnection, query: Query<Self>) -> sqlx::Result<Reply> {
         let (rows, result) = fetch::<Self>(connection, query).await?;
-        Ok(Reply { number: rows.first().and_then(|row| row.number), affected: result.rows_affected(), rows })
-    }
-
-    async fn start(store: &PostgresStore) -> Result<()> {
-        let shared = &store.0;
-        let listener = if shared.options.pooler { None } else { listen(shared).await };
-        let Some(listener) = listener else {
-            tracing::info!(
-                table = shared.options.table,
-                "waiters poll every {POLL_INTERVAL:?}, because notifications don't arrive through a transaction pooler; with \
-                 pooler=true in the URL, the client connects without a test for one"
-            );
-            return Ok(());
-        };
-        shared.connections.has_sessions.store(true, Ordering::Relaxed);
-        store.spawn(listener);
-        Ok(())
+        let returned = rows.iter().filter(|row| row.version.is_some()).count() as u64;
+        let affected = result.rows_affected().saturating_sub(returned);
+        Ok(Reply { number: rows.first().and_then(|row| row.number), affected, rows })
     }
 }
 
-/// Replaces `$1` to `$9` with the arguments. A `$2` within an argument is left unchanged.
-fn in_text(sql: &str, args: &[Arg<'_>]) -> String {
-    let mut parts = sql.split('$');
-    let mut text = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let index = part.bytes().next().map_or(usize::MAX, |digit| usize::from(digit.wrapping_sub(b'1')));
-        match args.get(index) {
-            Some(arg) => {
-                text.push_str(&literal(*arg));
-                text.push_str(&part[1..]);
-            }
-            None => {
-                text.push('$');
-                text.push_str(part);
-            }
+#[async_trait]
+impl SqlDatabase for Postgres {
+    async fn start(table: &Arc<LockTable<Self>>, seems_direct: bool) -> Result<Waking> {
+        let listener = if table.options.pooler { None } else { Listener::start(table, seems_direct).await };
+        if listener.is_none() {
+            tracing::info!(
+                table = table.options.table,
+                "waiters poll every {POLL_INTERVAL:?}, because notifications don't arrive through a transaction pooler; with \
+                 pooler=true in the URL, the client connects without a test for one"
+            );
         }
+        Ok(Waking { listener, bells: None })
     }
-    text
 }
 
 /// The literal is safe for any content and any setting of `standard_conforming_strings`.
@@ -284,7 +278,7 @@ mod tests {
     #[test]
     fn arguments_in_the_text_cannot_end_their_quotes() {
         let args = [Arg::Text(r"a'b\'c $2"), Arg::Int(Some(i64::MIN)), Arg::Int(None), Arg::Key(b"y'")];
-        let sql = in_text("SELECT $1, $2, $3, $4, $5", &args);
+        let sql = in_text("SELECT $1, $2, $3, $4, $5", &args, literal);
         let expected = r"SELECT E'a''b\\''c $2'::text, (-9223372036854775808)::bigint, NULL::bigint, E'y'''::text, $5";
         assert_eq!(sql, expected);
     }

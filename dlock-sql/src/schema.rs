@@ -1,6 +1,6 @@
 //! The tables' schema version, which is stored in the comment on the lock table.
 
-use crate::database::Reply;
+use crate::reply::Row;
 use dlock_core::{Error, ErrorKind, Result};
 use std::cmp::Ordering;
 
@@ -21,8 +21,8 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    pub(crate) fn of(reply: Reply, names_schema: bool) -> Self {
-        let Some(row) = reply.rows.into_iter().next() else { return Self::default() };
+    pub(crate) fn of(row: Option<Row>, names_schema: bool) -> Self {
+        let Some(row) = row else { return Self::default() };
         let namesake = row.key.filter(|_| !names_schema).map(|name| String::from_utf8_lossy(&name).into_owned());
         Self { version: row.version.unwrap_or(0), full_name: row.record, namesake }
     }

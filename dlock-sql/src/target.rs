@@ -1,21 +1,10 @@
 //! [`Target`]: the server, the login and the TLS settings that a URL and the environment give.
 
-use crate::options::invalid;
+use crate::environment::{Variables, is_postgres};
 use crate::pgpass;
 use crate::tls::Tls;
-use dlock_core::{Result, StoreUrl};
-use std::path::{Path, PathBuf};
-
-/// Reads an environment variable. An empty one counts as missing.
-pub(crate) type Variables<'a> = &'a dyn Fn(&str) -> Option<String>;
-
-pub(crate) fn environment(name: &str) -> Option<String> {
-    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
-}
-
-pub(crate) fn is_postgres(url: &StoreUrl) -> bool {
-    url.scheme().starts_with("postgres")
-}
+use dlock_core::{Error, Result, StoreUrl};
+use std::path::PathBuf;
 
 /// The connection settings from a database URL.
 #[expect(missing_debug_implementations, reason = "it contains the password")]
@@ -41,37 +30,75 @@ impl Target {
         // MySQL must not obey PostgreSQL's variables.
         let variables = &|name: &str| variables(name).filter(|_| is_postgres(url));
         let (host, port) = address(url, variables)?;
-        let in_path = Some(url.path().trim_matches('/')).filter(|name| !name.is_empty());
-        let database = agreed("the database", in_path, url.param("dbname"))?.map(str::to_owned);
+        let database = database(url)?.map(str::to_owned);
         let database = database.or_else(|| variables("PGDATABASE")).ok_or_else(|| {
-            invalid(format!("the URL does not name a database; write {}://user@host:{port}/database", url.scheme()))
+            Error::invalid_config(format!(
+                "the URL does not name a database; write {}://user@host:{port}/database",
+                url.scheme()
+            ))
         })?;
         let pool = url.parsed("pool")?.unwrap_or(5);
         if !(2..=1000).contains(&pool) {
-            return Err(invalid(format!("the parameter pool is {pool}; use a number from 2 to 1000")));
+            return Err(Error::invalid_config(format!("the parameter pool is {pool}; use a number from 2 to 1000")));
         }
         let mut files: Vec<_> = url.param("password_file").map(PathBuf::from).into_iter().collect();
         let tls = Tls::of(url, variables, host.starts_with('/'), &mut files)?;
         let user = url.username().map(str::to_owned);
-        let password = url.secret()?.map(|secret| secret.read()).transpose()?;
-        let mut target = Self { host, port, database, user, password, pool, tls, settings: settings(url)?, files };
-        if is_postgres(url) && target.password.is_none() && variables("PGPASSWORD").is_none() {
-            pgpass::apply(&mut target, url, variables)?;
+        let mut password = url.secret()?.map(|secret| secret.read()).transpose()?;
+        if is_postgres(url) && password.is_none() && variables("PGPASSWORD").is_none() {
+            password = pgpass::password(url, (&host, port), &database, variables, &mut files)?;
         }
-        Ok(target)
+        Ok(Self { host, port, database, user, password, pool, tls, settings: settings(url)?, files })
     }
+}
+
+/// Where the pool of an application leads.
+#[derive(Debug)]
+pub struct Endpoint {
+    /// The same as [`Target::host`].
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) database: String,
+    pub(crate) user: String,
+    /// The settings of each session, as in libpq's `options`.
+    pub(crate) options: String,
+}
+
+impl Endpoint {
+    /// Whether everything that `url` says about the place of the locks is true of this endpoint.
+    pub(crate) fn serves(&self, url: &StoreUrl) -> Result<bool> {
+        let (host, port) = address(url, &|name| match name {
+            "PGHOST" => Some(self.host.clone()),
+            "PGPORT" if url.hosts().is_empty() && url.param("host").is_none() => Some(self.port.to_string()),
+            _ => None,
+        })?;
+        let has = |(name, value): &(String, String)| {
+            let setting = format!("{name}={value}");
+            self.options.split_whitespace().any(|word| word.ends_with(&setting))
+        };
+        Ok(host.trim_matches(['[', ']']).eq_ignore_ascii_case(self.host.trim_matches(['[', ']']))
+            && port == self.port
+            && database(url)?.is_none_or(|database| database == self.database)
+            && url.username().is_none_or(|user| user == self.user)
+            && settings(url)?.iter().all(has))
+    }
+}
+
+fn database(url: &StoreUrl) -> Result<Option<&str>> {
+    let in_path = Some(url.path().trim_matches('/')).filter(|name| !name.is_empty());
+    agreed("the database", in_path, url.param("dbname"))
 }
 
 fn agreed<T: PartialEq>(what: &str, one: Option<T>, other: Option<T>) -> Result<Option<T>> {
     if one.is_some() && other.is_some() && one != other {
-        return Err(invalid(format!("the URL names {what} twice, with different values; remove one")));
+        return Err(Error::invalid_config(format!("the URL names {what} twice, with different values; remove one")));
     }
     Ok(one.or(other))
 }
 
 fn address(url: &StoreUrl, variables: Variables<'_>) -> Result<(String, u16)> {
     let one_host = || {
-        invalid(format!(
+        Error::invalid_config(format!(
             "a database URL needs exactly one host, the primary; write {}://user@host:port/database",
             url.scheme()
         ))
@@ -84,7 +111,7 @@ fn address(url: &StoreUrl, variables: Variables<'_>) -> Result<(String, u16)> {
     // Prisma writes a socket in parentheses. It needs a host next to a socket, so the socket counts.
     let socket = url.param("socket").map(|path| path.trim_matches(['(', ')']));
     if socket.is_some_and(|path| !path.starts_with('/')) {
-        return Err(invalid("the parameter socket must be an absolute path"));
+        return Err(Error::invalid_config("the parameter socket must be an absolute path"));
     }
     let socket = agreed("the socket", socket, url.param("host").filter(|host| host.starts_with('/')))?;
     let host = match socket {
@@ -104,7 +131,7 @@ fn address(url: &StoreUrl, variables: Variables<'_>) -> Result<(String, u16)> {
         (Some(port), _) => port,
         (None, None) => default,
         (None, Some(port)) if in_url.is_none() => {
-            port.map_err(|_| invalid("PGPORT is not a port; correct or unset it"))?
+            port.map_err(|_| Error::invalid_config("PGPORT is not a port; correct or unset it"))?
         }
         // Released clients ignore the variable, and all clients with this URL must use one server.
         (None, Some(port)) => {
@@ -129,7 +156,7 @@ fn settings(url: &StoreUrl) -> Result<Vec<(String, String)>> {
             Some(("endpoint" | "project", _)) if setting == word => {}
             Some((name, value)) if is_postgres(url) => settings.push((name.to_owned(), value.replace('\0', " "))),
             _ => {
-                return Err(invalid(
+                return Err(Error::invalid_config(
                     "the parameter options is for PostgreSQL's settings; write options=-c%20name%3Dvalue",
                 ));
             }
@@ -140,11 +167,6 @@ fn settings(url: &StoreUrl) -> Result<Vec<(String, String)>> {
     Ok(settings)
 }
 
-/// A file in the user's home folder, if it exists.
-pub(crate) fn in_home(variables: Variables<'_>, name: &str) -> Option<String> {
-    variables("HOME").map(|home| format!("{home}/{name}")).filter(|file| Path::new(file).is_file())
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
@@ -153,7 +175,7 @@ pub(crate) mod tests {
         let variable =
             |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
         // Without a registry, the driver refuses the parameters that select the server.
-        let driver = crate::config::driver_for_any_caller();
+        let driver = crate::connect::driver_for_any_caller::<sqlx::Postgres>(None);
         Target::of(&driver.translate(&url.parse()?)?, &variable)
     }
 
@@ -166,6 +188,7 @@ pub(crate) mod tests {
             ("postgres:///?host=h&port=1&dbname=d", ("h", 1, "d")),
             ("postgres://u@localhost/d?host=/cloudsql/p:r:i", ("/cloudsql/p:r:i", 5432, "d")),
             ("postgresql+pg8000://u@/d?unix_sock=/run/.s.PGSQL.5433", ("/run", 5433, "d")),
+            ("postgresql://u@:5433/d?host=/run/x", ("/run/x", 5433, "d")),
             ("mysql://localhost/d?socket=(/run/my.sock)", ("/run/my.sock", 3306, "d")),
             ("mysql+pymysql://u@/d?unix_socket=/run/my.sock", ("/run/my.sock", 3306, "d")),
         ] {

@@ -1,11 +1,8 @@
 //! [`Tls`]: the TLS settings of a database URL, in the notations of all common drivers.
 
-use crate::options::invalid;
-use crate::target::{Variables, in_home, is_postgres};
-use dlock_core::input::TlsOptions;
-use dlock_core::{Result, StoreUrl};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+use crate::environment::{Variables, in_home, is_postgres};
+use dlock_core::backend::input::{TlsOptions, crypto_provider};
+use dlock_core::{Error, Result, StoreUrl};
 use std::path::PathBuf;
 
 /// From the weakest to the strongest.
@@ -47,7 +44,7 @@ impl Tls {
         if url.param("gssencmode").map(str::to_owned).or_else(|| variables("PGGSSENCMODE")).as_deref()
             == Some("require")
         {
-            return Err(invalid(
+            return Err(Error::invalid_config(
                 "encryption with GSSAPI is not supported; remove gssencmode, and write sslmode=verify-full",
             ));
         }
@@ -87,20 +84,21 @@ impl Tls {
             mode = Mode::VerifyFull;
         }
         if mode < Mode::Require && url.param("ca").is_some() {
-            return Err(invalid("the parameter ca has no effect in this TLS mode; write tls=verify-full"));
+            return Err(Error::invalid_config(
+                "the parameter ca has no effect in this TLS mode; write tls=verify-full",
+            ));
         }
         if mode == Mode::Disable && url.param("cert").is_some() {
-            return Err(invalid("the parameter cert has no effect without TLS; write tls=require or tls=verify-full"));
+            return Err(Error::invalid_config(
+                "the parameter cert has no effect without TLS; write tls=require or tls=verify-full",
+            ));
         }
         // A socket never leaves the machine, and libpq uses no TLS on it.
         if mode == Mode::Disable || (is_socket && (is_postgres(url) || mode == Mode::Prefer)) {
             return Ok(Self { mode: Mode::Disable, ca: Vec::new(), identity: None, replaces_channel_binding: false });
         }
         refuse_ignored_variables(variables, mode)?;
-        if mode == Mode::VerifyCa {
-            // In this mode, the driver uses the default provider of rustls, which panics if a program links several and has chosen none.
-            let _ = rustls::crypto::ring::default_provider().install_default();
-        }
+        check_driver(mode)?;
         let ca = ca.or_else(|| in_home(variables, ".postgresql/root.crt")).filter(|_| mode >= Mode::VerifyCa);
         let options = TlsOptions::from_files(ca.as_deref(), cert.as_deref(), key.as_deref())?;
         files.extend([ca, cert, key].into_iter().flatten().map(PathBuf::from));
@@ -113,10 +111,12 @@ impl Tls {
 fn refuse_ignored_variables(variables: Variables<'_>, mode: Mode) -> Result<()> {
     let list = ["PGSSLCRL", "PGSSLCRLDIR"].into_iter().find(|name| variables(name).is_some());
     if let Some(name) = list.filter(|_| mode >= Mode::VerifyCa) {
-        return Err(invalid(format!("dlock can't check lists of revoked certificates; unset {name} for dlock")));
+        return Err(Error::invalid_config(format!(
+            "dlock can't check lists of revoked certificates; unset {name} for dlock"
+        )));
     }
     if mode >= Mode::Require && variables("PGSSLMINPROTOCOLVERSION").is_some_and(|version| version.ends_with("1.3")) {
-        return Err(invalid(
+        return Err(Error::invalid_config(
             "dlock uses TLS 1.3 or 1.2, and can't insist on 1.3; unset PGSSLMINPROTOCOLVERSION for dlock",
         ));
     }
@@ -125,13 +125,24 @@ fn refuse_ignored_variables(variables: Variables<'_>, mode: Mode) -> Result<()> 
 
 /// Whether a file has a certificate that may sign others.
 fn is_authority(file: &str) -> bool {
-    // The extension `basicConstraints`, and `CA:TRUE` shortly after its name.
-    const NAME: &[u8] = &[0x06, 0x03, 0x55, 0x1d, 0x13];
-    let is_true = |value: &[u8]| value.windows(5).any(|part| matches!(part, [0x30, 0x03 | 0x06, 0x01, 0x01, 0xff]));
-    let may_sign = |der: &[u8]| der.windows(NAME.len() + 10).any(|part| part.strip_prefix(NAME).is_some_and(is_true));
-    let pem =
-        TlsOptions::from_files(Some(file), None, None).ok().and_then(|options| options.ca_pem()).unwrap_or_default();
-    CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().any(|der| may_sign(&der))
+    TlsOptions::from_files(Some(file), None, None).is_ok_and(|options| options.has_authority())
+}
+
+/// Without the feature `ring`, the driver has TLS only if the application has chosen a library for it.
+fn check_driver(mode: Mode) -> Result<()> {
+    const ERROR: &str = "sqlx 0.9 was built without TLS; enable one of its features, such as tls-rustls-aws-lc-rs, or write tls=disable";
+    if !sqlx_core::net::tls::available() {
+        if mode > Mode::Prefer {
+            return Err(Error::invalid_config(ERROR));
+        }
+        tracing::warn!(error = ERROR, "connecting to the database without TLS");
+    } else if mode == Mode::VerifyCa
+        && let Ok(provider) = crypto_provider()
+    {
+        // In this mode, the driver uses the default provider of rustls, which panics if a program links several and has chosen none.
+        let _ = (*provider).clone().install_default();
+    }
+    Ok(())
 }
 
 /// Channel binding keeps a man in the middle out. So does a check of the server's certificate. Returns whether that check must be added.
@@ -139,10 +150,10 @@ fn needs_channel_binding(setting: Option<String>, mode: Mode) -> Result<bool> {
     match (setting.as_deref(), mode) {
         (None | Some("disable" | "prefer"), _) => Ok(false),
         (Some("require"), Mode::Disable) => {
-            Err(invalid("channel_binding=require needs TLS; remove it, or turn TLS on"))
+            Err(Error::invalid_config("channel_binding=require needs TLS; remove it, or turn TLS on"))
         }
         (Some("require"), mode) => Ok(mode < Mode::VerifyFull),
-        _ => Err(invalid("the parameter channel_binding is invalid; use disable, prefer or require")),
+        _ => Err(Error::invalid_config("the parameter channel_binding is invalid; use disable, prefer or require")),
     }
 }
 
@@ -156,9 +167,19 @@ fn asked_mode(url: &StoreUrl, variables: Variables<'_>) -> Result<Option<Mode>> 
     for (name, if_true, if_false) in SWITCHES.iter().filter(|(name, ..)| url.param(name).is_some()) {
         asked.extend(if url.flag(name)? { if_true } else { if_false });
     }
+    // PostgreSQL's JDBC driver takes `ssl=true` for a full check.
+    if url.is_jdbc()
+        && is_postgres(url)
+        && url.param("sslmode").is_none()
+        && matches!(url.param("ssl"), Some("true" | ""))
+    {
+        asked.push(Mode::VerifyFull);
+    }
     let strongest = asked.iter().copied().max();
     if asked.contains(&Mode::Disable) && strongest > Some(Mode::Prefer) {
-        return Err(invalid("the URL turns TLS both on and off; keep only one setting, such as tls=verify-full"));
+        return Err(Error::invalid_config(
+            "the URL turns TLS both on and off; keep only one setting, such as tls=verify-full",
+        ));
     }
     match (strongest, variables("PGSSLMODE")) {
         (None, Some(mode)) => parse_mode("tls", &mode).map(Some).ok_or_else(|| wrong_mode("PGSSLMODE")),
@@ -167,8 +188,8 @@ fn asked_mode(url: &StoreUrl, variables: Variables<'_>) -> Result<Option<Mode>> 
     }
 }
 
-fn wrong_mode(setting: &str) -> dlock_core::Error {
-    invalid(format!("{setting} is invalid; use disable, prefer, require, verify-ca or verify-full"))
+fn wrong_mode(setting: &str) -> Error {
+    Error::invalid_config(format!("{setting} is invalid; use disable, prefer, require, verify-ca or verify-full"))
 }
 
 fn parse_mode(name: &str, value: &str) -> Option<Mode> {
@@ -202,6 +223,8 @@ mod tests {
             ("postgres://h/d?sslmode=no-verify", Require),
             ("postgres://h/d?ssl=true", Require),
             ("postgres://h/d?ssl=true&sslmode=verify-ca", VerifyCa),
+            ("jdbc:postgresql://h/d?ssl=true", VerifyFull),
+            ("jdbc:postgresql://h/d?ssl=true&sslmode=require", Require),
             ("postgres://h/d?sslrootcert=system", VerifyFull),
             ("postgres://h/d?sslmode=require&channel_binding=require", VerifyFull),
             ("postgres:///d?host=/run&sslmode=require", Disable),

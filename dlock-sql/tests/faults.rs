@@ -75,12 +75,23 @@ fn listeners(server: &Server) -> Vec<i32> {
     pids.lines().map(|pid| pid.parse().unwrap()).collect()
 }
 
+/// A client begins to listen at its first wait.
+async fn make_both_listen(server: &Server, one: &Locks, two: &Locks) {
+    assert!(listeners(server).is_empty(), "a client listens before it has waited");
+    for (holder, waiter, count) in [(one, two, "1"), (two, one, "2")] {
+        let sql =
+            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'dlock-listener' AND query LIKE 'LISTEN%'";
+        hand_over(holder, waiter, || wait_until("the waiter listens", SOON, || server.sql(sql) == count)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broken_connection_for_notifications_is_replaced() {
     let server = Server::postgres();
     let url = format!("{}?create=true", server.url());
     let one = connect(&url).await.unwrap();
     let two = connect(&url).await.unwrap();
+    make_both_listen(&server, &one, &two).await;
     let cut = || {
         server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'dlock-listener'")
     };
@@ -110,6 +121,7 @@ async fn a_dead_connection_for_notifications_is_replaced() {
     let url = format!("{}?create=true&op_timeout=1s", server.url());
     let one = connect(&url).await.unwrap();
     let two = connect(&url).await.unwrap();
+    make_both_listen(&server, &one, &two).await;
     let stopped = listeners(&server);
     assert_eq!(stopped.len(), 2);
     let signal = |signal| stopped.iter().for_each(|pid| kill_process(Pid::from_raw(*pid).unwrap(), signal).unwrap());
@@ -181,4 +193,46 @@ async fn election_outlasts_a_database_that_accepts_no_connections() {
     {
     }
     assert!(candidates.try_join_next().is_none(), "a candidate has given up");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_call_succeeds_after_the_server_has_closed_the_idle_connection() {
+    use futures_util::TryStreamExt;
+    for server in Server::both() {
+        let locks = connect(&format!("{}?create=true&pooler=true", server.url())).await.unwrap();
+        let close = || {
+            match server {
+            Server::Postgres(_) => server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'dlock'"),
+            Server::MariaDb(_) => server.sql(&server.sql(
+                "SELECT CONCAT('KILL ', id, ';') FROM information_schema.processlist WHERE db = 'test' AND command = 'Sleep'",
+            )),
+        }
+        };
+        locks.inspect("k").await.unwrap();
+        close();
+        let guard = locks.lock("k").try_acquire().await.unwrap().unwrap();
+        close();
+        assert_eq!(locks.list("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
+        close();
+        guard.release().await.unwrap();
+        assert!(!locks.inspect("k").await.unwrap().is_held());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: the client checks an idle connection only after twelve seconds"]
+async fn idle_connection_is_kept_alive_and_a_forgotten_one_is_replaced() {
+    let server = Server::postgres();
+    let gateways = [(); 2].map(|()| dlock_fixtures::Relay::to(server.port()));
+    let client =
+        async |index: usize| connect(&format!("{}?create=true", gateways[index].url(&server.url()))).await.unwrap();
+    client(0).await.close().await.unwrap();
+    let clients = [client(0).await, client(1).await];
+    gateways[0].forget_connections();
+    gateways[1].take_round_trips();
+    tokio::time::sleep(Duration::from_secs(21)).await;
+    assert_eq!(gateways[1].take_round_trips(), 1, "[delay] one ping in the background");
+    clients[1].inspect("k").await.unwrap();
+    assert_eq!(gateways[1].take_round_trips(), 1);
+    clients[0].lock("k").try_acquire().await.unwrap().unwrap().release().await.unwrap();
 }

@@ -26,6 +26,10 @@ async fn only_used_and_unreadable_rows_are_fetched(server: &Server, store: impl 
     server.sql("INSERT INTO dlock_locks VALUES ('b/broken', 1, '{ no record', '', NULL, 0, '2020-01-01')");
     let error = locks.list("b/").try_collect::<Vec<_>>().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
+
+    server.sql(r#"INSERT INTO dlock_locks VALUES ('foreign', 1, '"hunter2"', '', NULL, 0, '2020-01-01')"#);
+    let error = locks.inspect("foreign").await.unwrap_err();
+    assert!(!format!("{} {error:?}", error.chain()).contains("hunter2"), "{error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

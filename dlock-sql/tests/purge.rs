@@ -4,9 +4,12 @@
 mod common;
 
 use common::{Server, connect};
-use dlock_core::{Clock, ErrorKind, Locks};
+use dlock_core::record::RecordStore;
+use dlock_core::{Clock, ErrorKind, LockKey, Locks};
 use dlock_fixtures::wait_until;
-use dlock_sql::{MySqlBackend, MySqlStore, PostgresBackend, PostgresStore};
+use dlock_sql::fence::Fence;
+use dlock_sql::{MySqlBackend, MySqlStore, PostgresBackend, PostgresStore, SqlDatabase, SqlStore};
+use futures_util::{StreamExt, stream};
 use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
@@ -106,4 +109,63 @@ async fn locks_work_for_a_user_who_may_not_purge() {
     let locks = Locks::new(PostgresBackend::with_store(store)).unwrap();
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     assert_eq!(keys(&server), ["k"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_that_were_used_once_leave_no_locks_and_no_fences() {
+    let server = Server::postgres();
+    let url = format!("{}?create=true&op_timeout=1m", server.url());
+    let store = PostgresStore::connect(&url.parse().unwrap()).await.unwrap();
+    let locks = connect(&url).await.unwrap();
+    let fence = Fence::new(sqlx::PgPool::connect(&server.url()).await.unwrap());
+    let use_once = async |number: usize| {
+        let key = format!("orders/{number}");
+        let guard = locks.lock(&*key).acquire().await.unwrap();
+        fence.run(&key, &guard, async |_| dlock_core::Result::<()>::Ok(())).await.unwrap();
+        let token = guard.token();
+        guard.release().await.unwrap();
+        token
+    };
+    let tokens: Vec<_> = stream::iter(0..2_000).map(&use_once).buffered(8).collect().await;
+    let held = locks.lock("held").acquire().await.unwrap();
+    let purge = async || (store.purge_unused(HOUR).await.unwrap(), fence.purge_unused(HOUR).await.unwrap());
+    assert_eq!(purge().await, (0, 0));
+    server.sql("UPDATE dlock_locks SET changed = '2020-01-01'; UPDATE dlock_fences SET changed = '2020-01-01'");
+    assert_eq!(purge().await, (2_000, 2_000));
+    assert_eq!(keys(&server), ["held"]);
+    assert_eq!(server.sql("SELECT count(*) FROM dlock_fences"), "0");
+    held.release().await.unwrap();
+    for number in (0..2_000).step_by(100) {
+        assert!(use_once(number).await > tokens[number]);
+    }
+}
+
+async fn note_is_a_marked_row_that_stays<DB: SqlDatabase>(server: &Server) {
+    let store = SqlStore::<DB>::connect(&format!("{}?create=true", server.url()).parse().unwrap()).await.unwrap();
+    let name = LockKey::new("shop/report").unwrap();
+    // The row stays even if its text looks like the record of an unused lock.
+    let text = r#"{"v":1,"last_token":7,"last_exclusive":7}"#;
+    assert!(store.notes().unwrap().swap_note(&name, None, text).await.unwrap());
+    age(server, "shop/report\u{1f}note");
+    assert_eq!((store.purge_unused(HOUR).await.unwrap(), store.scan("").count().await), (0, 0));
+    assert_eq!(keys(server), ["shop/report\u{1f}note"]);
+    assert_eq!(
+        server.sql("SELECT record FROM dlock_locks WHERE holders = '' AND expires IS NULL AND last_token = 0"),
+        text
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notes_keep_their_layout_and_need_only_the_rights_of_their_prefix() {
+    let [postgres, maria] = Server::both();
+    note_is_a_marked_row_that_stays::<sqlx::Postgres>(&postgres).await;
+    note_is_a_marked_row_that_stays::<sqlx::MySql>(&maria).await;
+    postgres.sql(
+        "CREATE ROLE team LOGIN; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO team; \
+         ALTER TABLE dlock_locks ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON dlock_locks USING (key LIKE 'team/%')",
+    );
+    let store = PostgresStore::connect(&postgres.url_as("team").parse().unwrap()).await.unwrap();
+    let notes = store.notes().unwrap();
+    assert!(notes.swap_note(&LockKey::new("team/report").unwrap(), None, "done").await.unwrap());
+    assert_eq!(notes.list_notes("").map(|note| note.unwrap().1).collect::<Vec<_>>().await, ["done"]);
 }

@@ -5,7 +5,7 @@ mod common;
 
 use common::{Server, connect, connect_backend};
 use dlock_core::{Attempt, LockKey, Locks, Request};
-use dlock_fixtures::{MariaDbServer, PostgresServer, wait_until};
+use dlock_fixtures::{MariaDbServer, PostgresServer, Relay, wait_until};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -112,8 +112,54 @@ async fn busy_client_rarely_pings_the_server() {
         locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     }
     let sent = pings() - before;
-    // The client returns its connection to the pool every 100 ms, and the pool then pings the server.
-    assert!(sent <= 5 + begun.elapsed().as_millis() / 50, "{sent} pings in {:?}", begun.elapsed());
+    // Only idle connections get a ping.
+    assert!(sent <= 5 + begun.elapsed().as_millis() / 2_000, "{sent} pings in {:?}", begun.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn free_lock_takes_few_round_trips() {
+    for server in Server::both() {
+        let other = connect(&format!("{}?create=true", server.url())).await.unwrap();
+        // With two connections, a holder on MySQL takes no named lock in the background.
+        let relay = Relay::to(server.port());
+        let locks = connect(&format!("{}?create=true&tls=disable&pool=2", relay.url(&server.url()))).await.unwrap();
+        assert!(relay.round_trips() <= 5, "connecting took {} round trips", relay.round_trips());
+        let count = async |key: &str, silence| {
+            relay.take_round_trips();
+            tokio::time::sleep(silence).await;
+            let guard = locks.lock(key).acquire().await.unwrap();
+            tokio::time::sleep(silence).await;
+            guard.release().await.unwrap();
+            relay.take_round_trips()
+        };
+        assert_eq!(count("k", Duration::ZERO).await, 3, "the first call also reads the clock");
+        assert_eq!(count("k", Duration::ZERO).await, 2);
+        assert_eq!(count("new", Duration::from_millis(1_300)).await, 2);
+        for key in ["k", "unknown"] {
+            other.lock(key).acquire().await.unwrap().release().await.unwrap();
+            assert_eq!(count(key, Duration::ZERO).await, 3, "another client has used {key} last");
+        }
+        assert_eq!(relay.connections(), 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_that_listens_learns_of_a_waiter_and_releases_without_a_conflict() {
+    let log = Log::postgres();
+    let url = format!("{}?create=true&ttl=10m", log.server.url());
+    let [one, two] = [connect(&url).await.unwrap(), connect(&url).await.unwrap()];
+    let first = two.lock("k").acquire().await.unwrap();
+    let waiting = tokio::spawn(one.lock("k").acquire());
+    wait_until("the waiter listens", Duration::from_secs(30), || log.text().contains("'test "));
+    first.release().await.unwrap();
+    let guard = waiting.await.unwrap().unwrap();
+    let waiting = tokio::spawn(two.lock("k").acquire());
+    wait_until("the next waiter listens", Duration::from_secs(30), || log.text().matches("'test ").count() == 2);
+    let before = log.mark();
+    guard.release().await.unwrap();
+    let _next = waiting.await.unwrap().unwrap();
+    let sent = log.since(&before);
+    assert_eq!(sent.iter().filter(|line| line.contains("UPDATE")).count(), 1, "[delay] {sent:#?}");
 }
 
 /// In each round, every client makes one attempt to acquire the lock, and one client succeeds. Afterwards, all clients queue for the

@@ -207,6 +207,30 @@ async fn a_pool_of_the_application_is_used_and_stays_open() {
     assert_eq!(count.0, 1);
 }
 
+async fn pool_serves_only_its_own_database<DB: dlock_sql::SqlDatabase>(server: Server) {
+    server.sql("CREATE DATABASE other");
+    let url = server.url();
+    let other = format!("{}/other", url.rsplit_once('/').unwrap().0);
+    let without_server = format!("{}://", url.split_once(':').unwrap().0);
+    for (given, place) in [(&url, &url), (&without_server, &url), (&other, &other)] {
+        let pool = sqlx::Pool::<DB>::connect(&url).await.unwrap();
+        let registry = Registry::new().with(dlock_sql::driver_with(pool.clone()));
+        let locks = registry.connect(&format!("{given}?prefix=shop&create=true&lazy=true")).await.unwrap();
+        let guard = locks.lock("k").acquire().await.unwrap();
+        let plain = connect(&format!("{place}?prefix=shop")).await.unwrap();
+        assert!(plain.lock("k").try_acquire().await.unwrap().is_none(), "{given}");
+        guard.release().await.unwrap();
+        pool.close().await;
+        assert_eq!(locks.inspect("k").await.is_err(), *place == url, "{given}");
+    }
+}
+
+#[tokio::test]
+async fn driver_with_a_pool_obeys_the_url() {
+    pool_serves_only_its_own_database::<sqlx::Postgres>(Server::postgres()).await;
+    pool_serves_only_its_own_database::<sqlx::MySql>(Server::mariadb()).await;
+}
+
 async fn cancelled_acquisitions_leave_nothing_behind(server: Server) {
     let url = format!("{}?create=true", server.url());
     let one = connect(&url).await.unwrap();

@@ -141,7 +141,10 @@ impl<S: RecordStore> RecordBackend<S> {
             if let Some(holder) = own_grant.take(&updater.clock).await {
                 return Ok(lease_of(&holder));
             }
-            snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;
+            snapshot = match updater.store.take_prefetched(key).filter(|read| read.record.holder(&id).is_some()) {
+                Some(granted) => granted,
+                None => updater.read(key, updater.clock.now() + request.op_timeout()).await?,
+            };
             view = updater.view(key, &snapshot)?;
             if let Some(holder) = snapshot.record.holder(&id) {
                 break lease_of(holder);

@@ -180,15 +180,16 @@ impl Record {
     /// [`ErrorKind::Corrupt`] if the bytes are not a record, and [`ErrorKind::Unsupported`] if a newer version of dlock wrote the
     /// record (rule E8).
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        let corrupt = |error| {
+        // The parser's own error would quote the data, which may be another program's secret.
+        let corrupt = || {
             let message =
                 "the data that the store has under this key is not a lock record; remove the data if it is not needed";
-            Error::new(ErrorKind::Corrupt, message).with_source(error)
+            Error::new(ErrorKind::Corrupt, message)
         };
         let document = serde_json::from_slice::<ReadDocument>(bytes);
         let v = match &document {
             Ok(document) => document.v,
-            Err(_) => serde_json::from_slice::<Format>(bytes).map_err(corrupt)?.v,
+            Err(_) => serde_json::from_slice::<Format>(bytes).map_err(|_| corrupt())?.v,
         };
         if v > FORMAT {
             let message = format!(
@@ -196,7 +197,7 @@ impl Record {
             );
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        document.map_err(corrupt)?.record().ok_or_else(|| corrupt(serde::de::Error::custom("an entry is incomplete")))
+        document.ok().and_then(|document| document.record()).ok_or_else(corrupt)
     }
 
     /// Whether the lock has no holder and no waiter.

@@ -205,6 +205,9 @@ impl<S: RecordStore> RecordUpdater<S> {
         };
         // Remove the record from the cache, because it may be outdated if the update fails.
         let cached = locked(&self.cache).pop(key);
+        let is_holder = matches!(purpose, Purpose::Release { .. } | Purpose::Renew(_));
+        let prefetched = self.store.take_prefetched(key).filter(|read| is_holder && read.version.is_some());
+        let cached = prefetched.map(|read| Snapshot { reading: None, ..read }).or(cached);
         expiry.can_write_lease(lease_ttl, self.clock.now()).then(|| cached.unwrap_or_else(|| Snapshot::new(None, None)))
     }
 

@@ -1,7 +1,9 @@
 //! Tests that the database rejects reads and writes from a holder that has lost its lock.
 #![allow(clippy::unwrap_used, clippy::future_not_send, reason = "each test has its own runtime")]
 
+#[path = "../common/mod.rs"]
 mod common;
+mod transactions;
 
 use common::{Server, connect};
 use dlock_core::fence::StaleToken;
@@ -9,7 +11,7 @@ use dlock_core::{ErrorKind, FencingToken, Result};
 use dlock_fixtures::PausedHolder;
 use dlock_sql::SqlDatabase;
 use dlock_sql::fence::{self, admit, admit_in};
-use sqlx::{Database, Executor, IntoArguments, MySqlPool, PgConnection, PgPool, Pool};
+use sqlx::{Database, Executor, IntoArguments, MySql, MySqlPool, PgConnection, PgPool, Pool, Postgres};
 use std::time::Duration;
 
 async fn write<DB: SqlDatabase>(pool: &Pool<DB>, token: FencingToken, balance: i64) -> Result<()>
@@ -138,7 +140,11 @@ async fn admission_is_part_of_the_transaction<DB: SqlDatabase>(pool: Pool<DB>) {
 #[tokio::main]
 async fn main() {
     if let Some((url, fenced)) = PausedHolder::arguments() {
-        return holder(&url, fenced).await;
+        return match url.strip_prefix(transactions::FREEZE) {
+            Some(url) if url.starts_with("postgres") => transactions::frozen_holder::<Postgres>(url, fenced).await,
+            Some(url) => transactions::frozen_holder::<MySql>(url, fenced).await,
+            None => holder(&url, fenced).await,
+        };
     }
     let postgres = Server::postgres();
     late_writes_are_refused(&postgres).await;
@@ -153,12 +159,17 @@ async fn main() {
     });
     assert_eq!(spawned.await.unwrap().unwrap_err().kind(), ErrorKind::LeaseLost);
     admission_is_part_of_the_transaction(pool).await;
+    transactions::all::<Postgres>(&postgres).await;
     println!("fence: late requests are refused on PostgreSQL");
     let maria = Server::mariadb();
     late_writes_are_refused(&maria).await;
     let pool = MySqlPool::connect(&maria.url()).await.unwrap();
     assert_eq!(add_twice!(pool, false), (1, 2), "two writes were accepted, and one was lost");
     assert_eq!(add_twice!(pool, true), (1, 1));
+    let duplicate = sqlx::query("INSERT INTO account VALUES (7, 1)");
+    let error = fence::run(&pool, "d", FencingToken(1), async |db| duplicate.execute(db).await).await.unwrap_err();
+    assert!(!error.is_retryable() && error.chain().contains("Duplicate"), "{}", error.chain());
     admission_is_part_of_the_transaction(pool).await;
+    transactions::all::<MySql>(&maria).await;
     println!("fence: late requests are refused on MariaDB");
 }

@@ -1,0 +1,33 @@
+//! [`Dialect`]: how to connect and send statements to one kind of database.
+
+use crate::reply::Reply;
+use crate::statements::{Arg, Query, Statements};
+use crate::target::{Endpoint, Target};
+use async_trait::async_trait;
+use dlock_core::fence::SqlFence;
+use sqlx::{Connection, Database};
+
+#[async_trait]
+pub trait Dialect: Database {
+    /// Prepares a new connection.
+    async fn on_connect(_connection: &mut Self::Connection) -> sqlx::Result<()> {
+        Ok(())
+    }
+
+    fn connect_options(target: &Target) -> <Self::Connection as Connection>::Options;
+
+    fn endpoint(options: &<Self::Connection as Connection>::Options) -> Endpoint;
+
+    /// `has_pooler` is the parameter `pooler`.
+    fn statements(table: &str, has_pooler: bool) -> Statements;
+
+    fn fence() -> SqlFence;
+
+    /// The SQL that creates the table of fences.
+    fn create_fences(table: &str) -> String;
+
+    /// Unless the connection `may_prepare` the statement, the arguments are written into its text.
+    fn query(sql: &str, args: &[Arg<'_>], may_prepare: bool) -> sqlx::Result<Query<Self>>;
+
+    async fn send(connection: &mut Self::Connection, query: Query<Self>) -> sqlx::Result<Reply>;
+}

@@ -1,0 +1,186 @@
+//! [`LockTable`]: one client's access to the table of locks.
+
+use crate::connections::Connections;
+use crate::dialect::Dialect;
+use crate::error::{Caller, Problem, classify, explain, is_disconnected, no_row};
+use crate::login::Login;
+use crate::options::SqlOptions;
+use crate::reply::{Reply, snapshot};
+use crate::schema::{self, Found, VERSION};
+use crate::statements::{Arg, Statements};
+use dlock_core::record::{Snapshot, WaiterNotifier};
+use dlock_core::{Clock, Error, LockKey, Moment, Result, locked};
+use sqlx::Pool;
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// How often a read is repeated after a conflict.
+const MAX_REPEATS: u32 = 20;
+
+/// The largest number of records that are read ahead.
+pub(crate) const MOST_PREFETCHED: usize = 64;
+
+#[derive(Debug)]
+pub struct LockTable<DB: Dialect> {
+    pub(crate) connections: Arc<Connections<DB>>,
+    pub(crate) options: SqlOptions,
+    pub(crate) sql: Statements,
+    pub(crate) notifier: WaiterNotifier,
+    /// The name by which other clients wake this client's waiters.
+    pub(crate) origin: String,
+    /// Whether the server supports `update_many`, which needs MariaDB 10.6 or newer.
+    pub(crate) updates_many: AtomicBool,
+    prefetched: Mutex<HashMap<LockKey, Snapshot<i64>>>,
+}
+
+impl<DB: Dialect> LockTable<DB> {
+    pub(crate) fn new(pool: Pool<DB>, options: SqlOptions, login: Option<Login>) -> Arc<Self> {
+        Arc::new(Self {
+            connections: Connections::new(pool, login, options.op_timeout),
+            sql: DB::statements(&options.table, options.pooler),
+            options,
+            notifier: WaiterNotifier::default(),
+            origin: format!("{:012x}", dlock_core::backend::random_id() >> 16),
+            updates_many: AtomicBool::new(true),
+            prefetched: Mutex::default(),
+        })
+    }
+
+    /// Checks that the table exists, that this user can read it, and that the server is the primary. If all is well, that takes one
+    /// request. Returns the answer to [`Statements::session`].
+    pub(crate) async fn check(&self) -> Result<bool> {
+        let Self { options, sql, .. } = self;
+        let checks = format!("{}; {}; {}", sql.session, sql.read, sql.schema_version);
+        let args = [Arg::Key(b"dlock")];
+        let mut reply = match self.repeat(&checks, &args, Moment::MAX).await {
+            Ok(reply) if reply.rows.get(2).is_some_and(|row| row.version >= Some(VERSION)) => reply,
+            Err(error) if !matches!(classify(&error).0, Problem::Table | Problem::Column | Problem::Right) => {
+                return Err(self.explain(error, Caller::Store));
+            }
+            _ => {
+                if options.create {
+                    self.migrate().await?;
+                } else {
+                    self.find().await?.refuse_second_table()?;
+                }
+                self.run(&checks, &args, Moment::MAX).await?
+            }
+        };
+        let is_usual_session = reply.rows.first().ok_or_else(no_row)?.number == Some(1);
+        let found = Found::of(reply.rows.drain(..).nth(2), options.names_schema);
+        schema::check(&options.table, found.version)?;
+        if let Some(error) = found.second_table() {
+            tracing::warn!(error, "the database has two tables of locks");
+        }
+        Ok(is_usual_session)
+    }
+
+    /// Creates or updates the tables, and closes the connections. Returns a message for `dlock init`.
+    pub(crate) async fn init(&self) -> Result<String> {
+        let before = self.explained(self.migrate().await).await?;
+        let found = self.find().await?;
+        self.connections.close().await;
+        let summary = schema::summary(&self.options.table, before)?;
+        Ok(match found.full_name.filter(|name| *name != self.options.table) {
+            Some(name) => format!("{summary}; its full name is {name}"),
+            None => summary,
+        })
+    }
+
+    /// Adds the cause to the error of a first request.
+    pub(crate) async fn explained<T>(&self, result: Result<T>) -> Result<T> {
+        match (result, &self.connections.login) {
+            (Err(error), Some(login)) => Err(login.explain(error).await),
+            (result, _) => result,
+        }
+    }
+
+    /// Returns the previous schema version, or 0 if there was no table.
+    async fn migrate(&self) -> Result<i64> {
+        let Self { options, sql, connections, .. } = self;
+        let before = self.find().await?;
+        before.refuse_second_table()?;
+        let statement = match &before.full_name {
+            _ if before.version >= VERSION => return Ok(before.version),
+            // With the short name, `CREATE TABLE` would make a second table in the user's own schema.
+            Some(name) => DB::statements(name, options.pooler).migrate,
+            None if options.names_schema => sql.migrate.clone(),
+            None => sql.create_only_table.clone(),
+        };
+        if let Err(error) = connections.run(&statement, &[], Moment::MAX).await {
+            // Another client may have created or updated the tables in the meantime.
+            let after = self.find().await?;
+            after.refuse_second_table()?;
+            if after.version < VERSION {
+                return Err(self.explain(error, Caller::Init));
+            }
+        }
+        Ok(before.version)
+    }
+
+    pub(crate) async fn find(&self) -> Result<Found> {
+        let reply = self.run(&self.sql.schema_version, &[], Moment::MAX).await?;
+        Ok(Found::of(reply.rows.into_iter().next(), self.options.names_schema))
+    }
+
+    pub(crate) fn explain(&self, error: sqlx::Error, caller: Caller) -> Error {
+        explain(error, caller, &self.options.table, &self.sql.create)
+    }
+
+    pub(crate) async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<i64>> {
+        let sent = Clock::system().now();
+        let reply = self.run(&self.sql.read, &[Arg::key(key)], answer_by).await?;
+        snapshot(reply.rows.first().ok_or_else(no_row)?, sent)
+    }
+
+    /// Keeps the server's reply to a read for which no caller has asked yet.
+    pub(crate) fn keep_prefetched(&self, key: LockKey, snapshot: Snapshot<i64>) {
+        let mut prefetched = locked(&self.prefetched);
+        if prefetched.len() >= MOST_PREFETCHED {
+            prefetched.clear();
+        }
+        prefetched.insert(key, snapshot);
+    }
+
+    pub(crate) fn take_prefetched(&self, key: &LockKey) -> Option<Snapshot<i64>> {
+        locked(&self.prefetched).remove(key)
+    }
+
+    /// Runs a statement that may be repeated.
+    pub(crate) async fn run(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> Result<Reply> {
+        self.repeat(sql, args, answer_by).await.map_err(|error| self.explain(error, Caller::Store))
+    }
+
+    async fn repeat(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
+        let answer_by = self.connections.limit(answer_by);
+        let mut conflicts = 0..MAX_REPEATS;
+        let mut may_reconnect = true;
+        loop {
+            match self.connections.run(sql, args, answer_by).await {
+                // At the isolation level `serializable`, even a read can conflict with a write.
+                Err(error) if classify(&error).0 == Problem::Conflict && conflicts.next().is_some() => {}
+                // The server may have closed the connection while it was idle.
+                Err(error) if is_disconnected(&error) && may_reconnect => may_reconnect = false,
+                reply => return reply,
+            }
+        }
+    }
+
+    /// Sends a statement once (rule R3). After a conflict with another transaction, the reply reports zero updated rows.
+    pub(crate) async fn write(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> Result<Reply> {
+        let error = match self.connections.run(sql, args, answer_by).await {
+            Ok(reply) => return Ok(reply),
+            Err(error) => error,
+        };
+        match classify(&error).0 {
+            Problem::Conflict => return Ok(Reply::default()),
+            Problem::Unsupported => {
+                tracing::info!("this server can't update many rows in one statement, so each renewal is sent alone");
+                self.updates_many.store(false, Ordering::Relaxed);
+            }
+            _ => {}
+        }
+        Err(self.explain(error, Caller::Store))
+    }
+}

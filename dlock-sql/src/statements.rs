@@ -1,0 +1,95 @@
+//! [`Statements`]: the SQL for one lock table, and its arguments. In both dialects, `$1` to `$9` stand for the arguments.
+
+use dlock_core::LockKey;
+use sqlx::{AssertSqlSafe, Database};
+
+/// The maximum number of rows in a reply to [`Statements::unused`].
+pub(crate) const PAGE: usize = 200;
+
+/// Follows a note's name in the column `key`. No lock key has a control character, and all releases skip a row that has one.
+pub(crate) const NOTE_MARK: &str = "\u{1f}note";
+
+/// The statements for one lock table. The arguments of `insert` are: new version, record, holders, expiry, last token, key.
+/// `update` also takes the expected version.
+#[derive(Debug)]
+pub struct Statements {
+    /// Creates the tables. Error messages show this SQL to the user.
+    pub create: String,
+    /// Creates the tables, or updates older ones.
+    pub migrate: String,
+    /// Like `migrate`, but fails if another schema has a table of the same name.
+    pub create_only_table: String,
+    /// Returns one row per setting that `dlock doctor` judges.
+    pub settings: String,
+    /// Returns the table's schema version, if the table exists. In PostgreSQL, the record is the table's full name, and the key is the full
+    /// name of a table with the same name in another schema.
+    pub schema_version: String,
+    /// Returns one row, even if the lock does not exist. Argument: key.
+    pub read: String,
+    /// Returns the number 1 if the session is as dlock likes it: in PostgreSQL without signs of a pooler, in MySQL with `autocommit`.
+    pub session: &'static str,
+    /// Inserts a row. If the key already has a row, returns that row.
+    pub insert: String,
+    /// Updates a row. If the row had another version when the statement began, returns that row.
+    pub update: String,
+    /// Like `update`, but also notifies waiters. The last argument is a JSON array of channels with
+    /// their texts.
+    pub update_and_notify: Option<String>,
+    /// Replaces the beginning of a record, and returns the row. The arguments are those of `update_and_notify`, with the new and the old
+    /// beginning in place of the record and the expected version.
+    pub hand_over: Option<String>,
+    /// Updates many locks, but skips rows that other transactions have locked. Argument: a JSON array with one object per lock.
+    pub update_many: String,
+    /// Inserts many rows. If a key already has a row, the statement skips that key or inserts nothing. Takes the same argument as
+    /// `update_many`.
+    pub insert_many: String,
+    /// Returns one row for each key in the argument, which is the same as that of `update_many`.
+    pub read_many: String,
+    /// Returns the locks whose keys begin with the argument. If no lock matches, returns one row in which the lock's columns are
+    /// NULL.
+    pub scan: String,
+    /// An expression for the time at which the statement began, comparable with the column `expires`.
+    pub now: &'static str,
+    /// Returns the rows that have been idle for a given number of seconds, ordered by key. Arguments: the last key of the
+    /// previous page, and the minimum idle time in seconds.
+    pub unused: String,
+    /// Deletes a row that has not been updated for at least an hour. Arguments: key, version.
+    pub purge: String,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Arg<'a> {
+    Text(&'a str),
+    /// MySQL stores keys as bytes, because its text columns would treat `a` and `A` as equal.
+    Key(&'a [u8]),
+    Int(Option<i64>),
+}
+
+impl<'a> Arg<'a> {
+    pub(crate) fn key(key: &'a LockKey) -> Self {
+        Self::Key(key.as_str().as_bytes())
+    }
+}
+
+/// A statement and its arguments. The arguments are `None` if all values are inlined in the SQL text.
+pub(crate) type Query<DB> = (AssertSqlSafe<String>, Option<<DB as Database>::Arguments>);
+
+/// Replaces `$1` to `$9` with the arguments. A `$2` within an argument is left unchanged.
+pub(crate) fn in_text<'a>(sql: &str, args: &[Arg<'a>], mut literal: impl FnMut(Arg<'a>) -> String) -> String {
+    let mut parts = sql.split('$');
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let index = part.bytes().next().map_or(usize::MAX, |digit| usize::from(digit.wrapping_sub(b'1')));
+        match args.get(index) {
+            Some(arg) => {
+                text.push_str(&literal(*arg));
+                text.push_str(&part[1..]);
+            }
+            None => {
+                text.push('$');
+                text.push_str(part);
+            }
+        }
+    }
+    text
+}
