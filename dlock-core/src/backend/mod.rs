@@ -6,37 +6,42 @@
 //! | sessions whose end deletes a client's entries | [`session::SessionStore`] | [`session::SessionBackend`] |
 //! | neither | [`LockBackend`] and [`Lease`] | |
 //!
-//! A [`Driver`] gives the backend a URL scheme, and the `dlock-conformance` crate tests it. `docs/BACKENDS.md` in the repository is the
-//! guide.
+//! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The `dlock-conformance`
+//! crate tests the backend. `docs/BACKENDS.md` in the repository is the guide.
 
 pub(crate) mod cancel;
 pub(crate) mod capabilities;
 pub(crate) mod fork;
+pub mod input;
 pub(crate) mod lease;
 pub(crate) mod notes;
 pub(crate) mod notifier;
 pub(crate) mod parked;
 pub(crate) mod release_state;
 pub(crate) mod request;
+pub(crate) mod shared_attempt;
 pub(crate) mod standing;
 
 pub use crate::connect::hosts::{first_success, healthier_host};
 pub use crate::connect::registry::Driver;
 pub use crate::connect::retry::retry_connect;
-pub use crate::connect::url::Host;
 pub use crate::time::backoff::backoff;
 pub use crate::types::mutex::locked;
+pub use crate::types::note::Note;
+pub use crate::url::Host;
+pub use crate::url::table::{Parameter, PathKind, Property, StoreTable};
 #[doc(inline)]
 pub use crate::{record, session};
 pub use cancel::Cancel;
 pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
 pub use fork::{Process, random_id};
 pub use lease::{Deadline, Lease, Release, drift, valid_until};
-pub use notes::{Note, NoteStore};
+pub use notes::NoteStore;
 pub use notifier::{Subscription, WaiterNotifier};
 pub use parked::Parked;
 pub use release_state::ReleaseState;
 pub use request::Request;
+pub use shared_attempt::SharedAttempt;
 pub use standing::Standing;
 
 use crate::{Clock, Diagnosis, HolderId, LockInfo, LockKey, Result};
