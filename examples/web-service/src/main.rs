@@ -1,28 +1,35 @@
-//! A web service with a lock per account, fencing in PostgreSQL, metrics, tracing and a clean shutdown. Any number of copies may run.
+//! A web service with a lock per account, fencing in PostgreSQL, a leader, metrics, tracing and a clean shutdown.
+//! Any number of copies may run. If `DLOCK_URL` names the same database, the locks share the service's pool.
 //!
 //! ```sh
 //! export DATABASE_URL=postgres://app@localhost/shop DLOCK_URL=redis://localhost
 //! dlock --url "$DATABASE_URL" init     # creates the table dlock_fences
 //! cargo run -p dlock-web-service       # LISTEN=127.0.0.1:3000 is the default
 //! curl -X POST localhost:3000/accounts/7/deposits/250
+//! curl localhost:3000/leader
 //! curl localhost:3000/metrics
 //! ```
 
+mod accounts;
+mod failure;
+
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, header};
-use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use dlocks::sql::fence;
-use dlocks::{ErrorKind, Held, Locks};
+use dlocks::sql::fence::Fence;
+use dlocks::{Candidate, Held, Locks};
+use failure::Failure;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use sqlx::PgPool;
+use sqlx::{PgPool, Postgres};
 use std::time::Duration;
+
+const HOUR: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone)]
 struct Service {
     locks: Locks,
-    database: PgPool,
+    fence: Fence<Postgres>,
+    candidate: Candidate,
 }
 
 #[tokio::main]
@@ -38,19 +45,28 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     });
 
-    let locks = dlocks::connect(&variable("DLOCK_URL")?).await?;
     let database = PgPool::connect(&variable("DATABASE_URL")?).await?;
+    let registry = dlocks::registry().with(dlocks::sql::driver_with(database.clone()));
+    let locks = registry.connect(&variable("DLOCK_URL")?).await?;
     create_table(&locks, &database).await?;
+    let listener = tokio::net::TcpListener::bind(variable("LISTEN").as_deref().unwrap_or("127.0.0.1:3000")).await?;
+
+    let fence = Fence::new(database.clone());
+    let candidate = locks.election("cleaner").max_hold(HOUR * 2).spawn(listener.local_addr()?.to_string(), {
+        let fence = fence.clone();
+        move |held| clean_up(fence.clone(), held)
+    });
 
     let routes = Router::new()
         .route("/accounts/{account}/deposits/{amount}", post(deposit))
+        .route("/leader", get(async |State(service): State<Service>| format!("{}\n", service.candidate.is_leader())))
         .route("/metrics", get(async move || metrics.render()))
-        .with_state(Service { locks: locks.clone(), database: database.clone() });
-    let listener = tokio::net::TcpListener::bind(variable("LISTEN").as_deref().unwrap_or("127.0.0.1:3000")).await?;
+        .with_state(Service { locks: locks.clone(), fence, candidate: candidate.clone() });
     let stop = stop_signal()?;
     tracing::info!(address = %listener.local_addr()?, "listening");
     axum::serve(listener, routes).with_graceful_shutdown(stop).await?;
 
+    candidate.resign().await?;
     // All requests have ended, so no task loses a lock that it still needs.
     locks.close().await?;
     database.close().await;
@@ -65,64 +81,31 @@ fn variable(name: &str) -> Result<String, String> {
 /// Two copies that create a table at the same time would get an error from PostgreSQL.
 async fn create_table(locks: &Locks, database: &PgPool) -> Result<(), Box<dyn std::error::Error>> {
     let create = sqlx::query("CREATE TABLE IF NOT EXISTS accounts (id bigint PRIMARY KEY, balance bigint NOT NULL)");
-    locks.lock("schema").run(async |_| create.execute(database).await).await??;
-    Ok(())
+    let migrate = async |_| {
+        create.execute(database).await?;
+        Ok(())
+    };
+    locks.lock("schema").run_fallible(migrate).await
+}
+
+/// The leader's work. If a round hangs, `max_hold` lets another copy take over.
+async fn clean_up(fence: Fence<Postgres>, held: Held) {
+    while held.extend_max_hold(HOUR * 2).is_ok() {
+        match fence.purge_unused(HOUR * 24).await {
+            Ok(rows) => tracing::info!(rows, "removed the fences of unused accounts"),
+            Err(error) => tracing::warn!(error = %error.chain(), "could not remove old fences"),
+        }
+        tokio::time::sleep(HOUR).await;
+    }
 }
 
 /// If the caller disconnects, axum drops this future, and that releases the lock.
 #[tracing::instrument(skip(service))]
 async fn deposit(State(service): State<Service>, Path((account, amount)): Path<(i64, u32)>) -> Result<String, Failure> {
-    let lock = service.locks.lock(format!("accounts/{account}")).group("accounts");
-    let lock = lock.wait_at_most(Duration::from_secs(5)).max_hold(Duration::from_secs(30));
-    let guard = lock.acquire().await?;
-    let balance = add(&service.database, &guard, account, amount).await?;
-    // The write is committed, so a failed release must not make the caller repeat the deposit.
-    if let Err(error) = guard.release().await {
-        tracing::warn!(error = %error.chain(), "could not release the lock");
-    }
+    let balance =
+        accounts::locked(&service.locks, account, |held| accounts::add(&service.fence, held, account, amount)).await?;
     tracing::info!(balance, "deposited");
     Ok(format!("{balance}\n"))
-}
-
-/// Both the read and the write carry the token, so the database refuses a holder that was paused between them.
-async fn add(database: &PgPool, held: &Held, account: i64, amount: u32) -> dlocks::Result<i64> {
-    let resource = held.key().as_str();
-    let read = sqlx::query_scalar("SELECT balance FROM accounts WHERE id = $1").bind(account);
-    let balance: Option<i64> =
-        fence::run(database, resource, held.token(), async |db| read.fetch_optional(db).await).await?;
-
-    // A real service would call another system here, which is too slow for a transaction.
-    let balance = balance.unwrap_or(0) + i64::from(amount);
-
-    let write = sqlx::query("INSERT INTO accounts VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET balance = $2");
-    fence::run(database, resource, held.token(), async |db| write.bind(account).bind(balance).execute(db).await)
-        .await?;
-    Ok(balance)
-}
-
-struct Failure(dlocks::Error);
-
-impl From<dlocks::Error> for Failure {
-    fn from(error: dlocks::Error) -> Self {
-        tracing::warn!(error = %error.chain(), "the request failed");
-        Self(error)
-    }
-}
-
-/// The error's own text names hosts and other holders, so only the log gets it.
-impl IntoResponse for Failure {
-    fn into_response(self) -> Response {
-        match self.0.kind() {
-            ErrorKind::TimedOut | ErrorKind::LeaseLost => {
-                (StatusCode::CONFLICT, [(header::RETRY_AFTER, "1")], "the account is busy; nothing was changed\n")
-                    .into_response()
-            }
-            ErrorKind::Unavailable => {
-                (StatusCode::SERVICE_UNAVAILABLE, "a store is down; check the balance later\n").into_response()
-            }
-            _ => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
-        }
-    }
 }
 
 /// Returns a future that resolves at SIGTERM or Ctrl-C.

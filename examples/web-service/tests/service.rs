@@ -52,7 +52,12 @@ fn deposits_add_up_a_stuck_request_is_reported_and_a_shutdown_waits_for_it() {
     postgres.sql(
         "CREATE TABLE dlock_fences (resource text PRIMARY KEY, token bigint NOT NULL, changed timestamptz NOT NULL)",
     );
+    postgres.sql("INSERT INTO dlock_fences VALUES ('unused', 1, '2020-01-01')");
     let mut services = [(); 2].map(|()| Service::start(&redis, &postgres));
+    let ports = [services[0].port, services[1].port];
+    let leads = |port| http(port, "GET /leader").unwrap().1 == "true\n";
+    wait_until("the leader has cleaned up", SOON, || postgres.sql("SELECT count(*) FROM dlock_fences") == "0");
+    assert_ne!(leads(ports[0]), leads(ports[1]));
     std::thread::scope(|scope| {
         for port in [0, 1, 0, 1].map(|index| services[index].port) {
             scope.spawn(move || (0..10).for_each(|_| assert_eq!(deposit(port, 7).0, 200)));
@@ -87,4 +92,5 @@ fn deposits_add_up_a_stuck_request_is_reported_and_a_shutdown_waits_for_it() {
     assert!(service.child.wait().unwrap().success(), "{log}");
     assert!(log.contains("deposit{") && log.contains("much longer than usual") && log.contains("stopped"), "{log}");
     assert!(redis.command(&["EXISTS", "accounts/8"]).contains('0'), "the lock was left behind");
+    wait_until("the other copy leads", SOON, || leads(ports[1]));
 }
