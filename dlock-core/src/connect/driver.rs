@@ -1,13 +1,14 @@
 //! [`Driver`]: connects to stores of one kind, and knows the names that other clients use in their URLs.
 
 use crate::reading::files::read_ahead;
+use crate::reading::pipe::Pipe;
 use crate::tls::cause::with_tls_cause;
 use crate::tls::schemes::{Switch, TLS_ALIASES, TLS_PARAMETERS, TlsSchemes};
 use crate::url::display::{Doubt, common_value, fold, is_secret};
 use crate::url::table::{StoreTable, Value};
 use crate::url::two_stores::TOKEN_OFFSET;
 use crate::url::{hints, parse_flag};
-use crate::{Clock, Config, Error, LockBackend, Result, StoreUrl};
+use crate::{Clock, Config, Error, LockBackend, LocksBuilder, Moment, Result, StoreUrl};
 use futures_util::future::BoxFuture;
 use std::fmt;
 use std::sync::Arc;
@@ -271,12 +272,8 @@ impl Driver {
 
     /// Runs `connect` or `init`. An error gets the backend's name, the operation, the hosts and, if possible, a clearer cause.
     pub(super) async fn call<T>(&self, operation: &'static str, url: &StoreUrl, call: &Call<T>) -> Result<T> {
-        let mut pipes = Vec::new();
-        for (name, path) in url.params.iter().filter(|(name, _)| url.value_of(name) == Some(Value::File)) {
-            let answer_by = Clock::system().now() + Config::op_timeout_of(url)?;
-            let what = format!("the {} file", name.trim_end_matches("_file"));
-            pipes.extend(read_ahead(&what, path.as_ref(), answer_by).await?);
-        }
+        let limit = Config::op_timeout_of(url).unwrap_or(LocksBuilder::OP_TIMEOUT);
+        let pipes = read_pipes(url, Clock::system().now() + limit).await?;
         let tls = self.tls_schemes(url);
         let (result, probed) = match tls {
             #[cfg(feature = "tls-no-provider")]
@@ -286,7 +283,7 @@ impl Driver {
             _ => (call(url.clone()).await, None),
         };
         if !result.as_ref().is_err_and(Error::is_retryable) {
-            pipes.iter().for_each(|pipe| pipe.finish());
+            pipes.iter().for_each(Pipe::finish);
         }
         result.map_err(|error| {
             let error = url.without_doubtful_parts(with_tls_cause(error, url, tls, probed));
@@ -328,6 +325,16 @@ impl Driver {
         let hint = hint.map_or(String::new(), |name| format!("write {name}= if you mean that, or "));
         Err(Error::invalid_config(format!("{problem}; {hint}use one of {}", known.join(", "))))
     }
+}
+
+/// Waits for the files in a translated URL that are pipes, so that the driver does not block on them.
+pub(super) async fn read_pipes(url: &StoreUrl, answer_by: Moment) -> Result<Vec<Pipe>> {
+    let mut pipes = Vec::new();
+    for (name, path) in url.params.iter().filter(|(name, _)| url.value_of(name) == Some(Value::File)) {
+        let what = format!("the {} file", name.trim_end_matches("_file"));
+        pipes.extend(read_ahead(&what, path.as_ref(), answer_by).await?);
+    }
+    Ok(pipes)
 }
 
 /// Only a client applies `prefix`. Obeying it in a backend would separate new programs from released ones.

@@ -1,14 +1,14 @@
 //! [`Registry`]: the backends that a program can connect to.
 
 use super::config::Config;
-use super::driver::warn_of_ignored_prefix;
+use super::driver::{read_pipes, warn_of_ignored_prefix};
 use crate::client::lazy::LazyBackend;
 use crate::client::runtime::ClientRuntime;
 use crate::memory::Memory;
 use crate::moving::{self, backend::MovingBackend, offset::OffsetBackend};
 use crate::url::hints;
 use crate::url::table::{PathKind, StoreTable};
-use crate::{Error, ErrorKind, LockBackend, Locks, Result, StoreUrl};
+use crate::{Error, ErrorKind, LockBackend, Locks, Moment, Result, StoreUrl};
 use futures_util::FutureExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -185,6 +185,15 @@ impl Registry {
         Ok(OffsetBackend::wrap(backend, offset))
     }
 
+    /// Waits for the pipes that a URL names, with another limit than `op_timeout`. The next connection gets their content.
+    #[doc(hidden)]
+    pub async fn read_pipes(&self, url: &StoreUrl, answer_by: Moment) -> Result<()> {
+        for store in url.stores_of_move().map_or_else(|| vec![url.clone()], Vec::from) {
+            read_pipes(&self.resolve(&store)?.1, answer_by).await?;
+        }
+        Ok(())
+    }
+
     /// Checks a URL without connecting, and returns the name of its backend.
     fn name_of(&self, url: &StoreUrl) -> Result<&'static str> {
         match url.stores_of_move() {
@@ -271,11 +280,16 @@ mod tests {
             ("test://serve", "connect to serve"),
             ("test://db", "connect"),
             ("test:path", "connect"),
-            ("test://app:123/hunter2@a", "connect"),
         ] {
             let error = registry.connect(url).await.unwrap_err();
             assert_eq!(error.to_string(), format!("test: could not {operation}: the server db is down"));
         }
+        let error = registry.connect("test://app:123/hunter2@a").await.unwrap_err().to_string();
+        assert!(
+            error.starts_with("test: could not connect: the store can't be reached; the store URL has an @"),
+            "{error}"
+        );
+        assert!(!error.contains("hunter2") && !error.contains("123"), "{error}");
         let error = registry.init(&"test://app:hunter2@a:1".parse().unwrap()).await.unwrap_err();
         assert_eq!(error.to_string(), "test: could not init on a:1: the server db is down");
     }

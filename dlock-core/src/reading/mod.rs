@@ -2,4 +2,4 @@
 
 pub(crate) mod duration;
 pub(crate) mod files;
-mod pipe;
+pub(crate) mod pipe;
