@@ -1,5 +1,6 @@
 //! [`Sessions`]: a remote session store in memory, which behaves like etcd.
 
+use super::chance::pick;
 use super::network::Link;
 use super::notes::Notes;
 use crate::backend::NoteStore;
@@ -153,13 +154,16 @@ impl Session {
     }
 }
 
-fn entry_of(request: &Request) -> QueueEntry {
+fn entry_of(request: &Request, link: &Link) -> QueueEntry {
+    // `EntryMetadata::write` would read the real wall clock.
+    let since = humantime::format_rfc3339_millis(link.clock.wall()).to_string();
+    let value = serde_json::json!({ "label": request.label(), "since": since }).to_string();
     QueueEntry {
         name: request.holder().to_string(),
         id: request.holder(),
         mode: request.mode(),
         revision: None,
-        metadata: EntryMetadata::read(&EntryMetadata::write(request)),
+        metadata: EntryMetadata::read(value.as_bytes()),
     }
 }
 
@@ -220,13 +224,13 @@ impl SessionStore for Sessions {
 
     async fn enqueue(&self, session: &Session, request: &Request, _: bool) -> Result<(QueueEntry, Queue)> {
         let key = request.key().clone();
-        let entry = entry_of(request);
+        let entry = entry_of(request, &self.link);
         self.add(session, move |server, id| (server.add(id, &key, entry.clone()), server.queue(&key))).await
     }
 
     async fn try_enqueue(&self, session: &Session, request: &Request, _: bool) -> Result<TryEnqueue> {
         let key = request.key().clone();
-        let entry = entry_of(request);
+        let entry = entry_of(request, &self.link);
         let try_once = move |server: &mut Server, id| {
             let queue = server.queue(&key);
             let own = queue.entries.iter().find(|own| own.name == entry.name).and_then(|own| queue.standing_of(own));
@@ -270,7 +274,7 @@ impl SessionStore for Sessions {
 
     async fn withdraw(&self, session: &Session, request: &Request) -> Result<()> {
         let id = session.id;
-        let entry = entry_of(request);
+        let entry = entry_of(request, &self.link);
         let withdraw = move |server: &mut Server| {
             server.refuse_requests_in_flight(id);
             server.delete(|stored| stored.entry.name == entry.name && !stored.is_moved);
@@ -300,6 +304,11 @@ impl SessionStore for Sessions {
 
     fn notes(&self) -> Option<&dyn NoteStore> {
         Some(&self.notes)
+    }
+
+    /// Only the switch of a move asks, and meets a store like etcd or one like Consul.
+    fn longest_parking(&self) -> Duration {
+        pick(&[Duration::MAX, Ttl::MAX_DURATION])
     }
 
     fn can_move_entries(&self) -> bool {
