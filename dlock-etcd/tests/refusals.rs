@@ -46,7 +46,7 @@ async fn full_database_is_unavailable_and_the_error_says_what_to_do() {
     held.release().await.expect("locks can be released while the database is full");
     assert!(patient.break_lock("broken", &broken.holder()).await.expect("locks can be broken while it is full"));
 
-    // The error message and docs/OPERATING.md recommend these steps.
+    // The error message and the README recommend these steps.
     let status = server.ctl(&["endpoint", "status", "-w", "json"]);
     let revision = status.split("\"revision\":").nth(1).unwrap().split(',').next().unwrap();
     server.ctl(&["compact", revision]);

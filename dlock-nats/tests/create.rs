@@ -80,7 +80,7 @@ async fn clients_of_leaf_nodes_share_the_locks_of_the_hub() {
         assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("js_domain="), "{error}");
     }
     let created = NatsStore::init(&leaf.url().parse().unwrap()).await.unwrap();
-    assert_eq!(created, "created the bucket dlock in the JetStream domain \"edge\"; it is ready");
+    assert_eq!(created, "created the bucket dlock in the JetStream domain \"edge\"");
 }
 
 #[tokio::test(flavor = "multi_thread")]
