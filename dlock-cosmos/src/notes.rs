@@ -5,7 +5,7 @@ use crate::setup::{NO_VERSION, check_once};
 use crate::store::CosmosStore;
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
-use dlock_core::{Effect, Error, ErrorKind, LockKey, Result};
+use dlock_core::{Effect, LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::{Value, json};
@@ -16,13 +16,8 @@ use std::sync::atomic::Ordering;
 const MARK: &str = "note=00";
 
 fn note_of(name: &LockKey, item: &Value) -> Result<Note> {
-    let (Some(text), Some(etag)) = (item["note"].as_str(), item["_etag"].as_str()) else {
-        return Err(Error::new(
-            ErrorKind::Corrupt,
-            format!("the item of the note {name:?} has other data; delete it if nobody needs it"),
-        ));
-    };
-    Ok(Note::new(text, etag))
+    let (text, etag) = item["note"].as_str().zip(item["_etag"].as_str()).unwrap_or_default();
+    Note::decode(name, text.as_bytes(), etag)
 }
 
 #[async_trait]

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use aws_sdk_dynamodb::types::AttributeValue;
 use dlock_core::backend::{Note, NoteStore, random_id};
 use dlock_core::record::Record;
-use dlock_core::{Error, ErrorKind, LockKey, Result};
+use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use std::future::ready;
@@ -15,13 +15,7 @@ use std::future::ready;
 const NOTE: &str = "note";
 
 fn note_of(name: &LockKey, item: &Item) -> Result<Note> {
-    let (Ok(note), Ok(version)) = (text(item, NOTE), text(item, VERSION)) else {
-        return Err(Error::new(
-            ErrorKind::Corrupt,
-            format!("the item of the note {name:?} has other data; delete it if nobody needs it"),
-        ));
-    };
-    Ok(Note::new(note, version))
+    Note::decode(name, text(item, NOTE).unwrap_or_default().as_bytes(), text(item, VERSION)?)
 }
 
 #[async_trait]

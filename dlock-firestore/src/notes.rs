@@ -4,7 +4,7 @@ use crate::document::{Document, commit, first_id, id_of, key_of};
 use crate::store::FirestoreStore;
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore, random_id};
-use dlock_core::{Error, ErrorKind, LockKey, Result};
+use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use std::future::ready;
@@ -14,13 +14,7 @@ const MARK: &str = "~note ";
 const NOTE: &str = "note";
 
 fn note_of(name: &LockKey, document: &Document) -> Result<Note> {
-    let Some(text) = document.text(NOTE) else {
-        return Err(Error::new(
-            ErrorKind::Corrupt,
-            format!("the document of the note {name:?} has other data; delete it if nobody needs it"),
-        ));
-    };
-    Ok(Note::new(text, &document.update_time))
+    Note::decode(name, document.text(NOTE).unwrap_or_default().as_bytes(), &document.update_time)
 }
 
 #[async_trait]

@@ -4,7 +4,7 @@ use crate::lease::{LeaseObject, hashed_name};
 use crate::store::KubeStore;
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
-use dlock_core::{Error, ErrorKind, LockKey, Result};
+use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use serde_json::json;
@@ -21,13 +21,8 @@ fn lease_name(name: &LockKey) -> String {
 
 fn note_of(name: &LockKey, lease: &LeaseObject) -> Result<Note> {
     let metadata = &lease.0["metadata"];
-    let (Some(text), Some(uid)) = (metadata["annotations"][NOTE].as_str(), metadata["uid"].as_str()) else {
-        return Err(Error::new(
-            ErrorKind::Corrupt,
-            format!("the Lease of the note {name:?} has other data; delete it if nobody needs it"),
-        ));
-    };
-    Ok(Note::new(text, format!("{uid} {}", lease.revision())))
+    let (text, uid) = metadata["annotations"][NOTE].as_str().zip(metadata["uid"].as_str()).unwrap_or_default();
+    Note::decode(name, text.as_bytes(), format!("{uid} {}", lease.revision()))
 }
 
 #[async_trait]

@@ -5,7 +5,7 @@ use crate::object::path_of;
 use crate::store::{ObjectRecordStore, READS_AT_ONCE, put_options};
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
-use dlock_core::{Error, ErrorKind, LockKey, Result};
+use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use object_store::UpdateVersion;
@@ -30,15 +30,10 @@ impl NoteStore for ObjectRecordStore {
         let (Some(object), _) = self.get(&self.note_path(name), self.default_answer_by()).await? else {
             return Ok(None);
         };
-        let Some(text) = str::from_utf8(&object.content).ok().and_then(|content| content.strip_prefix(HEADING)) else {
-            return Err(Error::new(
-                ErrorKind::Corrupt,
-                format!("the object of the note {name:?} has other data; delete it if nobody needs it"),
-            ));
-        };
+        let text = object.content.strip_prefix(HEADING.as_bytes()).unwrap_or_default();
         let version =
             if self.0.settings.provider == Provider::Gcs { object.version.version } else { object.version.e_tag };
-        Ok(Some(Note::new(text, version.unwrap_or_default())))
+        Note::decode(name, text, version.unwrap_or_default()).map(Some)
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {

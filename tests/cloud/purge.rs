@@ -151,6 +151,12 @@ fn kubernetes_is_purged_except_for_the_leases_of_other_programs() {
     assert_eq!(keys(&store)[0], "election-a");
 }
 
+/// The proxy shifts every header that equals the `Date`, so the `Last-Modified` of each object must be older.
+fn set_bucket_ahead(front: &HttpProxy, seconds: i32) {
+    std::thread::sleep(Duration::from_millis(1_100));
+    front.set_ahead(seconds.into());
+}
+
 /// Checks the condition of each deletion, as the service does and its emulator does not.
 fn check_deletions(front: &HttpProxy, server: String, condition: &'static str, version: &'static str) {
     front.act(move |request| {
@@ -178,7 +184,7 @@ fn buckets_are_purged() {
         }
         let url = ObjectServer::url_at(kind, &front.address());
         RUNTIME.block_on(dlocks::registry().init(&url.parse().unwrap())).unwrap();
-        only_unused_records_go::<ObjectRecordStore>(&url, 10, |seconds| front.set_ahead(seconds.into()));
+        only_unused_records_go::<ObjectRecordStore>(&url, 10, |seconds| set_bucket_ahead(&front, seconds));
     });
 }
 
@@ -188,7 +194,7 @@ fn bucket_that_ignores_the_condition_of_a_deletion_is_not_purged() {
     let store: ObjectRecordStore = open(&server.url_with_key());
     write(&store, "shop/a", IDLE);
     server.front.act(|_| HttpAction::Ignore("if-match"));
-    server.front.set_ahead(7_200);
+    set_bucket_ahead(&server.front, 7_200);
     assert_eq!(purge(&store).unwrap_err().kind(), ErrorKind::Unsupported);
     assert_eq!(keys(&store), ["shop/a"]);
 }
