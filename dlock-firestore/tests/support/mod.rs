@@ -71,8 +71,9 @@ impl Database {
     }
 }
 
+/// Empty for a note.
 fn record(document: &Value) -> &str {
-    document["fields"]["record"]["stringValue"].as_str().unwrap()
+    document["fields"]["record"]["stringValue"].as_str().unwrap_or_default()
 }
 
 pub(crate) fn is_in_use(document: &Value) -> bool {
