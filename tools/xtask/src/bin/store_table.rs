@@ -1,10 +1,50 @@
-//! Prints the README's table of stores. `cargo xtask readme` writes this table into the README.
+//! Prints a document with its generated tables brought up to date. `cargo xtask readme` saves the result.
 
+use dlocks::backend::{Driver, Parameter, StoreTable};
 use dlocks::memory::Memory;
 use dlocks::{Capabilities, Lifetime, Wake};
 use std::time::Duration;
 
-fn main() {
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let arguments: Vec<_> = std::env::args().skip(1).collect();
+    let [kind, file] = &arguments[..] else { return Err("usage: store-table stores|parameters FILE".into()) };
+    let tables = if kind == "stores" {
+        vec![("stores", stores())]
+    } else {
+        let registry = dlocks::registry();
+        let tables = registry.drivers().iter().filter_map(Driver::table).filter(|table| !table.examples.is_empty());
+        tables.map(|table| (table.name, parameters(table))).collect()
+    };
+    let mut text = std::fs::read_to_string(file)?;
+    for (name, table) in tables {
+        let begin = format!("<!-- {name}:begin -->\n");
+        let end = format!("<!-- {name}:end -->");
+        let parts = text.split_once(&begin).and_then(|(before, rest)| Some((before, rest.split_once(&end)?.1)));
+        let (before, after) = parts.ok_or_else(|| format!("{file} needs the lines {} and {end}", begin.trim()))?;
+        text = format!("{before}{begin}{table}{end}{after}");
+    }
+    print!("{text}");
+    Ok(())
+}
+
+fn parameters(table: &StoreTable) -> String {
+    let list = |names: Vec<&str>| format!("`{}`", names.join("`, `"));
+    let schemes = table.schemes.iter().chain(table.scheme_aliases.iter().map(|(alias, _)| alias));
+    let mut text = format!("Schemes: {}.", list(schemes.copied().collect()));
+    let shared = [Parameter::CA, Parameter::CERT, Parameter::KEY, Parameter::DOMAIN].map(|parameter| parameter.help);
+    let (tls, own): (Vec<&Parameter>, Vec<_>) =
+        table.parameters.iter().partition(|parameter| shared.contains(&parameter.help));
+    if !tls.is_empty() {
+        text += &format!(" [TLS](#tls): {}.", list(tls.iter().map(|parameter| parameter.name).collect()));
+    }
+    text += if own.is_empty() { "\n" } else { "\n\n| parameter | meaning | default |\n|---|---|---|\n" };
+    for Parameter { name, help, default, selects_locks, .. } in own {
+        text += &format!("| `{name}`{} | {help} | {default} |\n", if *selects_locks { " †" } else { "" });
+    }
+    text
+}
+
+fn stores() -> String {
     let stores: &[(&str, &str, &str, Capabilities)] = &[
         ("memory", "`memory:`", "-", Memory::CAPABILITIES),
         ("one machine", "`local:/path/locks.db`", "`local`", dlocks::local::LocalStore::CAPABILITIES),
@@ -24,15 +64,16 @@ fn main() {
         ("NATS JetStream", "`nats://host:4222`", "`nats`", dlocks::nats::NATS_CAPABILITIES),
         ("Kubernetes", "`kube://namespace`", "`kube`", dlocks::kube::KUBE_CAPABILITIES),
     ];
-    println!(
-        "| store | URL | cargo feature | a waiter notices a free lock | a killed process's lock is free after | shortest TTL | `at_least` and tickets |"
+    let mut text = String::from(
+        "| store | URL | cargo feature | a waiter notices a free lock | a killed process's lock is free after | shortest TTL | `at_least` and tickets |\n",
     );
-    println!("|---|---|---|---|---|---|---|");
+    text += "|---|---|---|---|---|---|---|\n";
     for (name, url, feature, capabilities) in stores {
         let name = readme_of(feature).map_or_else(|| (*name).to_owned(), |path| format!("[{name}]({path})"));
         let parks = if *feature == "`zk`" { "no" } else { "yes" };
-        println!("| {name} | {url} | {feature} | {} | {parks} |", columns(capabilities).join(" | "));
+        text += &format!("| {name} | {url} | {feature} | {} | {parks} |\n", columns(capabilities).join(" | "));
     }
+    text
 }
 
 /// Returns the path of the README of the crate that the first of these features enables.
