@@ -8,6 +8,7 @@ use futures_util::FutureExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+use std::sync::LazyLock;
 
 /// A driver that reads every kind of setting, and then fails with an error that repeats the hosts and the path, as servers do.
 fn driver() -> Driver {
@@ -83,11 +84,17 @@ fn url(text: &str) -> StoreUrl {
 
 /// Everything that a program could print about this URL.
 async fn messages(registry: &Registry, text: &str) -> String {
+    static STORES: LazyLock<Registry> = LazyLock::new(stores);
+    let described = STORES.parse(text);
     match text.parse::<StoreUrl>() {
-        Err(error) => format!("{error:?}"),
+        Err(error) => format!("{error:?} {described:?}"),
         Ok(url) => {
             let config = Config::new(url.clone());
-            format!("{:?} | {url} {config:?} {:?}", registry.connect_with(&config).await.err(), url.warnings())
+            format!(
+                "{:?} | {url} {described:?} {config:?} {:?}",
+                registry.connect_with(&config).await.err(),
+                url.warnings()
+            )
         }
     }
 }
@@ -341,6 +348,45 @@ async fn silent_pipe_does_not_block_the_runtime_and_a_retry_gets_its_content() {
         let given = refusal(&stores(), &text("password_file", "1m")).await;
         assert!(given.contains(&format!("secret: Some({})", secret.len())), "{given}");
     }
+}
+
+thread_local! {
+    static WARNINGS: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) };
+}
+
+/// Collects each thread's warnings.
+struct Collector;
+
+impl tracing::Subscriber for Collector {
+    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
+        *metadata.level() == tracing::Level::WARN
+    }
+    fn event(&self, event: &tracing::Event<'_>) {
+        WARNINGS.with_borrow_mut(|warnings| warnings.push_str(&format!("{event:?}")));
+    }
+    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::Id {
+        tracing::Id::from_u64(1)
+    }
+    fn record(&self, _: &tracing::Id, _: &tracing::span::Record<'_>) {}
+    fn record_follows_from(&self, _: &tracing::Id, _: &tracing::Id) {}
+    fn enter(&self, _: &tracing::Id) {}
+    fn exit(&self, _: &tracing::Id) {}
+}
+
+#[tokio::test]
+async fn constructor_warns_if_it_ignores_what_selects_the_locks() {
+    tracing::subscriber::set_global_default(Collector).unwrap();
+    let translated = driver_of(&CACHE).translate(&url("redis://h?prefix=shop")).unwrap();
+    assert!(WARNINGS.take().contains("parameter prefix"));
+    driver_of(&CACHE).translate(&url("redis://h?primry=main")).unwrap();
+    assert!(WARNINGS.take().contains("primry is ignored"));
+    stores().connect_backend(&url("memory:?prefix=shop")).await.unwrap();
+    assert!(WARNINGS.take().contains("parameter prefix"));
+
+    driver_of(&CACHE).translate(&translated).unwrap();
+    driver_of(&CACHE).translate(&url("redis://h?primary=main&ttl=5s&prefix=")).unwrap();
+    stores().connect("memory:?prefix=shop").await.unwrap();
+    assert_eq!(WARNINGS.take(), "");
 }
 
 const MARKER: &str = "zq7marker";
