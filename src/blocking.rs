@@ -19,7 +19,7 @@ pub use dlock_core::blocking::{
 /// # Errors
 /// The same errors as [`connect`](crate::connect).
 pub fn connect(url: &str) -> Result<Locks> {
-    connect_with(&Config::new(url.parse()?))
+    connect_with(&Config::new(crate::registry().parse(url)?))
 }
 
 /// Connects with the settings of a configuration.

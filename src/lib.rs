@@ -54,8 +54,11 @@
 //! The features `aws-credentials`, `google-credentials` and `azure-credentials` add the logins of each cloud's own tools, such as SSO,
 //! federation and managed identities. The feature `full` enables these and all stores. `etcd` and `full` need `protoc`.
 //!
-//! Most programs call [`connect`]. Each backend also has a `connect(&url)` of its own, which does not apply the client's parameters,
-//! such as `prefix` and `ttl`: set those with [`LocksBuilder`].
+//! The stores use ring for TLS. If your service has another crypto provider, use `sql-no-provider`, `redis-tls-no-provider`,
+//! `etcd-no-provider`, `zk-tls-no-provider` or `dynamo-no-provider` instead: `docs/GETTING-STARTED.md` explains them.
+//!
+//! Most programs call [`connect`]. To use your own pool, client or credentials, add the store's `driver_with(…)` to the [`registry`], and
+//! connect through that. A backend's own `connect(&url)` does not apply the client's parameters, such as `prefix` and `ttl`.
 //!
 //! # Shutting down
 //!
@@ -81,7 +84,7 @@
 //!
 //! With the `metrics` feature, clients report to the [`metrics`](https://docs.rs/metrics) facade. Install a recorder before you
 //! create the first client. Clients also log through [`tracing`](https://docs.rs/tracing). For example, they log a warning for each
-//! lost lock. `docs/OPERATING.md` lists the metrics and the warnings.
+//! lost lock. `docs/MONITORING.md` lists the metrics and the warnings.
 
 pub mod blocking;
 
@@ -100,9 +103,9 @@ pub use dlock_core::{
 pub use dlock_consul as consul;
 #[cfg(feature = "cosmos")]
 pub use dlock_cosmos as cosmos;
-#[cfg(feature = "dynamo")]
+#[cfg(feature = "dynamo-no-provider")]
 pub use dlock_dynamo as dynamo;
-#[cfg(feature = "etcd")]
+#[cfg(feature = "etcd-no-provider")]
 pub use dlock_etcd as etcd;
 #[cfg(feature = "firestore")]
 pub use dlock_firestore as firestore;
@@ -116,7 +119,7 @@ pub use dlock_nats as nats;
 pub use dlock_object as object;
 #[cfg(feature = "redis")]
 pub use dlock_redis as redis;
-#[cfg(feature = "sql")]
+#[cfg(feature = "sql-no-provider")]
 pub use dlock_sql as sql;
 #[cfg(feature = "zk")]
 pub use dlock_zk as zk;
@@ -145,67 +148,82 @@ pub async fn connect(url: &str) -> Result<Locks> {
 
 /// Returns a registry with all backends whose cargo features are enabled. Add your own backends with [`Registry::with`].
 pub fn registry() -> Registry {
-    let registry = Registry::new();
-    #[cfg(all(feature = "local", unix))]
-    let registry = registry.with(dlock_local::driver());
-    #[cfg(all(feature = "local", not(unix)))]
-    let registry = registry.with(Driver::new("local", &["local"], &["sync"], |_| {
-        let message = "lock files need Linux, macOS or another Unix; on this system use a server, such as redis://host";
-        Box::pin(std::future::ready(Err(Error::new(ErrorKind::Unsupported, message))))
-    }));
-    #[cfg(not(feature = "local"))]
-    let registry = registry.with_missing(&["local"], "local");
-    #[cfg(feature = "redis")]
-    let registry = registry.with(dlock_redis::driver());
-    #[cfg(not(feature = "redis"))]
-    let registry = registry.with_missing(&["redis", "redis-sentinel", "redis-socket", "sentinel", "unix"], "redis");
-    #[cfg(not(feature = "redis-tls"))]
-    let registry = registry.with_missing(&["rediss", "rediss-sentinel"], "redis-tls");
-    #[cfg(feature = "etcd")]
-    let registry = registry.with(dlock_etcd::driver());
-    #[cfg(not(feature = "etcd"))]
-    let registry = registry.with_missing(&["etcd", "etcds"], "etcd");
-    #[cfg(feature = "zk")]
-    let registry = registry.with(dlock_zk::driver());
-    #[cfg(not(feature = "zk"))]
-    let registry = registry.with_missing(&["zk"], "zk");
-    #[cfg(not(feature = "zk-tls"))]
-    let registry = registry.with_missing(&["zks"], "zk-tls");
-    #[cfg(feature = "consul")]
-    let registry = registry.with(dlock_consul::driver());
-    #[cfg(not(feature = "consul"))]
-    let registry = registry.with_missing(&["consul", "consuls"], "consul");
-    #[cfg(feature = "dynamo")]
-    let registry = registry.with(dlock_dynamo::driver());
-    #[cfg(not(feature = "dynamo"))]
-    let registry = registry.with_missing(&["dynamodb"], "dynamo");
-    #[cfg(feature = "firestore")]
-    let registry = registry.with(dlock_firestore::driver());
-    #[cfg(not(feature = "firestore"))]
-    let registry = registry.with_missing(&["firestore"], "firestore");
-    #[cfg(feature = "cosmos")]
-    let registry = registry.with(dlock_cosmos::driver());
-    #[cfg(not(feature = "cosmos"))]
-    let registry = registry.with_missing(&["cosmos"], "cosmos");
-    #[cfg(any(feature = "s3", feature = "gcs", feature = "azure"))]
-    let registry = registry.with(dlock_object::driver());
-    #[cfg(not(any(feature = "s3", feature = "gcs", feature = "azure")))]
-    let registry = registry.with_missing(&["s3"], "s3").with_missing(&["gs"], "gcs").with_missing(&["az"], "azure");
-    #[cfg(feature = "sql")]
-    let registry = registry.with(dlock_sql::driver());
-    #[cfg(not(feature = "sql"))]
-    let registry = registry.with_missing(&["postgres", "postgresql", "mysql", "mariadb"], "sql");
-    #[cfg(feature = "nats")]
-    let registry = registry.with(dlock_nats::driver());
-    #[cfg(not(feature = "nats"))]
-    let registry = registry.with_missing(&["nats", "tls"], "nats");
-    #[cfg(feature = "kube")]
-    let registry = registry.with(dlock_kube::driver());
-    #[cfg(not(feature = "kube"))]
-    let registry = registry.with_missing(&["kube"], "kube");
+    let drivers: Vec<Driver> = vec![
+        #[cfg(all(feature = "local", unix))]
+        local::driver(),
+        #[cfg(all(feature = "local", not(unix)))]
+        Driver::new("local", &["local"], &["sync"], |_| {
+            let message =
+                "lock files need Linux, macOS or another Unix; on this system use a server, such as redis://host";
+            Box::pin(std::future::ready(Err(Error::new(ErrorKind::Unsupported, message))))
+        }),
+        #[cfg(feature = "redis")]
+        redis::driver(),
+        #[cfg(feature = "sql-no-provider")]
+        sql::driver(),
+        #[cfg(feature = "etcd-no-provider")]
+        etcd::driver(),
+        #[cfg(feature = "zk")]
+        zk::driver(),
+        #[cfg(feature = "consul")]
+        consul::driver(),
+        #[cfg(feature = "nats")]
+        nats::driver(),
+        #[cfg(feature = "kube")]
+        kube::driver(),
+        #[cfg(feature = "dynamo-no-provider")]
+        dynamo::driver(),
+        #[cfg(feature = "firestore")]
+        firestore::driver(),
+        #[cfg(feature = "cosmos")]
+        cosmos::driver(),
+        #[cfg(any(feature = "s3", feature = "gcs", feature = "azure"))]
+        object::driver(),
+    ];
+    let mut registry = drivers.into_iter().rev().fold(Registry::new(), Registry::with);
+    for (feature, schemes) in FEATURES {
+        if !registry.drivers().iter().any(|driver| driver.schemes().contains(&schemes[0])) {
+            registry = registry.with_missing(schemes, feature);
+        }
+    }
     registry
 }
+
+/// The cargo feature that each scheme needs. A store that is not compiled in can't say so itself.
+const FEATURES: &[(&str, &[&str])] = &[
+    ("local", &["local"]),
+    ("redis", &["redis", "redis-sentinel", "redis-socket", "sentinel", "unix", "valkey"]),
+    ("redis-tls", &["rediss", "rediss-sentinel", "valkeys"]),
+    ("sql", &["postgres", "postgresql", "pgsql", "postgis", "mysql", "mariadb", "mysql2", "trilogy"]),
+    ("etcd", &["etcd", "etcds"]),
+    ("zk", &["zk", "zookeeper"]),
+    ("zk-tls", &["zks"]),
+    ("consul", &["consul", "consuls"]),
+    ("nats", &["nats", "tls"]),
+    ("kube", &["kube", "k8s", "kubernetes"]),
+    ("dynamo", &["dynamodb", "dynamo"]),
+    ("firestore", &["firestore"]),
+    ("cosmos", &["cosmos"]),
+    ("s3", &["s3", "s3a"]),
+    ("gcs", &["gs", "gcs"]),
+    ("azure", &["az"]),
+];
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_scheme_of_a_store_has_a_feature() {
+        for driver in super::registry().drivers().iter().filter(|driver| !["memory", "local"].contains(&driver.name()))
+        {
+            let table = driver.table().expect("a table");
+            for scheme in table.schemes.iter().chain(table.scheme_aliases.iter().map(|(alias, _)| alias)) {
+                let family = scheme.split('+').next().unwrap_or(scheme);
+                assert!(super::FEATURES.iter().any(|(_, schemes)| schemes.contains(&family)), "{scheme}");
+            }
+        }
+    }
+}

@@ -1,15 +1,16 @@
 //! The HTTP client for the AWS SDK. The SDK's own client would add a second TLS library.
 
 use aws_smithy_http_client::proxy::ProxyConfig;
-use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
-use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
+#[cfg(feature = "ring")]
+use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore, rustls_provider::CryptoMode};
 use aws_smithy_http_client::{Builder, Connector};
 use aws_smithy_runtime_api::client::http::{
     HttpClient, HttpConnector, HttpConnectorFuture, HttpConnectorSettings, SharedHttpClient, SharedHttpConnector,
 };
 use aws_smithy_runtime_api::client::orchestrator::HttpRequest;
 use aws_smithy_runtime_api::client::runtime_components::RuntimeComponents;
-use dlock_core::input::{TlsOptions, read_file};
+#[cfg(feature = "ring")]
+use dlock_core::backend::input::{TlsOptions, read_file};
 use dlock_core::{Error, Result};
 
 /// Creates a client that follows the proxy variables, and also trusts the authorities in `AWS_CA_BUNDLE`. Without `needs_tls`, the client
@@ -17,6 +18,7 @@ use dlock_core::{Error, Result};
 ///
 /// # Errors
 /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the file in `AWS_CA_BUNDLE` has no certificate.
+/// [`Unsupported`](dlock_core::ErrorKind::Unsupported) for TLS without the feature `ring`, because the SDK can't use the program's provider.
 pub fn http_client(needs_tls: bool) -> Result<SharedHttpClient> {
     Ok(client(ProxyConfig::from_env(), needs_tls.then(tls_context).transpose()?))
 }
@@ -28,6 +30,17 @@ pub(super) fn identity_client() -> Result<SharedHttpClient> {
     Ok(SharedHttpClient::new(clients))
 }
 
+#[cfg(not(feature = "ring"))]
+type TlsContext = std::convert::Infallible;
+
+#[cfg(not(feature = "ring"))]
+fn tls_context() -> Result<TlsContext> {
+    let message =
+        "this build has no crypto provider for AWS; pass your own client of the AWS SDK to the store's driver_with";
+    Err(Error::new(dlock_core::ErrorKind::Unsupported, message))
+}
+
+#[cfg(feature = "ring")]
 fn tls_context() -> Result<TlsContext> {
     let mut trusted = TrustStore::default();
     if let Some(path) = crate::variable("AWS_CA_BUNDLE") {
@@ -47,8 +60,9 @@ fn client(proxy: ProxyConfig, tls: Option<TlsContext>) -> SharedHttpClient {
         builder.set_connector_settings(settings.cloned());
         builder.set_sleep_impl(components.and_then(RuntimeComponents::sleep_impl));
         match &tls {
+            #[cfg(feature = "ring")]
             Some(tls) => builder.tls_provider(Provider::Rustls(CryptoMode::Ring)).tls_context(tls.clone()).build(),
-            None => builder.build_http(),
+            _ => builder.build_http(),
         }
     })
 }
