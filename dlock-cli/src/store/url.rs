@@ -1,0 +1,146 @@
+//! Finds the store's URL in the options, the environment, or a file.
+
+use crate::cli::StoreArgs;
+use crate::exit::{CONFIG, Failure, print_message};
+use dlocks::{Clock, Moment, StoreUrl};
+use std::sync::{Once, OnceLock};
+use std::time::Duration;
+
+/// The file may be a pipe, which can be read only once.
+static GIVEN: OnceLock<dlocks::Result<Option<StoreUrl>>> = OnceLock::new();
+
+/// Even a very short `--wait` leaves this much time to read a file.
+const SHORTEST_READ: Duration = Duration::from_secs(1);
+
+/// Reads the URL on a thread of its own, because a pipe or a network drive may block for ever.
+pub(crate) async fn read_ahead(store: &StoreArgs) -> Result<(), Failure> {
+    if store.url_file.is_none() && std::env::var_os("DLOCK_URL_FILE").is_none() {
+        return Ok(());
+    }
+    let own = store.clone();
+    let read = tokio::task::spawn_blocking(move || GIVEN.get_or_init(|| read_url(&own)));
+    let clock = Clock::system();
+    let until = store.context.wait_until.unwrap_or(Moment::MAX).max(clock.now() + SHORTEST_READ);
+    let too_late = "the URL file could not be read within the time limit; if it is a pipe, start its writer";
+    clock.timeout_at(until, read).await.map(drop).ok_or_else(|| Failure::new(CONFIG, too_late))
+}
+
+/// The URL that the user gave, if it has been read.
+pub(crate) fn known_url() -> Option<StoreUrl> {
+    GIVEN.get()?.clone().ok()?
+}
+
+pub(crate) fn url(store: &StoreArgs) -> Result<StoreUrl, Failure> {
+    given_url(store)?.map_or_else(|| default_url(store), Ok)
+}
+
+/// The URL that the user gave, if any. The first call prints the warnings about it.
+pub(crate) fn given_url(store: &StoreArgs) -> Result<Option<StoreUrl>, Failure> {
+    static WARNED: Once = Once::new();
+    let url = GIVEN.get_or_init(|| read_url(store)).clone()?;
+    if let Some(url) = &url {
+        WARNED.call_once(|| {
+            url.warnings().iter().for_each(|warning| print_message(&format!("warning: {warning}")));
+            if store.prefix.as_deref().is_some_and(|prefix| prefix.trim() != prefix) {
+                print_message(
+                    "warning: --prefix has white space at its start or end, so clients without it get other locks",
+                );
+            }
+            if store.prefix.as_deref().zip(url.param("prefix")).is_some_and(|(option, parameter)| option != parameter) {
+                print_message(
+                    "warning: --prefix and the URL's parameter prefix differ, and --prefix counts; remove one",
+                );
+            }
+        });
+    }
+    Ok(url)
+}
+
+/// The first of `--url-file`, `--url`, `DLOCK_URL` and `DLOCK_URL_FILE` counts. Released versions ignore `DLOCK_URL_FILE`, so it must
+/// not override a setting that they obey.
+fn read_url(store: &StoreArgs) -> dlocks::Result<Option<StoreUrl>> {
+    let registry = &store.context.registry;
+    let is_option = store.url.is_some() && store.url != std::env::var("DLOCK_URL").ok();
+    if let Some(path) = &store.url_file {
+        if is_option {
+            print_message("warning: both --url and --url-file are given, and --url-file counts; remove one");
+        }
+        return registry.parse_file(path).map(Some);
+    }
+    let file = std::env::var_os("DLOCK_URL_FILE").filter(|file| !file.is_empty() && !is_option);
+    match (store.url.as_deref(), file) {
+        (None, None) => Ok(None),
+        (None | Some(""), Some(file)) => registry.parse_file(file).map(Some),
+        (Some(url), _) if url.trim().is_empty() => {
+            let setting = if is_option { "--url" } else { "DLOCK_URL" };
+            Err(dlocks::Error::invalid_config(format!("{setting} is empty; set it to the store's URL")))
+        }
+        (Some(url), file) => {
+            let url = registry.parse(url)?;
+            if file.is_some_and(|file| registry.parse_file(file).ok().as_ref() != Some(&url)) {
+                print_message("warning: DLOCK_URL and DLOCK_URL_FILE differ, and DLOCK_URL counts; unset one");
+            }
+            Ok(Some(url))
+        }
+    }
+}
+
+#[cfg(feature = "local")]
+fn default_folder() -> Result<std::path::PathBuf, Failure> {
+    use std::path::PathBuf;
+    let absolute = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let Some(state) = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state"))) else {
+        return Err(Failure::new(CONFIG, "no store is given, and HOME is not set; set DLOCK_URL or --url"));
+    };
+    Ok(state.join("dlock"))
+}
+
+pub(super) fn create_default_folder() -> Result<(), Failure> {
+    #[cfg(feature = "local")]
+    {
+        let folder = default_folder()?;
+        make_private(&folder).map_err(|error| {
+            let message =
+                format!("can't make the private folder {}: {error}; set DLOCK_URL or --url", folder.display());
+            Failure::new(CONFIG, message)
+        })?;
+    }
+    Ok(())
+}
+
+#[cfg(feature = "local")]
+fn default_url(store: &StoreArgs) -> Result<StoreUrl, Failure> {
+    let folder = default_folder()?;
+    // No command may trust a folder that another user controls.
+    if folder.exists() {
+        create_default_folder()?;
+    }
+    let path = folder.join("locks.db");
+    let Some(path) = path.to_str() else {
+        let message = format!("the name of the folder {} is not UTF-8; set DLOCK_URL or --url", folder.display());
+        return Err(Failure::new(CONFIG, message));
+    };
+    let escaped = path.replace('%', "%25").replace('?', "%3F").replace('#', "%23");
+    Ok(store.context.registry.parse(&format!("local:{escaped}"))?)
+}
+
+/// Makes a folder private to this user, because anyone who can read a lock file can block all locks in it.
+#[cfg(feature = "local")]
+fn make_private(folder: &std::path::Path) -> std::io::Result<()> {
+    use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let found = std::fs::metadata(folder)?;
+    let user = rustix::process::geteuid().as_raw();
+    if found.uid() != user {
+        return Err(std::io::Error::other(format!("it belongs to user {}, and this is user {user}", found.uid())));
+    }
+    if found.mode() & 0o077 != 0 {
+        std::fs::set_permissions(folder, std::fs::Permissions::from_mode(0o700))?;
+    }
+    Ok(())
+}
+
+#[cfg(not(feature = "local"))]
+fn default_url(_: &StoreArgs) -> Result<StoreUrl, Failure> {
+    Err(Failure::new(CONFIG, "no store is given; set DLOCK_URL or --url (this build has no local store)"))
+}
