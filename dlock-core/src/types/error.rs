@@ -68,6 +68,7 @@ struct Inner {
     source: Option<Arc<dyn StdError + Send + Sync>>,
     info: Option<LockInfo>,
     lost: Option<LostCause>,
+    is_not_set_up: bool,
 }
 
 impl Error {
@@ -86,6 +87,7 @@ impl Error {
             source: None,
             info: None,
             lost: None,
+            is_not_set_up: false,
         }))
     }
 
@@ -154,6 +156,18 @@ impl Error {
     pub fn with_operation(mut self, operation: &'static str) -> Self {
         self.0.operation = Some(operation);
         self
+    }
+
+    /// Records that the table or bucket for the locks does not exist yet.
+    #[must_use]
+    pub fn not_set_up(mut self) -> Self {
+        self.0.is_not_set_up = true;
+        self
+    }
+
+    /// Whether the backend has reported that its table or bucket does not exist yet. `dlock init` creates it.
+    pub fn is_not_set_up(&self) -> bool {
+        self.0.is_not_set_up
     }
 
     /// The cause, without the backend, the operation and the key.
