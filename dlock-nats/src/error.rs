@@ -97,7 +97,9 @@ impl ApiError {
             (_, ErrorKind::Unavailable) => format!("the servers can't read or write the bucket {bucket} at the moment"),
             _ => "the server answered with an error".to_owned(),
         };
-        Error::new(kind, message).with_effect(effect).with_source(self.description)
+        let error = Error::new(kind, message).with_effect(effect);
+        let error = if self.is_no_stream() { error.not_set_up() } else { error };
+        error.with_source(self.description)
     }
 
     /// The error for a missing bucket on a server with a JetStream domain. A second bucket with the name of the hub's would have its own
