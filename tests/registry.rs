@@ -53,7 +53,7 @@ fn url_of_each_store_shows_everything_but_its_secrets() {
         "firestore://shop/locks?credentials=hunter2",
         "dynamodb:arn:aws:dynamodb:eu-west-1:1:table/locks?poll=1s",
     ] {
-        assert_eq!(registry.parse(text).expect(text).to_string(), text.replace("hunter2", "***"));
+        assert_eq!(format!("{:#}", registry.parse(text).expect(text)), text.replace("hunter2", "***"));
     }
     for table in registry.drivers().iter().filter_map(|driver| driver.table()) {
         for parameter in table.parameters.iter().filter(|parameter| parameter.selects_locks) {

@@ -299,7 +299,7 @@ fn url_from_a_registry_hides_only_its_secrets() {
         "local:/home/a@b/100%25.db",
         "move:redis://:hunter2@a?db=12|etcd://b/%2Fx?token_offset=7",
     ] {
-        assert_eq!(stores().parse(text).unwrap().to_string(), text.replace("hunter2", "***"));
+        assert_eq!(format!("{:#}", stores().parse(text).unwrap()), text.replace("hunter2", "***"));
     }
     assert_eq!(url("redis://h/hunter2").to_string(), "redis://h/***");
     assert_eq!(url("local:/a/b.db").to_string(), "local:/a/b.db");

@@ -17,7 +17,14 @@ fn users_with_their_own_schemas_share_one_table_or_are_refused() {
         expect(refused, 78, &["table=batch.dlock_locks"]);
     }
     let shared = format!("{other}?table=batch.dlock_locks");
-    expect(user.dlock(&batch, &[&["run", "k", "--", crate::DLOCK, "--url", &shared], crate::TRY].concat()), 75, &[]);
+    expect(
+        user.dlock(
+            &batch,
+            &[&["run", "k", "--", "env", "-u", "DLOCK_SCOPE", crate::DLOCK, "--url", &shared], crate::TRY].concat(),
+        ),
+        75,
+        &[],
+    );
 
     // A second table that exists stays in use.
     expect(user.dlock(&format!("{other}?table=public.dlock_locks"), &["init"]), 0, &["created"]);

@@ -127,19 +127,20 @@ impl StoreUrl {
         is_expected || name.len() <= 2 || self.hosts.is_empty()
     }
 
-    /// Many clients take a user without a password for a token.
-    fn may_show_user(&self, user: &str) -> bool {
+    /// Many clients take a user without a password for a token. Users also write the password there by mistake, so such a user is
+    /// shown only if the URL `has_worked`.
+    fn may_show_user(&self, user: &str, has_worked: bool) -> bool {
         let passwords = [self.password(), self.param("password"), self.param("password_file")];
         let has_password = passwords.iter().flatten().any(|text| !text.is_empty());
         let is_name = user.chars().all(|c| c.is_alphanumeric() || "._-@".contains(c));
-        is_name && (self.has(Property::UserIsNoSecret) || (has_password && user.len() <= 32))
+        is_name && ((has_worked && self.has(Property::UserIsNoSecret)) || (has_password && user.len() <= 32))
     }
 
-    fn may_show_value(&self, name: &str, value: &str) -> bool {
+    fn may_show_value(&self, name: &str, value: &str, has_worked: bool) -> bool {
         let is_plain = value.chars().all(|c| c.is_alphanumeric() || "/._-:()[] ".contains(c));
         let is_suspect = is_secret(value) || value.contains(['?', ';']) || (value.contains(':') && value.contains('@'));
         match self.value_of(name) {
-            _ if ["user", "username"].contains(&fold(name).as_str()) => self.may_show_user(value),
+            _ if ["user", "username"].contains(&fold(name).as_str()) => self.may_show_user(value, has_worked),
             Some(Value::Setting) => value.len() <= 200 && is_plain,
             Some(Value::Text) => value.len() <= 200 && (is_plain || !is_suspect),
             Some(Value::File) => is_file_name(value) || value == "system",
@@ -173,7 +174,7 @@ impl fmt::Display for StoreUrl {
             f.write_str("//")?;
             match (self.username(), self.password()) {
                 (None, None) => {}
-                (Some(user), _) if !self.may_show_user(user) => write!(f, "{HIDDEN}@")?,
+                (Some(user), _) if !self.may_show_user(user, f.alternate()) => write!(f, "{HIDDEN}@")?,
                 (Some(user), None) => write!(f, "{user}@")?,
                 (user, _) => write!(f, "{}:{HIDDEN}@", user.unwrap_or_default())?,
             }
@@ -186,7 +187,7 @@ impl fmt::Display for StoreUrl {
         f.write_str(&self.spelling.path)?;
         for (at, (name, value)) in self.params.iter().enumerate() {
             f.write_str(if at == 0 { "?" } else { "&" })?;
-            match (self.may_show_name(at), self.may_show_value(name, value)) {
+            match (self.may_show_name(at), self.may_show_value(name, value, f.alternate())) {
                 (true, true) => write!(f, "{name}={}", escaped(value, "&+"))?,
                 (true, false) if value.is_empty() => f.write_str(name)?,
                 (true, false) => write!(f, "{name}={HIDDEN}")?,

@@ -40,7 +40,7 @@ pub enum PathKind {
 pub enum Property {
     /// Each request costs money.
     BillsRequests,
-    /// A user without a password is never a token, so messages may show it.
+    /// A user without a password is never a token, so `{:#}` shows it. Use that form only for a URL with which a client has connected.
     UserIsNoSecret,
     /// The scheme may end with another language's driver, as in `scheme+driver://`. dlock ignores that part.
     DriverInScheme,
