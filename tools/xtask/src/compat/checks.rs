@@ -1,7 +1,7 @@
 //! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in both orders.
 
 use super::client::Client;
-use super::{moves, parked};
+use super::{moves, notes, parked};
 use crate::shell::TaskResult;
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,8 @@ type Check = fn(&Client, &Client, &str) -> TaskResult;
 
 pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("exclusion", Needs::Locks, exclusion),
+    // This check comes early, so that the later ones also run beside notes.
+    ("locks beside notes", Needs::Locks, notes::locks_work_beside_notes),
     ("tokens", Needs::Locks, tokens),
     ("wake-up", Needs::Locks, wake_up),
     ("order", Needs::Locks, order),

@@ -3,6 +3,7 @@
 mod checks;
 mod client;
 mod moves;
+mod notes;
 mod parked;
 
 use crate::install::{build_programs, built_program, provide_all};

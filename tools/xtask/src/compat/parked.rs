@@ -48,7 +48,7 @@ pub(super) fn ticket_ends_at_its_new_time(one: &Client, other: &Client, key: &st
     let start = Instant::now();
     other.expect(0, &["renew", "--for=2s", &ticket])?;
     let next = one.hold(key, &[])?;
-    has_lasted(start, Duration::from_secs(2))?;
+    ensure_duration(start, Duration::from_secs(2))?;
     other.expect(LOST, &["release", &ticket])?;
     next.release()
 }
@@ -70,7 +70,7 @@ pub(super) fn finished_job_ends(one: &Client, other: &Client, key: &str) -> Task
     let start = Instant::now();
     finish_job(one, key, "2s")?;
     let next = other.hold(key, &[])?;
-    has_lasted(start, Duration::from_secs(2))?;
+    ensure_duration(start, Duration::from_secs(2))?;
     next.release()?;
     let start = Instant::now();
     finish_job(one, key, "2s")?;
@@ -78,10 +78,10 @@ pub(super) fn finished_job_ends(one: &Client, other: &Client, key: &str) -> Task
         std::thread::sleep(Duration::from_millis(200));
         Ok(other.output(&["run", "--try", key, "--", "true"])?.status.success().then_some(()))
     })?;
-    has_lasted(start, Duration::from_secs(2))
+    ensure_duration(start, Duration::from_secs(2))
 }
 
-fn has_lasted(start: Instant, time: Duration) -> TaskResult {
+fn ensure_duration(start: Instant, time: Duration) -> TaskResult {
     let lasted = start.elapsed();
     ensure(lasted >= time, || format!("the lock was free after {lasted:.1?}, although its time was {time:?}"))
 }
