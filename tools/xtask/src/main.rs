@@ -12,6 +12,7 @@ mod package;
 mod readme;
 mod released_api;
 mod servers;
+mod services;
 mod shell;
 mod test;
 mod verify;
@@ -55,10 +56,12 @@ enum Task {
     Fuzz(fuzz::Fuzz),
     /// Run all checks that need no server: format, lints, docs, dependencies, the public API
     Verify {
-        /// Also check each feature alone, macOS, Windows and the packages
+        /// Also check each feature alone, macOS, Windows, the packages and the scratch services
         #[arg(long)]
         full: bool,
     },
+    /// Add the library to scratch services that have their own database driver and TLS
+    Services(services::Services),
     /// Compile each published package with the oldest Rust version that it supports
     MinimumRust,
     /// Package every published crate, and build a program that depends on the packages
@@ -94,6 +97,7 @@ fn main() -> ExitCode {
         Task::ReleasedApi(options) => released_api::released_api(&options),
         Task::Fuzz(options) => fuzz::fuzz(&options),
         Task::Verify { full } => verify::verify(full),
+        Task::Services(options) => services::services(&options),
         Task::Dist(options) => dist::dist(&options),
         Task::MinimumRust => minimum_rust::compile(),
         Task::Package { full } => package::package(full),

@@ -4,6 +4,7 @@ use crate::install::{conda_tool, provide_all};
 use crate::minimum_rust::check_dependencies;
 use crate::package::{package, published};
 use crate::readme::readme;
+use crate::services::{Services, services};
 use crate::shell::{TaskResult, cargo, output, root, run};
 use dlock_fixtures::Store;
 use std::collections::{BTreeMap, HashSet};
@@ -18,7 +19,7 @@ fn drivers() -> BTreeMap<&'static str, &'static str> {
 const MACOS: &str = "aarch64-apple-darwin";
 const WINDOWS: &str = "x86_64-pc-windows-gnu";
 
-/// Runs the checks. If `full` is `true`, also runs the checks that compile the dependencies again.
+/// Runs the checks. If `full` is `true`, also runs those that compile the dependencies again. One of them starts Redis and PostgreSQL.
 pub(crate) fn verify(full: bool) -> TaskResult {
     provide_all(&["protoc"])?;
     run(&mut cargo(&["fmt", "--all", "--check"]))?;
@@ -38,7 +39,8 @@ pub(crate) fn verify(full: bool) -> TaskResult {
     run(Command::new("rustup").args(["target", "add", MACOS, WINDOWS]).current_dir(root()))?;
     check_features()?;
     check_windows()?;
-    package(false)
+    package(false)?;
+    services(&Services { resolve_only: false })
 }
 
 fn clippy(arguments: &[&str]) -> TaskResult {

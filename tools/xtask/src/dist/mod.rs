@@ -119,7 +119,9 @@ fn install(binary: &Path, prefix: &Path) -> TaskResult {
     }
     let read = |path: &str| fs::read_to_string(root().join(path)).map_err(at(Path::new(path)));
     let documents = prefix.join("share/doc/dlock");
-    write(&documents.join("OPERATING.md"), &read("docs/OPERATING.md")?)?;
+    for page in ["COMMAND.md", "JOBS.md", "MONITORING.md"] {
+        write(&documents.join(page), &read(&format!("docs/{page}"))?)?;
+    }
     let licenses = format!("{}\n{}", read("LICENSE-MIT")?, read("LICENSE-APACHE")?);
     write(&documents.join("copyright"), &format!("dlock is licensed under either of these two licenses.\n\n{licenses}"))
 }

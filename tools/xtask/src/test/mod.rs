@@ -33,6 +33,9 @@ pub(crate) struct Test {
     /// Stop a program after this many seconds [default: 900, or 2400 with --full]
     #[arg(long, value_name = "SECONDS")]
     limit: Option<u64>,
+    /// Also run cargo with these arguments, such as "xtask verify", in the CPU time that the tests leave
+    #[arg(long, value_name = "ARGUMENTS")]
+    beside: Vec<String>,
 }
 
 /// The example that runs once for each store.
@@ -54,7 +57,7 @@ const QUICK_SUITE: &str = "dlock-local/conformance";
 const NO_FURTHER_STORE: [&str; 2] = ["dlock-cli/two_stores", "dlock-sql/pgbouncer"];
 /// The groups whose quick cases the other stores run at the short level. The remaining groups mostly test code that the stores share.
 const QUICK_GROUPS: &str =
-    "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,batches,outages";
+    "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,any,batches,outages";
 /// The groups that every store runs at the short level, with their slow cases.
 const WHOLE_GROUPS: &str = "waiting,expiry,lost_replies,late_requests";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
@@ -63,6 +66,11 @@ const CROWD: &str = "hundreds_of_waiters_get_the_lock";
 const HAVE_GO_CLIENTS: [&str; 3] = ["consul", "etcd", "kube"];
 /// The package whose tests only compute. They need no timely CPU, so they use the CPU time that the other programs leave.
 const ONLY_COMPUTES: &str = "dlock-model-check";
+/// The simulation of whole clients, and the variable with the length of its search. The search takes every CPU, so it runs in the background.
+const SIMULATION: &str = "simulation::clients";
+const SECONDS: &str = "DLOCK_SIMULATION_SECONDS";
+/// Selects one of the deployments on which the suite of Redis runs.
+const REDIS_ONLY: &str = "DLOCK_REDIS_TEST_ONLY";
 /// The test programs that run the conformance suite.
 const SUITES: [&str; 6] = ["two_stores", "broken_backends", "conformance", "postgres", "mariadb", "pgbouncer"];
 /// The test programs that take longest. They start first, so that the run does not end with one of them alone.
@@ -136,6 +144,7 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     for job in &mut jobs {
         job.command.envs(environment.iter().cloned()).env("DLOCK_TEST_TEMPLATES", templates.path());
     }
+    jobs.splice(..0, options.beside.iter().map(|arguments| job_beside(arguments)));
     let limit = Duration::from_secs(options.limit.unwrap_or(if options.full { 2_400 } else { 900 }));
     let preparation = start.elapsed();
     let runner = Runner { logs: root().join("target/test-logs"), limit, is_strict: options.strict };
@@ -147,15 +156,39 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     summary::print(&results, &stores, &missing, &not_run)
 }
 
+fn job_beside(arguments: &str) -> Job {
+    let words: Vec<_> = arguments.split_whitespace().collect();
+    Job::new(&format!("cargo/{}", words.join("_")), cargo(&words), Pace::Background)
+}
+
+/// Returns the jobs that run a test program.
+fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
+    let job = |suffix: &str, pace| Job::new(&format!("{}{suffix}", built.name), test_command(built, options), pace);
+    match built.name.as_str() {
+        "dlock-core/unit" => {
+            let mut search = job("/simulation", Pace::Background);
+            search.command.arg(SIMULATION).env(SECONDS, std::env::var_os(SECONDS).unwrap_or_else(|| "30".into()));
+            let mut others = job("", Pace::Normal);
+            others.command.env_remove(SECONDS);
+            vec![others, search]
+        }
+        // A cluster runs the same script as one server, so it leaves out the cases that wait.
+        "dlock-redis/conformance" if !options.full && std::env::var_os(REDIS_ONLY).is_none() => {
+            let [mut single, mut cluster] = ["", "/cluster"].map(|suffix| job(suffix, Pace::Suite));
+            single.command.env(REDIS_ONLY, "single");
+            cluster.command.env(REDIS_ONLY, "cluster").env("DLOCK_CONFORMANCE_QUICK", "1");
+            vec![single, cluster]
+        }
+        _ if built.package == ONLY_COMPUTES => vec![job("", Pace::Background)],
+        name if name.rsplit('/').next().is_some_and(|program| SUITES.contains(&program)) => vec![job("", Pace::Suite)],
+        _ => vec![job("", Pace::Normal)],
+    }
+}
+
 fn jobs_of(built: &Built, options: &Test, missing: &[&str]) -> Vec<Job> {
     let Built { name, kind, path, .. } = built;
     if *kind == Kind::Test {
-        let pace = match name.rsplit('/').next() {
-            _ if built.package == ONLY_COMPUTES => Pace::Background,
-            Some(program) if SUITES.contains(&program) => Pace::Suite,
-            _ => Pace::Normal,
-        };
-        return vec![Job::new(name, test_command(built, options), pace)];
+        return test_jobs(built, options);
     }
     let example = |name: &str, mut command: Command| {
         command.current_dir(root());

@@ -2,7 +2,7 @@
 
 use super::cpu::{Load, time_of_children};
 use super::log::{Log, MAIN};
-use crate::shell::{TaskResult, at, interrupted};
+use crate::shell::{TaskResult, at, interrupted, succeeds};
 use rustix::process::{Pid, Signal, kill_process_group, setpriority_pgrp};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -182,6 +182,8 @@ impl Runner {
         if job.pace == Pace::Background {
             // This fails only if the program has already ended.
             let _ = setpriority_pgrp(Some(Pid::from_child(&child)), LOWEST_PRIORITY);
+            // With the idle policy, the program also gives up its CPU at once when a test wakes. The priority suffices without `chrt`.
+            succeeds(Command::new("chrt").args(["--idle", "--all-tasks", "--pid", "0", &child.id().to_string()]));
         }
         Ok(Running { job, process: Process(child), file, start: Instant::now() })
     }
