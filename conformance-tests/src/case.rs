@@ -197,6 +197,8 @@ pub fn cases() -> Vec<Case> {
         crate::cases::pieces::CASES,
         crate::cases::notes::CASES,
         crate::cases::note_faults::CASES,
+        crate::cases::jobs::CASES,
+        crate::cases::any::CASES,
         crate::cases::batches::CASES,
         crate::cases::races::CASES,
         crate::cases::lost_replies::CASES,

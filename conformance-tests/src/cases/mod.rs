@@ -1,6 +1,7 @@
 //! The cases, grouped by the part of the contract that they test.
 
 pub(crate) mod answers;
+pub(crate) mod any;
 pub(crate) mod atomicity;
 pub(crate) mod auth;
 pub(crate) mod basics;
@@ -14,6 +15,7 @@ pub(crate) mod extremes;
 pub(crate) mod harness;
 pub(crate) mod inject;
 pub(crate) mod inspect;
+pub(crate) mod jobs;
 pub(crate) mod late_grants;
 pub(crate) mod late_requests;
 pub(crate) mod lease;
