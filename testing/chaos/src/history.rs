@@ -70,12 +70,25 @@ pub enum Piece {
     Scope,
     /// A term as the leader.
     Election,
+    /// Any free one of several locks.
+    Any,
+    /// A job that runs once per period, or once for an id.
+    Once,
 }
 
 impl Piece {
     /// Every piece.
-    pub const ALL: [Self; 7] =
-        [Self::Job, Self::Close, Self::Ticket, Self::Adoption, Self::All, Self::Scope, Self::Election];
+    pub const ALL: [Self; 9] = [
+        Self::Job,
+        Self::Close,
+        Self::Ticket,
+        Self::Adoption,
+        Self::All,
+        Self::Scope,
+        Self::Election,
+        Self::Any,
+        Self::Once,
+    ];
 }
 
 /// An event in the history of a worker process.
@@ -185,6 +198,20 @@ pub enum WorkerEvent {
         how: String,
         /// The error message.
         error: Option<String>,
+    },
+    /// The attempt that has just started is the call of a job. If it gets the lock, it runs the job.
+    JobCalled {
+        /// The number of the period, or the id.
+        turn: u64,
+        /// Whether `turn` is a period.
+        is_period: bool,
+    },
+    /// The task is about to record the success of its run.
+    JobSucceeds,
+    /// The task has recorded its success, or has found that of another run.
+    JobDone {
+        /// The fencing token of the run.
+        token: u64,
     },
     /// A task has got the locks of a piece, and has finished with them.
     PieceUsed {

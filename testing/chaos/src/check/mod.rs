@@ -6,6 +6,7 @@
 //! - `notifications`: holders learn of lost locks in time. Waits respect their time limits, and only expected errors occur.
 //! - `bodies`: a body that has returned under valid locks runs once, and its caller gets the output.
 //! - `jobs`, `tickets`: a parked lock lasts for its time, and a ticket is adopted at most once.
+//! - `once`: a job is done only after a success, and does not run again after that.
 //! - `recovery`: after the last fault, every waiter is served, and a new client can acquire every key.
 
 mod acquisitions;
@@ -14,6 +15,7 @@ mod exclusion;
 mod fencing;
 mod jobs;
 mod notifications;
+mod once;
 mod recovery;
 #[cfg(test)]
 mod tests;
@@ -137,6 +139,7 @@ pub fn check_history(history: &History) -> Report {
     violations.extend(notifications.violations);
     violations.extend(bodies::check(history));
     violations.extend(jobs::check(history, &attempts));
+    violations.extend(once::check(history, &attempts));
     violations.extend(tickets::check(history, &attempts));
     violations.extend(recovery::check(history));
     let accepted = history.requests.iter().filter(|request| request.event.accepted);

@@ -22,6 +22,12 @@ pub(super) const TICKETS: [&str; 3] = ["ticket/1", "ticket/2", JOBS[0]];
 pub(super) const SEVERAL: [&str; 12] =
     ["all/a", "all/b", "all/c", "all/d", "all/e", "all/f", "all/g", "all/h", "all/i", "all/j", "all/k", "all/l"];
 
+/// The keys of `any`. Two are also plain locks, which are busy.
+pub(super) const ANY: [&str; 3] = ["any", PLAIN[0].0, PLAIN[2].0];
+
+/// The key of a job that runs once per period, and of one that runs once for an id.
+pub(super) const ONCE: [&str; 2] = ["once/period", "once/id"];
+
 pub(super) const SCOPES: [&str; 3] = ["scope/1", "scope/2", "scope/3"];
 
 pub(super) const ELECTION: &str = "leader";
@@ -39,7 +45,7 @@ pub enum Usage {
 
 /// Returns each key once.
 pub fn keys() -> Vec<(&'static str, Usage)> {
-    let exclusive = [&JOBS[..], &TICKETS, &SEVERAL, &SCOPES, &[ELECTION]].concat();
+    let exclusive = [&JOBS[..], &TICKETS, &SEVERAL, &SCOPES, &ONCE, &[ELECTION, ANY[0]]].concat();
     let exclusive: std::collections::BTreeSet<_> = exclusive.into_iter().collect();
     let exclusive = exclusive.into_iter().map(|key| (key, Usage::Exclusive));
     PLAIN.into_iter().chain([(BURST, Usage::ReadersAndWriters)]).chain(exclusive).collect()

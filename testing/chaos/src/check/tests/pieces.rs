@@ -41,6 +41,15 @@ impl Script {
         self.fault(at + 10, NemesisEvent::Ended { fault });
     }
 
+    fn run_for_period(&mut self, at: u64, turn: u64, token: u64, succeeds: bool) {
+        let id = self.hold_briefly(at, 0, token).id;
+        self.event(at, id, WorkerEvent::JobCalled { turn, is_period: true });
+        if succeeds {
+            self.event(at + 10, id, WorkerEvent::JobSucceeds);
+            self.event(at + 11, id, WorkerEvent::JobDone { token });
+        }
+    }
+
     /// A body that returns at 500 ms, with this deadline.
     fn body(&mut self, until: u64) -> AcquisitionId {
         let id = AcquisitionId::default();
@@ -213,4 +222,37 @@ fn lease_that_ended_before_its_task_saw_it_is_no_second_holder() {
     script.hold_briefly(1_995, 1, 6);
     script.0.workers[0][0].at = 1_900 * MS;
     script.expect_violations(&[]);
+}
+
+#[test]
+fn job_must_not_run_again_after_its_success_unless_the_store_loses_data() {
+    let again: &[&str] = &["job ran again after its success"];
+    for (succeeds, next_turn, loses_data, violations) in [
+        (true, 7, false, again),
+        (true, 6, false, again),
+        (true, 8, false, &[]),
+        (false, 7, false, &[]),
+        (true, 7, true, &[]),
+    ] {
+        let mut script = Script::new();
+        script.run_for_period(10, 7, 5, succeeds);
+        if loses_data {
+            script.lose_all_leases(100);
+        }
+        script.run_for_period(200, next_turn, 6, false);
+        script.expect_violations(violations);
+    }
+}
+
+#[test]
+fn job_is_done_only_after_a_success_for_its_period() {
+    let early: &[&str] = &["job done without a success"];
+    for (succeeds, turn, violations) in [(false, 7, early), (true, 8, early), (true, 7, &[])] {
+        let mut script = Script::new();
+        script.run_for_period(10, 7, 5, succeeds);
+        let id = script.start(100, 1, Exclusive).id;
+        script.event(100, id, WorkerEvent::JobCalled { turn, is_period: true });
+        script.event(110, id, WorkerEvent::JobDone { token: 5 });
+        script.expect_violations(violations);
+    }
 }

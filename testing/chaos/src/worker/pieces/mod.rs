@@ -1,8 +1,10 @@
 //! The tasks that use what is built on a lock. Each task repeats one [`Piece`].
 
+mod any;
 mod body;
 mod election;
 mod job;
+mod once;
 mod scope;
 mod several;
 mod ticket;
@@ -18,7 +20,8 @@ pub(super) fn is_supported(piece: Piece, locks: &Locks) -> bool {
     match piece {
         Piece::Job | Piece::Close | Piece::Ticket | Piece::Adoption => locks.backend().can_park(),
         Piece::Scope => capabilities.shared && capabilities.shows.label,
-        Piece::All | Piece::Election => true,
+        Piece::Once => locks.backend().notes().is_some(),
+        Piece::All | Piece::Any | Piece::Election => true,
     }
 }
 
@@ -33,6 +36,8 @@ impl Task {
                 Piece::Ticket => self.make_ticket(&mut rng).boxed(),
                 Piece::Adoption => self.use_ticket(&mut rng).boxed(),
                 Piece::All => self.take_several(&mut rng).boxed(),
+                Piece::Any => self.take_any(&mut rng).boxed(),
+                Piece::Once => self.run_once(&mut rng).boxed(),
                 Piece::Scope => self.work_in_scope(&mut rng).boxed(),
                 Piece::Election => self.lead(&mut rng).boxed(),
             };
