@@ -6,9 +6,11 @@ pub mod blocking;
 mod client;
 mod connect;
 pub mod fence;
+mod jobs;
 pub mod memory;
 mod moving;
 mod pieces;
+mod reading;
 // `backend` documents these two modules. They are hidden only from this crate's rustdoc, because the docs of `dlocks` could not
 // show them otherwise.
 #[cfg_attr(doc, doc(hidden))]
@@ -18,23 +20,28 @@ pub mod session;
 #[cfg(test)]
 mod simulation;
 mod time;
+mod tls;
 mod types;
+mod url;
 
 // What applications use. The front page of `dlocks` lists the same names.
 pub use api::acquire::{Acquire, TryAcquire};
+pub use api::body::Finished;
 pub use api::guard::{Held, LockGuard, ReleaseLock};
 pub use api::lock::Lock;
 pub use api::locks::{BreakLock, Close, Locks, LocksBuilder};
 pub use backend::lease::LostCause;
 pub use connect::config::Config;
 pub use connect::diagnosis::{Diagnosis, Finding, Severity};
-#[doc(hidden)]
-pub use connect::input;
 pub use connect::registry::Registry;
-pub use connect::url::StoreUrl;
 pub use fence::FencingToken;
+pub use jobs::guard::JobGuard;
+pub use jobs::job::{Job, JobOutcome};
+pub use jobs::period::Period;
 pub use moving::plan::{StoreMove, Switch};
 pub use pieces::all::{AllGuard, AllHeld, AllLocks};
+pub use pieces::any::AnyLock;
+pub use pieces::candidate::Candidate;
 pub use pieces::deadlock::{Deadlock, ScopeWait};
 pub use pieces::election::{Election, Leader, Leadership};
 pub use pieces::into_lock::IntoLock;
@@ -45,16 +52,18 @@ pub use time::moment::Moment;
 pub use types::error::{Effect, Error, ErrorKind, Result};
 pub use types::holder_id::HolderId;
 pub use types::info::{HolderInfo, LockInfo, WaiterInfo};
+pub use types::job_run::{JobHistory, JobRun, RunState};
 pub use types::key::LockKey;
 pub use types::mode::Mode;
 pub use types::ttl::Ttl;
+pub use url::StoreUrl;
 
 // Short paths for the names of `backend`.
 #[doc(hidden)]
 pub use backend::{
     Attempt, Cancel, Capabilities, Deadline, Driver, Host, InspectFields, Lease, Lifetime, LockBackend, Release,
     ReleaseState, Request, Standing, Subscription, TokenSurvives, TtlRange, WaiterNotifier, Wake, backoff, drift,
-    locked, valid_until,
+    input, locked, valid_until,
 };
 
 #[doc(hidden)]
