@@ -19,6 +19,10 @@ fn drivers() -> BTreeMap<&'static str, &'static str> {
 const MACOS: &str = "aarch64-apple-darwin";
 const WINDOWS: &str = "x86_64-pc-windows-gnu";
 
+/// The features that leave the crypto provider to the program.
+const NO_PROVIDER: &str =
+    "sql-no-provider,redis-tls-no-provider,etcd-no-provider,zk-tls-no-provider,dynamo-no-provider";
+
 /// Runs the checks. If `full` is `true`, also runs those that compile the dependencies again. One of them starts Redis and PostgreSQL.
 pub(crate) fn verify(full: bool) -> TaskResult {
     provide_all(&["protoc"])?;
@@ -39,6 +43,8 @@ pub(crate) fn verify(full: bool) -> TaskResult {
     run(Command::new("rustup").args(["target", "add", MACOS, WINDOWS]).current_dir(root()))?;
     check_features()?;
     check_windows()?;
+    // The workspace always has a crypto provider, so no other check compiles this code.
+    clippy(&["--package", "dlocks", "--features", NO_PROVIDER])?;
     package(false)?;
     services(&Services { resolve_only: false })
 }

@@ -23,8 +23,8 @@ pub(crate) struct ReleasedApi {
 
 /// The version of rustdoc's JSON format that this task reads. Rust 1.95 writes it.
 const FORMAT: u64 = 57;
-/// The packages that are published only for the command's sake, and promise no API.
-const INTERNAL: [&str; 2] = ["dlock-cli", "dlock-bench"];
+/// The packages that are published only for the sake of the command or of dlock-core, and promise no API.
+const INTERNAL: [&str; 3] = ["dlock-cli", "dlock-bench", "dlock-tls"];
 
 pub(crate) fn released_api(options: &ReleasedApi) -> TaskResult {
     let packages: Vec<_> = published()?

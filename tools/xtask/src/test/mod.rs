@@ -44,7 +44,7 @@ const EXAMPLE_FOR_EACH_STORE: &str = "config_swap";
 const TEST_THREADS: &str = "4";
 /// The programs that run the whole conformance suite at the short level.
 const WHOLE_SUITE: [&str; 6] = [
-    "dlock-core/conformance",
+    "dlock-conformance/memory",
     "dlock-dynamo/conformance",
     "dlock-etcd/conformance",
     "dlock-redis/conformance",
@@ -72,7 +72,8 @@ const SECONDS: &str = "DLOCK_SIMULATION_SECONDS";
 /// Selects one of the deployments on which the suite of Redis runs.
 const REDIS_ONLY: &str = "DLOCK_REDIS_TEST_ONLY";
 /// The test programs that run the conformance suite.
-const SUITES: [&str; 6] = ["two_stores", "broken_backends", "conformance", "postgres", "mariadb", "pgbouncer"];
+const SUITES: [&str; 7] =
+    ["memory", "two_stores", "broken_backends", "conformance", "postgres", "mariadb", "pgbouncer"];
 /// The test programs that take longest. They start first, so that the run does not end with one of them alone.
 const LONG: [&str; 9] = [
     "object/conformance",
@@ -143,6 +144,8 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     let templates = tempfile::tempdir().map_err(|error| format!("can't create a temporary folder: {error}"))?;
     for job in &mut jobs {
         job.command.envs(environment.iter().cloned()).env("DLOCK_TEST_TEMPLATES", templates.path());
+        // The test servers don't need the authorities of this machine, which each new client would parse.
+        job.command.env_remove("AWS_CA_BUNDLE");
     }
     jobs.splice(..0, options.beside.iter().map(|arguments| job_beside(arguments)));
     let limit = Duration::from_secs(options.limit.unwrap_or(if options.full { 2_400 } else { 900 }));
