@@ -246,6 +246,10 @@ fn further_jobs(options: &Test, missing: &[&str]) -> Vec<Job> {
         let outside = cargo_test(&["--manifest-path", "examples/outside-backend/Cargo.toml"]);
         jobs.push(Job::new("dlocks/outside-backend", outside, Pace::Normal));
     }
+    if options.selects_package("dlock-sql") && !missing.contains(&"postgres") {
+        let drivers = cargo_test(&["--locked", "--manifest-path", "examples/fence-drivers/Cargo.toml"]);
+        jobs.push(Job::new("dlock-sql/fence-drivers", drivers, Pace::Normal));
+    }
     if options.selects_package("dlock-chaos") && !missing.contains(&"protoc") {
         let mut faults = xtask(&["faults", "--minutes", "1", "--at-once", "3", "local"]);
         let stores = dlock_fixtures::STORES.iter().filter(|store| is_available(store, missing));
