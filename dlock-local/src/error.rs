@@ -31,10 +31,11 @@ impl From<Error> for JobError {
 }
 
 impl JobError {
+    #[allow(clippy::useless_conversion, reason = "the code is a `NonZero` from rusqlite 0.44 on")]
     pub(crate) fn is_disk_full(&self) -> bool {
         // SQLite reports an exceeded disk quota as a failed write.
         let Self::Sqlite(rusqlite::Error::SqliteFailure(error, _)) = self else { return false };
-        error.code == ErrorCode::DiskFull || error.extended_code == rusqlite::ffi::SQLITE_IOERR_WRITE
+        error.code == ErrorCode::DiskFull || i32::from(error.extended_code) == rusqlite::ffi::SQLITE_IOERR_WRITE
     }
 
     pub(crate) fn describe(self, path: &Path) -> Error {

@@ -26,6 +26,7 @@ pub(crate) fn run<T>(path: &Path, job: impl FnOnce(&mut Connection) -> JobResult
 
 fn open(path: &Path, is_unlocked: bool) -> JobResult<Connection> {
     if !matches!(path.try_exists(), Ok(false)) {
+        #[allow(unused_mut, reason = "only newer versions of rusqlite need it")]
         let mut connection = if is_unlocked {
             let escaped: Vec<_> = path.as_os_str().as_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
             let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;

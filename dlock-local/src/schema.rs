@@ -37,6 +37,7 @@ pub(crate) fn open(path: &Path) -> JobResult<Connection> {
 }
 
 /// Opens a file that [`open`] has checked.
+#[allow(unused_mut, reason = "only newer versions of rusqlite need it")]
 pub(crate) fn reopen(path: &Path) -> JobResult<Connection> {
     let mut connection =
         Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
