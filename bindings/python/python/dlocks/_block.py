@@ -2,8 +2,7 @@
 
 import asyncio
 import weakref
-from collections.abc import Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Coroutine
 
 from . import _log
 from ._errors import Error, LeaseLost
@@ -57,8 +56,10 @@ class Block:
             self._watch = _LossWatch(self.slot, task)
 
     def leave(self, error: BaseException | None) -> None:
-        with _reporting(error):
+        try:
             wait(self._ending(error))
+        except Error as failure:
+            _report(failure, error)
 
     def leave_async(self, error: BaseException | None) -> Coroutine[None, None, None]:
         if self._watch:
@@ -86,20 +87,18 @@ def _looks_successful(error: BaseException) -> bool:
 
 async def _finish(ending: Call | None, error: BaseException | None) -> None:
     if ending:
-        with _reporting(error):
+        try:
             await wait_async(ending)
+        except Error as failure:
+            _report(failure, error)
 
 
-@contextmanager
-def _reporting(error: BaseException | None) -> Iterator[None]:
+def _report(failure: Error, error: BaseException | None) -> None:
     """Like Rust's `run`: the block's own error comes first, and a release that fails does not undo finished work."""
-    try:
-        yield
-    except LeaseLost as loss:
-        # A forked child may leave its parent's block with `sys.exit()`.
-        if error is None or (_looks_successful(error) and loss.lost_cause != "forked"):
-            raise
-        if not isinstance(error, LeaseLost):
-            error.add_note(str(loss))
-    except Error as failure:
+    if not isinstance(failure, LeaseLost):
         _log.logger.warning("the block has ended, but its lock may stay held until it expires: %s", failure)
+    # A forked child may leave its parent's block with `sys.exit()`.
+    elif error is None or (_looks_successful(error) and failure.lost_cause != "forked"):
+        raise failure
+    elif not isinstance(error, LeaseLost):
+        error.add_note(str(failure))
