@@ -13,6 +13,7 @@ fn ping_redis() -> Result<(), Box<dyn Error>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(std::env::var("OWN_CA")?)?)?;
     // This call panics if a dependency has enabled a second provider.
+    #[allow(deprecated, reason = "existing services make this call")]
     let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     let socket = TcpStream::connect(format!("127.0.0.1:{}", std::env::var("OWN_PORT")?))?;
     let mut stream = StreamOwned::new(ClientConnection::new(config.into(), "127.0.0.1".try_into()?)?, socket);
