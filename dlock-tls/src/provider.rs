@@ -20,6 +20,7 @@ fn built_in() -> Result<Arc<CryptoProvider>> {
     let problem = "this program has no crypto provider for TLS, or has two; enable one of the features aws_lc_rs and ring of rustls, or \
         call CryptoProvider::install_default before you connect";
     // Only this function reveals the features of rustls. It panics unless they name exactly one provider.
+    #[allow(deprecated, reason = "older versions of rustls lack the replacement")]
     let found = std::panic::catch_unwind(|| rustls::ClientConfig::builder().crypto_provider().clone());
     found.map_err(|_| crate::Invalid(problem.to_owned()))
 }
