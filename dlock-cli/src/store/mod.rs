@@ -48,7 +48,8 @@ pub(crate) async fn connect_to_look(store: &StoreArgs, note: fn(&str)) -> Result
 pub(crate) async fn connect_to_watch(store: &StoreArgs) -> Result<Locks, Failure> {
     let mut config = config(url(store)?.read_only(), store);
     match connect_with(store, &config, messages::queue).await {
-        Err(failure) if failure.code == UNAVAILABLE => {
+        // The private file may also lack its folder until the first job runs.
+        Err(failure) if failure.code == UNAVAILABLE || given_url(store)?.is_none() && lacks_its_file(store)? => {
             config.lazy = Some(true);
             Ok(store.context.registry.connect_with(&config).await?)
         }

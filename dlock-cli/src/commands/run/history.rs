@@ -91,6 +91,8 @@ pub(super) async fn record(
     let why = match signals.finish(record).await {
         Some(Ok(())) => return Ok(()),
         Some(Err(error)) if error.kind() == ErrorKind::LeaseLost => return Err(error.into()),
+        // The library has already warned about a success that it could not record.
+        Some(Err(_)) if outcome.status == 0 => return Ok(()),
         Some(Err(error)) => error.chain(),
         None => "a signal came first".to_owned(),
     };
