@@ -108,6 +108,9 @@ pub(crate) fn config(url: StoreUrl, store: &StoreArgs) -> Config {
 
 /// Retries until the command's limit. The check for a move runs beside the command's own requests.
 pub(crate) async fn connect_with(store: &StoreArgs, config: &Config, note: fn(&str)) -> Result<Locks, Failure> {
+    if store.context.wait_until.is_some() {
+        store.context.registry.read_pipes(&config.url, url::read_by(store)).await?;
+    }
     let locks = retry(store, || open(store, config)).await?;
     let client = locks.clone();
     let url = config.url.clone();

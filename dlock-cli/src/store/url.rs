@@ -12,6 +12,10 @@ static GIVEN: OnceLock<dlocks::Result<Option<StoreUrl>>> = OnceLock::new();
 /// Even a very short `--wait` leaves this much time to read a file.
 const SHORTEST_READ: Duration = Duration::from_secs(1);
 
+pub(super) fn read_by(store: &StoreArgs) -> Moment {
+    store.context.wait_until.unwrap_or(Moment::MAX).max(Clock::system().now() + SHORTEST_READ)
+}
+
 /// Reads the URL on a thread of its own, because a pipe or a network drive may block for ever.
 pub(crate) async fn read_ahead(store: &StoreArgs) -> Result<(), Failure> {
     if store.url_file.is_none() && std::env::var_os("DLOCK_URL_FILE").is_none() {
@@ -19,10 +23,8 @@ pub(crate) async fn read_ahead(store: &StoreArgs) -> Result<(), Failure> {
     }
     let own = store.clone();
     let read = tokio::task::spawn_blocking(move || GIVEN.get_or_init(|| read_url(&own)));
-    let clock = Clock::system();
-    let until = store.context.wait_until.unwrap_or(Moment::MAX).max(clock.now() + SHORTEST_READ);
     let too_late = "the URL file could not be read within the time limit; if it is a pipe, start its writer";
-    clock.timeout_at(until, read).await.map(drop).ok_or_else(|| Failure::new(CONFIG, too_late))
+    Clock::system().timeout_at(read_by(store), read).await.map(drop).ok_or_else(|| Failure::new(CONFIG, too_late))
 }
 
 /// The URL that the user gave, if it has been read.
