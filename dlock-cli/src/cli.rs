@@ -76,7 +76,7 @@ pub(crate) enum Command {
         #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
         wait: Option<Duration>,
     },
-    /// Release the lock of a ticket
+    /// Stop the steps under a ticket, and release its lock
     #[command(after_help = help::TICKETS)]
     Release {
         /// The text that `dlock acquire` has printed

@@ -126,7 +126,7 @@ async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
         }
         Command::Acquire(args) => ticket::acquire(&store, args).await,
         Command::Renew { ticket, time, .. } => ticket::renew(&store, &ticket, time).await,
-        Command::Release { ticket, .. } => ticket::release(&store, &ticket).await,
+        Command::Release { ticket, wait } => ticket::release(&store, &ticket, wait).await,
         Command::Jobs { begin, json } => jobs::jobs(&store, &begin, json).await,
         Command::Forget { key } => jobs::forget(&store, &key).await,
         Command::Deadlocks { json } => deadlocks::deadlocks(&store, json).await,

@@ -10,6 +10,9 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+/// How long a release may take before `dlock` prints a message about it.
+const QUIET_RELEASE: Duration = Duration::from_secs(2);
+
 pub(crate) async fn acquire(store: &StoreArgs, args: AcquireArgs) -> Result<ExitCode, Failure> {
     check_time(args.time)?;
     keys::check(&args.keys, args.any)?;
@@ -24,7 +27,7 @@ pub(crate) async fn acquire(store: &StoreArgs, args: AcquireArgs) -> Result<Exit
     let mut output = std::io::stdout();
     let printed = writeln!(output, "{}", text::printable_json(&line)).and_then(|()| output.flush());
     if let Err(error) = printed {
-        give_up(store, &locks, &ticket).await?;
+        give_up(store, &locks, &ticket, None).await?;
         return Err(Failure::new(SOFTWARE, format!("could not print the ticket, and released the lock: {error}")));
     }
     if args.any && !args.json {
@@ -70,43 +73,51 @@ async fn take(store: &StoreArgs, locks: &Locks, args: &AcquireArgs) -> Result<Lo
 pub(crate) async fn renew(store: &StoreArgs, ticket: &str, time: Duration) -> Result<ExitCode, Failure> {
     check_time(time)?;
     let ticket = read(ticket)?;
-    let locks = connect(store, None).await?;
-    store::retry(store, || locks.renew_ticket(&ticket, time)).await?;
+    let locks = connect(store, None, None).await?;
+    let granted = store::retry(store, || locks.renew_ticket_beside_steps(&ticket, time)).await?;
+    if granted != time {
+        messages::queue(&format!("a step runs under this ticket, so it stays for {}", text::duration(granted)));
+    }
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) async fn release(store: &StoreArgs, ticket: &str) -> Result<ExitCode, Failure> {
+pub(crate) async fn release(store: &StoreArgs, ticket: &str, wait: Option<Duration>) -> Result<ExitCode, Failure> {
     let ticket = read(ticket)?;
-    give_up(store, &connect(store, None).await?, &ticket).await?;
-    Ok(ExitCode::SUCCESS)
+    if environment::outer_locks().iter().any(|outer| outer.holder == *ticket.holder()) {
+        return Err(Failure::new(USAGE, "this command runs under the ticket; release it after this step has ended"));
+    }
+    let locks = connect(store, None, None).await?;
+    let mut release = Box::pin(give_up(store, &locks, &ticket, wait));
+    if let Ok(released) = tokio::time::timeout(QUIET_RELEASE, &mut release).await {
+        return released.map(|()| ExitCode::SUCCESS);
+    }
+    messages::queue("waiting for the store, or until the steps under this ticket have stopped");
+    release.await.map(|()| ExitCode::SUCCESS)
 }
 
 /// If a repeated attempt finds no ticket, an earlier one has probably used it up, and the client frees that lock (rules R4 and P4).
-async fn give_up(store: &StoreArgs, locks: &Locks, ticket: &Ticket) -> Result<(), Failure> {
+async fn give_up(store: &StoreArgs, locks: &Locks, ticket: &Ticket, wait: Option<Duration>) -> Result<(), Failure> {
     let may_be_adopted = AtomicBool::new(false);
     let release = || async {
-        match locks.adopt(ticket).await {
-            Ok(guard) => {
-                may_be_adopted.store(true, Ordering::Relaxed);
-                guard.release().await
-            }
+        let left = store.context.wait_until.map(|until| until.since(locks.clock().now())).unwrap_or_default();
+        match locks.release_ticket(ticket, wait.map(|_| left)).await {
             Err(error) if error.kind() == ErrorKind::LeaseLost && may_be_adopted.load(Ordering::Relaxed) => Ok(()),
-            Err(error) => {
+            released => released.inspect_err(|error| {
                 may_be_adopted.fetch_or(error.effect() == Effect::Unknown, Ordering::Relaxed);
-                Err(error.with_operation("release"))
-            }
+            }),
         }
     };
     store::retry(store, release).await
 }
 
 /// Connects for a command that has a ticket.
-pub(super) async fn connect(store: &StoreArgs, ttl: Option<Duration>) -> Result<Locks, Failure> {
+pub(super) async fn connect(store: &StoreArgs, ttl: Option<Duration>, label: Option<String>) -> Result<Locks, Failure> {
     let mut config = store::config(store::existing_url(store, print_message)?, store);
     if store::lacks_its_file(store)? {
         return Err(Failure::new(LOST, "the store has no lock for this ticket; use the URL with which it was made"));
     }
     config.ttl = ttl;
+    config.label = label;
     store::connect_with(store, &config, messages::queue).await
 }
 

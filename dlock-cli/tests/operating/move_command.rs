@@ -181,7 +181,11 @@ fn second_or_missing_offset_is_noticed() {
     assert!(fails(0, &["move", &old.url, &new.url]).contains(offset));
     for (url, is_warned) in [(&old.url, true), (&new.url, true), (&first.new, false), (&first.both, false)] {
         let report = dlock(&["--url", url, "doctor"]).output().unwrap().stdout;
-        assert_eq!(String::from_utf8_lossy(&report).contains("which this URL lacks"), is_warned, "{url}");
+        assert_eq!(
+            String::from_utf8_lossy(&report).contains("use the URL of the move's last step"),
+            is_warned,
+            "{url}"
+        );
     }
     succeeds(&["move", "--switch", "--force", &second.both]);
 }

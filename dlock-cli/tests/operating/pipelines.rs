@@ -17,20 +17,22 @@ on_every!(store, step_keeps_its_ticket_and_ends_with_it, |store: TestStore| {
     let shown: serde_json::Value = serde_json::from_slice(&store.output(&["show", "--json", "ci/k"]).stdout).unwrap();
     assert!((400_000..700_000).contains(&shown["holders"][0]["remaining_ms"].as_u64().unwrap()), "{shown}");
 
-    let step = start(&store, "dlock run --ttl 9s --grace 1s $(cat t) -c 'echo works >>$J; sleep 200'");
+    let works = "while :; do echo first works >>$J; sleep 0.05; done";
+    let step = start(&store, &format!("dlock --prefix ci run --ttl 9s --grace 1s $(cat t) -c 'trap : TERM; {works}'"));
     store.wait_for("works", SOON);
-    expect(&store, "dlock release $(cat t) && dlock acquire ci/k --for 1m", 0, "dlock1.");
+    expect(&store, "dlock renew $(cat t) --for 1s", 0, "stays for 30s");
+    expect(&store, "dlock release $(cat t) && dlock acquire ci/k --for 1m && echo second starts >>$J", 0, "dlock1.");
     let (code, text) = finish(step);
     assert!(code == Some(76) && text.contains("was lost"), "{text}");
     expect(&store, "dlock run --try --skip-code 0 $(cat t) -c 'echo late >>$J'", 76, "no lock for this ticket");
     expect(&store, "dlock release $(cat t)", 76, "could not release");
-    assert_eq!(store.journal(), "works\n");
+    assert!(store.journal().ends_with("first works\nsecond starts\n"), "{}", store.journal());
 });
 
 #[test]
 #[ignore = "full: outlasts a ticket on each store"]
 fn step_that_outlasts_its_ticket_keeps_the_lock() {
-    let script = "T=$(dlock acquire k --for 10s) && dlock run --ttl 10s --grace 1s $T -c 'sleep 25; dlock show -q k' && dlock release $T";
+    let script = "T=$(dlock acquire k --for 10s) && dlock run --ttl 10s --grace 1s $T -c 'sleep 65; dlock show -q k' && dlock release $T";
     let stores: Vec<_> = TestStore::all().into_iter().filter(|store| store.name != "zk").collect();
     let steps: Vec<_> = stores.iter().map(|store| start(store, script)).collect();
     for (store, (code, text)) in stores.iter().zip(steps.into_iter().map(finish)) {
@@ -47,7 +49,23 @@ fn step_ends_at_max_hold_and_when_the_store_is_cut_off() {
     store.wait_for("works", SOON);
     link.cut();
     assert_eq!(finish(step).0, Some(76));
-    expect(&store, "dlock run $(cat t) -- dlock release $(cat t)", 76, "was lost");
+    expect(&store, "dlock run $(cat t) -- dlock release $(cat t)", 64, "after this step");
+    expect(&store, "dlock run --ttl 1m $(cat t) -- true", 64, "at most 30s");
+    expect(&store, "dlock run --ttl 6s $(cat t) -c 'dlock break k; sleep 200'", 76, "the lock \"k\" was lost");
+}
+
+#[test]
+fn ticket_of_the_longest_key_has_steps_and_can_be_shortened() {
+    let store = TestStore::local();
+    let steps = "dlock run $T -- dlock --prefix p renew $T --for 20s";
+    expect(
+        &store,
+        &format!("T=$(dlock --prefix p acquire x{} --for 5m); echo $T >t; {steps}", "é".repeat(126)),
+        0,
+        "stays for",
+    );
+    assert_eq!(expect(&store, "dlock renew $(cat t) --for 29s", 0, ""), "");
+    expect(&store, "dlock release $(cat t) && dlock ls", 0, "no lock has");
 }
 
 #[test]
@@ -69,9 +87,7 @@ fn no_command_takes_a_ticket_for_a_key() {
     for text in ["$(cut -c1-20 t)", "$(cat json)", "TICKET=$(cat t)", "$(cat t t)"] {
         expect(&store, &format!("dlock run \"{text}\" -- true"), 64, "ticket");
     }
-    for option in
-        ["--shared", "--permits 2", "--label x", "--at-least 1m", "--once-per day", "--once-for 1", "--history"]
-    {
+    for option in ["--shared", "--permits 2", "--at-least 1m", "--once-per day", "--once-for 1", "--history"] {
         expect(&store, &format!("dlock run {option} $(cat t) -- true"), 64, "no meaning with a ticket");
     }
     expect(&store, "dlock --url local:$PWD/other.db run $(cat t) -- true", 76, "does not exist");

@@ -1,10 +1,18 @@
 //! The requests for parked locks, including retries. The store keeps a parked lock although no process renews it.
 
+use super::claim::Claim;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::{ErrorKind, Lease, LockKey, Request, Result, Ttl, backoff};
+use crate::{Deadline, ErrorKind, Lease, LockKey, Request, Result, Ttl, backoff};
 use std::sync::Arc;
 use std::time::Duration;
+
+impl Claim {
+    /// The deadline of the lease, for another lease that must end with it.
+    pub(crate) fn deadline(&self) -> &Deadline {
+        self.shared.granted.lease.deadline()
+    }
+}
 
 impl Store {
     /// The shortest TTL of this store that is at least `time`.

@@ -67,6 +67,8 @@ pub(super) struct Model {
     began: Moment,
     history: History,
     pub(super) holds: Vec<Hold>,
+    /// The steps under tickets, each with its process.
+    pub(super) steps: Vec<(usize, Held)>,
     pub(super) promises: Vec<Promise>,
     pub(super) successes: Vec<Success>,
     /// The largest token of each key, and the largest exclusive one.
@@ -80,8 +82,8 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(clock: Clock) -> Self {
-        let (history, holds, promises, successes, tokens, broken, dead, warnings) = Default::default();
-        Self { began: clock.now(), clock, history, holds, promises, successes, tokens, broken, dead, warnings }
+        let (history, holds, steps, promises, successes, tokens, broken, dead, warnings) = Default::default();
+        Self { began: clock.now(), clock, history, holds, steps, promises, successes, tokens, broken, dead, warnings }
     }
 
     pub(super) fn note(&mut self, step: impl Display) {
@@ -120,6 +122,9 @@ impl Model {
         if others.len() >= room || others.iter().any(|(_, other)| !mode.is_compatible_with(*other)) {
             self.violation(Rule::OneHolder, format_args!("call {call} holds {key} together with {others:?}"));
         }
+        if self.steps.iter().any(|(process, step)| step.key() == key && self.is_intact(*process, step)) {
+            self.violation(Rule::OneHolder, format_args!("call {call} holds {key} during a step under a ticket"));
+        }
         self.check_token(call, mode, held);
         let now = self.clock.now();
         for promise in &mut self.promises {
@@ -130,6 +135,16 @@ impl Model {
             }
         }
         self.holds.push(Hold { call, process, mode, held: held.clone(), since: now });
+    }
+
+    pub(super) fn borrowed(&mut self, call: usize, process: usize, step: &Held) {
+        let key = step.key();
+        self.note(format_args!("call {call} runs a step on {key} under {}", step.holder()));
+        let is_held = self.holds.iter().any(|hold| hold.held.key() == key && self.is_intact(hold.process, &hold.held));
+        if is_held && self.is_intact(process, step) {
+            self.violation(Rule::OneHolder, format_args!("call {call} runs a step while another holds {key}"));
+        }
+        self.steps.push((process, step.clone()));
     }
 
     /// Holders that share a lock may receive their guards in any order.
@@ -177,6 +192,7 @@ impl Model {
             }
         }
         self.holds.clear();
+        self.steps.clear();
         std::mem::take(&mut self.history)
     }
 }

@@ -3,8 +3,9 @@
 use super::chance::{one_in, pick};
 use super::model::Rule;
 use super::work::{Call, KEYS};
-use crate::{ErrorKind, Held, Lock, Mode, Moment, Result, Scope, ScopedGuard, locked};
+use crate::{ErrorKind, Held, Lock, LockGuard, Mode, Moment, Result, ScopedGuard, locked};
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::time::Duration;
 
 /// A scope may also wait for `all`, which no search follows. So each wait has a limit.
@@ -80,7 +81,8 @@ impl Call {
             } else {
                 self.lock(key)
             };
-            guards.push(self.wait_in_scope(&scope, lock.wait_at_most(LONGEST_WAIT)).await?);
+            let lock = lock.wait_at_most(LONGEST_WAIT);
+            guards.push(self.wait_in_graph(&lock, scope.acquire(&lock)).await?);
             self.work().await;
             if guards.len() > 1 && one_in(2) {
                 let first = guards.remove(0);
@@ -90,7 +92,30 @@ impl Call {
         Ok(())
     }
 
-    async fn wait_in_scope(&self, scope: &Scope, lock: Lock) -> Result<ScopedGuard> {
+    /// Takes each lock inside the earlier ones, as nested commands do. Scopes don't follow such waits, so these have their own keys.
+    pub(super) async fn nested(&self) -> Result<()> {
+        let _in_graph = InGraph(self);
+        let mut guards: Vec<LockGuard> = Vec::new();
+        for _ in 0..3 {
+            let mut lock = self.lock(pick(&["nested/a", "nested/b"])).wait_at_most(LONGEST_WAIT);
+            // Each command is a client of its own, so it shares no lease.
+            lock.0.owner = crate::backend::random_id();
+            let holders: Vec<_> = guards.iter().map(|guard| guard.holder()).collect();
+            if lock.held_by_one_of(&holders).await?.is_none() {
+                let all = self.process.locks.all([&lock]).inside(holders);
+                let acquire = async { Ok(all.acquire().await?.into_guards().remove(0)) };
+                guards.push(self.wait_in_graph(&lock, acquire).await?);
+            }
+            self.work().await;
+        }
+        Ok(())
+    }
+
+    async fn wait_in_graph<G: Deref<Target = Held>>(
+        &self,
+        lock: &Lock,
+        acquire: impl Future<Output = Result<G>> + Send,
+    ) -> Result<G> {
         let world = &self.world;
         let mode = lock.0.mode.unwrap();
         let asked = world.clock.now();
@@ -98,7 +123,7 @@ impl Call {
         let wants = Some((lock.0.key.clone(), mode));
         locked(&world.waits)
             .change(self.number, asked, |node| *node = Node { wants, holds: node.holds.clone(), ..Node::default() });
-        let acquired = self.impatiently(scope.acquire(lock.clone())).await;
+        let acquired = self.impatiently(acquire).await;
         let now = world.clock.now();
         locked(&world.waits).change(self.number, now, |node| {
             let kind = acquired
@@ -113,8 +138,8 @@ impl Call {
                 world.model().violation(Rule::DeadlockIsFound, format_args!("call {}", self.number));
             }
             node.wants = None;
-            node.holds.extend(acquired.iter().map(|guard| (guard.held(), mode)));
+            node.holds.extend(acquired.iter().map(|guard| (Held::clone(guard), mode)));
         });
-        acquired.inspect(|guard| self.acquired(&lock, guard))
+        acquired.inspect(|guard| self.acquired(lock, guard))
     }
 }

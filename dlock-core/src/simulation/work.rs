@@ -87,12 +87,14 @@ impl Call {
             Kind::Job if one_in(2) => self.guard(self.job(pick(KEYS))).await,
             Kind::Job => self.run(self.job(pick(KEYS))).await,
             Kind::Run => self.run(self.lock(pick(KEYS))).await,
+            Kind::Ticket if one_in(4) => self.pipeline().await,
             Kind::Ticket if one_in(2) => self.adopt().await,
             Kind::Ticket => {
                 let lock = if one_in(8) { self.job(pick(KEYS)) } else { self.lock(pick(KEYS)) };
                 self.hand_over(self.acquire(&lock).await?).await
             }
             Kind::All => self.all().await,
+            Kind::Scope if one_in(4) => self.nested().await,
             Kind::Scope => self.scope().await,
             Kind::Once => self.once().await,
             Kind::Any => self.any().await,
@@ -280,6 +282,35 @@ impl Call {
         let ticket = self.impatiently(guard.into_ticket(time)).await;
         let ticket = ticket.inspect_err(|_| self.world.model().told(|promise| promise.call == self.number))?;
         self.world.model().promise(self.number, self.process.id, held, until, Some(ticket));
+        Ok(())
+    }
+
+    /// Steps, short renewals and the release of one ticket, which race each other.
+    async fn pipeline(&self) -> Result<()> {
+        let locks = &self.process.locks;
+        let guard = self.acquire(&self.lock(pick(KEYS))).await?;
+        locked(&self.world.cut_off).push((self.number, self.process.clone()));
+        let ticket = guard.into_ticket(Duration::from_secs(3)).await?;
+        let step = || async {
+            self.work().await;
+            let [guard, _step] = self.impatiently(locks.borrow_ticket(&ticket)).await?;
+            self.world.model().borrowed(self.number, self.process.id, &guard);
+            self.world.clock.timeout_at(self.world.clock.now() + up_to(8_000), guard.lost()).await;
+            guard.release().await
+        };
+        let end = async {
+            self.work().await;
+            let _ = self.impatiently(locks.renew_ticket_beside_steps(&ticket, Duration::from_secs(1))).await;
+            self.work().await;
+            self.impatiently(locks.release_ticket(&ticket, None)).await
+        };
+        let ended = futures_util::future::join3(step(), step(), end).await;
+        self.note(format_args!("has run its pipeline: {ended:?}"));
+        // After `close`, the operator takes the ticket back.
+        let must_repeat = |error: Error| ![ErrorKind::LeaseLost, ErrorKind::Closed].contains(&error.kind());
+        while locks.release_ticket(&ticket, None).await.is_err_and(must_repeat) {
+            self.world.clock.sleep(Duration::from_secs(1)).await;
+        }
         Ok(())
     }
 

@@ -4,7 +4,7 @@ use crate::cli::{RunArgs, StoreArgs};
 use crate::exit::{Failure, USAGE, print_message};
 use crate::supervisor::Settings;
 use crate::{store, text};
-use dlocks::{Lock, Locks};
+use dlocks::{Lock, Locks, Ticket};
 use std::time::Duration;
 
 /// The default for `--grace`, unless the TTL or `--max-hold` is short.
@@ -41,10 +41,16 @@ pub(super) fn needing_own_lock(args: &RunArgs) -> Option<&'static str> {
 }
 
 pub(super) fn check_for_ticket(args: &RunArgs) -> Result<(), Failure> {
-    let of_the_holder =
-        [(args.shared, "--shared"), (args.permits.is_some(), "--permits"), (args.label.is_some(), "--label")];
+    let of_the_holder = [(args.shared, "--shared"), (args.permits.is_some(), "--permits")];
     if let Some(option) = first_given(of_the_holder).or(needing_own_lock(args)) {
         let message = format!("{option} has no meaning with a ticket, whose lock is already held; leave it out");
+        return Err(Failure::new(USAGE, message));
+    }
+    if args.ttl.is_some_and(|ttl| ttl > Ticket::STEP_TTL) {
+        let longest = text::duration(Ticket::STEP_TTL);
+        let message = format!(
+            "with a ticket, --ttl is at most {longest}; `dlock renew TICKET --for DURATION` gives the ticket more time"
+        );
         return Err(Failure::new(USAGE, message));
     }
     args.ttl.map(dlocks::Ttl::new).transpose().map(drop).map_err(Failure::usage)

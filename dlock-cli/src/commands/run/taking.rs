@@ -37,14 +37,14 @@ pub(super) async fn take(
 async fn borrow_ticket(store: &StoreArgs, args: &RunArgs, ticket: &str) -> Result<Taken, Failure> {
     let ticket = ticket.parse().map_err(Failure::usage)?;
     options::check_for_ticket(args)?;
-    let locks = crate::commands::ticket::connect(store, args.ttl).await?;
-    let guard = store::retry(store, || locks.borrow_ticket(&ticket)).await?;
+    let locks = crate::commands::ticket::connect(store, args.ttl, Some(options::label(store, args)?)).await?;
+    let [guard, step] = store::retry(store, || locks.borrow_ticket(&ticket)).await?;
     Ok(Taken {
         settings: options::settings(guard.ttl(), args.max_hold, args)?,
         max_hold: args.max_hold,
         started: locks.clock().now(),
         named: vec![(guard.name().to_owned(), Holding::of(&guard))],
-        guards: vec![guard],
+        guards: vec![guard, step],
         outer: environment::outer_locks(),
         job: None,
         locks,

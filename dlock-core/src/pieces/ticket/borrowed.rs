@@ -4,49 +4,42 @@ use super::Ticket;
 use crate::backend::{Parked, valid_until};
 use crate::types::mutex::locked;
 use crate::{
-    Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, HolderInfo, Lease, LockBackend, Moment, Release,
+    Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend, LockInfo, LockKey, Moment, Release,
     Request, Result, Ttl,
 };
 use async_trait::async_trait;
+use futures_util::future::try_join;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The time that `inspect` shows may be too long, so only this lease's own `prolong` proves how long the store keeps the lock.
 #[derive(Debug)]
 pub(super) struct Borrowed {
-    keeper: Keeper,
-    deadline: Deadline,
-}
-
-#[derive(Debug)]
-struct Keeper {
     backend: Arc<dyn LockBackend>,
     ticket: Ticket,
+    /// The lock that each step of the ticket holds.
+    steps: LockKey,
     ttl: Duration,
     /// What the last `prolong` has proved.
     kept_until: Mutex<Moment>,
+    deadline: Deadline,
 }
 
 impl Borrowed {
-    /// `None` if the ticket is used up.
-    pub(super) async fn new(
-        backend: Arc<dyn LockBackend>,
-        ticket: Ticket,
-        ttl: Duration,
-        answer_by: Moment,
-    ) -> Result<Option<Self>> {
-        let keeper = Keeper { backend, ticket, ttl, kept_until: Mutex::new(Moment::MIN) };
-        Ok(keeper.keep(answer_by).await?.map(|until| Self { keeper, deadline: Deadline::new(until) }))
+    /// The lease is not valid before [`begin`](Self::begin).
+    pub(super) fn new(backend: Arc<dyn LockBackend>, ticket: Ticket, steps: LockKey, ttl: Duration) -> Self {
+        Self { backend, ticket, steps, ttl, kept_until: Mutex::new(Moment::MIN), deadline: Deadline::new(Moment::MIN) }
     }
-}
 
-impl Keeper {
-    async fn find(&self, answer_by: Moment) -> Result<Option<HolderInfo>> {
-        let Ticket { key, parked } = &self.ticket;
+    /// `step` is the deadline of this step's share of [`Self::steps`]. `None` if the ticket is used up.
+    pub(super) async fn begin(self, step: &Deadline, answer_by: Moment) -> Result<Option<Self>> {
+        let until = self.keep(answer_by).await?;
+        Ok(until.map(|until| Self { deadline: Deadline::joint(until, step, step), ..self }))
+    }
+
+    async fn inspect(&self, key: &LockKey, answer_by: Moment) -> Result<LockInfo> {
         let read = self.backend.clock().timeout_at(answer_by, self.backend.inspect(key)).await;
-        let info = read.unwrap_or_else(|| Err(Error::no_answer(Effect::NotApplied)))?;
-        // In a store with sessions, an adopter keeps the id, and only the token changes (rule P2).
-        Ok(info.holders.into_iter().find(|holder| holder.id == parked.holder && holder.token == Some(parked.token)))
+        read.unwrap_or_else(|| Err(Error::no_answer(Effect::NotApplied)))
     }
 
     /// Makes the store keep the lock for at least one more TTL, and returns the new deadline. `None` if the ticket is used up.
@@ -54,7 +47,11 @@ impl Keeper {
         let clock = self.backend.clock();
         let capabilities = self.backend.capabilities();
         let deadline = valid_until(clock.now(), self.ttl);
-        let Some(holder) = self.find(answer_by).await? else { return Ok(None) };
+        let (lock, steps) =
+            try_join(self.inspect(&self.ticket.key, answer_by), self.inspect(&self.steps, answer_by)).await?;
+        let release = Some(self.ticket.label_of_release());
+        let must_stop = steps.waiters.iter().flatten().any(|waiter| waiter.label == release);
+        let Some(holder) = self.ticket.holder_in(lock).filter(|_| !must_stop) else { return Ok(None) };
         let Some(remaining) = holder.remaining else {
             let kind = if capabilities.shows.remaining { ErrorKind::Unavailable } else { ErrorKind::Unsupported };
             return Err(Error::new(kind, "the store has not said how long the ticket lasts"));
@@ -64,10 +61,12 @@ impl Keeper {
         let sent = clock.now();
         let kept_until = *locked(&self.kept_until);
         let was_shortened = sent + remaining < kept_until;
-        if deadline <= kept_until && !was_shortened {
+        // The margin covers a shortening that is too small to show.
+        if deadline + Ticket::STEP_TTL <= kept_until && !was_shortened {
             return Ok(Some(deadline));
         }
-        let time = Ttl::new(remaining.max(self.ttl).min(capabilities.ttl.max))?.rounded_up_to(capabilities.ttl.step);
+        let time = Ttl::new(remaining.max(self.ttl).max(Ticket::STEP_TTL).min(capabilities.ttl.max))?
+            .rounded_up_to(capabilities.ttl.step);
         let request = Request::new(self.ticket.key.clone()).with_ttl(time).with_op_timeout(answer_by.since(sent));
         if !self.backend.prolong(&request, &self.ticket.parked).await? {
             return Ok(None);
@@ -80,11 +79,11 @@ impl Keeper {
 #[async_trait]
 impl Lease for Borrowed {
     fn holder(&self) -> HolderId {
-        self.keeper.ticket.parked.holder.clone()
+        self.ticket.parked.holder.clone()
     }
 
     fn token(&self) -> FencingToken {
-        self.keeper.ticket.token()
+        self.ticket.token()
     }
 
     fn fence_floor(&self) -> Option<FencingToken> {
@@ -92,7 +91,7 @@ impl Lease for Borrowed {
     }
 
     fn ttl(&self) -> Duration {
-        self.keeper.ttl
+        self.ttl
     }
 
     fn deadline(&self) -> &Deadline {
@@ -100,15 +99,16 @@ impl Lease for Borrowed {
     }
 
     async fn renew(&self, answer_by: Moment) -> Result<()> {
-        match self.keeper.keep(answer_by).await? {
-            Some(until) if self.deadline.extend(self.keeper.backend.clock().now(), until) => Ok(()),
+        match self.keep(answer_by).await? {
+            Some(until) if self.deadline.extend(self.backend.clock().now(), until) => Ok(()),
             _ => Err(self.deadline.error()),
         }
     }
 
     /// Only looks whether the ticket has lasted.
     async fn release(&self, answer_by: Moment) -> Result<Release> {
-        Ok(if self.keeper.find(answer_by).await?.is_some() { Release::Released } else { Release::AlreadyLost })
+        let lock = self.inspect(&self.ticket.key, answer_by).await?;
+        Ok(if self.ticket.holder_in(lock).is_some() { Release::Released } else { Release::AlreadyLost })
     }
 
     async fn park(&self, _: &Request) -> Result<Option<Parked>> {
@@ -142,7 +142,7 @@ mod tests {
     async fn ticket_ends_at_its_own_time_or_a_ttl_after_the_guard() {
         for (time, still_held, free) in [(600, 499, 502), (5, 15, 32)] {
             let (locks, ticket) = ticket_for(time).await;
-            let guard = locks.borrow_ticket(&ticket).await.unwrap();
+            let [guard, _step] = locks.borrow_ticket(&ticket).await.unwrap();
             assert_eq!(guard.token(), ticket.token());
             pass(&locks, 100).await;
             guard.release().await.unwrap();
@@ -154,14 +154,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn guard_keeps_a_shortened_ticket_and_loses_an_adopted_one() {
+    async fn step_keeps_a_shortened_ticket_and_ends_before_its_release() {
         let (locks, ticket) = ticket_for(600).await;
-        let guard = locks.borrow_ticket(&ticket).await.unwrap();
-        locks.renew_ticket(&ticket, Duration::from_secs(40)).await.unwrap();
+        let [guard, step] = locks.borrow_ticket(&ticket).await.unwrap();
+        assert_eq!(locks.renew_ticket_beside_steps(&ticket, Duration::from_secs(1)).await.unwrap(), Ticket::STEP_TTL);
         pass(&locks, 100).await;
         assert!(guard.is_valid());
-        let adopted = locks.adopt(&ticket).await.unwrap();
-        pass(&locks, 11).await;
-        assert!(adopted.is_valid() && !guard.is_valid());
+        let other = locks.clone();
+        let release = tokio::spawn(async move { other.release_ticket(&ticket, None).await });
+        pass(&locks, 12).await;
+        assert!(!guard.is_valid() && locks.inspect("k").await.unwrap().is_held());
+        drop(step);
+        pass(&locks, 2).await;
+        release.await.unwrap().unwrap();
+        assert!(!locks.inspect("k").await.unwrap().is_held());
     }
 }

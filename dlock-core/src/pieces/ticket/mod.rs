@@ -1,6 +1,7 @@
 //! [`Ticket`]: hands a held lock to another process.
 
 mod borrowed;
+mod steps;
 
 use crate::api::options::{LockOptions, check_parking};
 use crate::backend::Parked;
@@ -8,7 +9,6 @@ use crate::backend::parked::cannot_park;
 use crate::client::Client;
 use crate::client::store::Store;
 use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Mode, Result};
-use borrowed::Borrowed;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
@@ -54,6 +54,12 @@ impl Ticket {
     /// The lock's key, including the prefix of the client that made the ticket.
     pub fn key(&self) -> &LockKey {
         &self.key
+    }
+
+    /// The holder id that `inspect` shows for this ticket.
+    #[doc(hidden)]
+    pub fn holder(&self) -> &HolderId {
+        &self.parked.holder
     }
 
     /// A fencing token for the time until the adoption. It is at least as large as the guard's, and smaller than the adopter's.
@@ -172,7 +178,8 @@ impl LockGuard {
 
 impl Locks {
     /// Takes over the lock of a ticket, with the client's TTL and label, and with a larger token. Of all calls with one ticket, only one
-    /// succeeds. To give up a ticket, adopt it and release the guard.
+    /// succeeds. To give up a ticket, adopt it and release the guard. For a step of `dlock run TICKET` that still runs, this is like
+    /// [`break_lock`](Self::break_lock).
     ///
     /// # Cancel safety
     /// If the future is dropped, the ticket may be used up. The lock is then released in the background.
@@ -193,36 +200,6 @@ impl Locks {
             client.store.check_open().map(|()| LockGuard::new(claim))
         };
         self.0.store.calls.call(adopt).await.map_err(|error| self.0.store.in_context(error, "adopt", &ticket.key))
-    }
-
-    /// Works under the lock of a ticket without using the ticket up, as `dlock run TICKET` does.
-    ///
-    /// The guard has the ticket's token. It keeps the ticket for at least the client's TTL ahead, and never shortens its time. Releasing
-    /// the guard leaves the lock parked. Guards of one ticket don't exclude each other, and must have the same TTL. To the guard, an
-    /// adoption or a renewal for less than the TTL is like [`break_lock`](Self::break_lock).
-    ///
-    /// # Cancel safety
-    /// Cancel-safe: the ticket stays valid.
-    ///
-    /// # Errors
-    /// The same errors as [`renew_ticket`](Self::renew_ticket).
-    #[doc(hidden)]
-    pub async fn borrow_ticket(&self, ticket: &Ticket) -> Result<LockGuard> {
-        let client = self.0.clone();
-        let own = ticket.clone();
-        let borrow = async move {
-            let store = &client.store;
-            let key = key_for(&client, &own).await?;
-            let lock = LockOptions::new(client.clone(), key).check()?;
-            let asked = store.clock.now();
-            let answer_by = asked + store.settings.op_timeout;
-            let lease = Borrowed::new(store.backend.clone(), own, lock.queue.settings.ttl.get(), answer_by).await?;
-            let mut claim = lock.queue.claim_apart(Arc::new(lease.ok_or_else(used_up)?), &lock.terms)?;
-            let too_late = |_| Error::new(ErrorKind::Unavailable, "the store took longer than the TTL to answer");
-            claim.start(asked, &lock.terms).map_err(too_late)?;
-            store.check_open().map(|()| LockGuard::new(claim))
-        };
-        self.0.store.calls.call(borrow).await.map_err(|error| self.0.store.in_context(error, "use", &ticket.key))
     }
 
     /// Keeps the lock of a ticket for `time` from now. The ticket's text stays the same.
