@@ -30,11 +30,13 @@ pub(crate) fn of_signal(number: i32) -> u8 {
 pub(crate) struct Failure {
     pub(crate) code: u8,
     pub(crate) message: String,
+    /// Whether the table for the locks does not exist yet.
+    pub(crate) is_not_set_up: bool,
 }
 
 impl Failure {
     pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), is_not_set_up: false }
     }
 
     /// An error whose cause is on the command line.
@@ -60,7 +62,7 @@ impl From<Error> for Failure {
             ErrorKind::LeaseLost => LOST,
             _ => SOFTWARE,
         };
-        Self::new(code, error.chain().to_string())
+        Self { code, message: error.chain(), is_not_set_up: error.is_not_set_up() }
     }
 }
 

@@ -85,7 +85,9 @@ pub(crate) fn refusal(reply: &Reply, settings: &Settings) -> Error {
         }
     };
     let source = format!("{}: {}", reply.status, String::from_utf8_lossy(&reply.body));
-    Error::new(kind, message).with_effect(status.effect()).with_source(source)
+    let is_missing = status == Status::Missing;
+    let error = Error::new(kind, message).with_effect(status.effect()).with_source(source);
+    if is_missing { error.not_set_up() } else { error }
 }
 
 pub(crate) fn unexpected_reply(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {

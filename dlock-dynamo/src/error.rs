@@ -148,7 +148,9 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
         _ => "the service answered with an error".to_owned(),
     };
     // The SDK's error contains the reply, which may hold private data. Keep only the text of the error.
-    Error::new(kind, message).with_effect(effect).with_source(text_of(&error))
+    let is_missing = code(&error) == "ResourceNotFoundException";
+    let error = Error::new(kind, message).with_effect(effect).with_source(text_of(&error));
+    if is_missing { error.not_set_up() } else { error }
 }
 
 /// Joins the messages from the error, its sources and the service's reply, in that order.

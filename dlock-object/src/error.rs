@@ -4,6 +4,8 @@ use crate::config::Provider;
 use dlock_core::{Effect, Error, ErrorKind};
 use dlock_credentials::text_of;
 
+const MISSING: &str = "does not exist; create it with `dlock init`";
+
 /// An error reply from the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
@@ -81,9 +83,7 @@ impl Refusal {
                 ErrorKind::Unavailable,
                 "throttles requests; use a longer TTL, a longer poll interval or fewer waiting clients",
             ),
-            (404, "NoSuchBucket" | "ContainerNotFound" | "ResourceNotFound") => {
-                (ErrorKind::InvalidConfig, "does not exist; create it with `dlock init`")
-            }
+            (404, "NoSuchBucket" | "ContainerNotFound" | "ResourceNotFound") => (ErrorKind::InvalidConfig, MISSING),
             _ if self.is_bad_signature() => {
                 (ErrorKind::Unauthorized, "refused the signature; check the credentials and this machine's clock")
             }
@@ -137,7 +137,9 @@ pub(crate) fn from_store(
             " the role Storage Blob Data Contributor, or a SAS with the permissions read, create, write and list"
         }
     };
-    Error::new(kind, format!("{bucket_description} {advice}{rights}")).with_effect(effect).with_source(details)
+    let error =
+        Error::new(kind, format!("{bucket_description} {advice}{rights}")).with_effect(effect).with_source(details);
+    if advice == MISSING { error.not_set_up() } else { error }
 }
 
 pub(crate) fn invalid(error: object_store::Error) -> Error {

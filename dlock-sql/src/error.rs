@@ -219,7 +219,9 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
         Problem::Options => "the connection options are wrong; check the URL".into(),
         Problem::Unsupported | Problem::Other => "the database answered with an error".into(),
     };
-    Error::new(problem.kind(), message).with_effect(effect).with_source(error)
+    let is_missing = problem == Problem::Table && caller == Caller::Store;
+    let error = Error::new(problem.kind(), message).with_effect(effect).with_source(error);
+    if is_missing { error.not_set_up() } else { error }
 }
 
 pub(crate) fn no_row() -> Error {

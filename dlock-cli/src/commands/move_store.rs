@@ -21,7 +21,7 @@ struct Named {
 impl Named {
     /// The output repeats the user's own text, unless that has a secret.
     fn new(registry: &Registry, url: StoreUrl, typed: Option<&str>) -> Self {
-        let harmless = url.to_string();
+        let harmless = format!("{url:#}");
         let is_exact = harmless.contains(HIDDEN) || registry.parse(&harmless).ok().as_ref() == Some(&url);
         let shown = typed.filter(|_| !is_exact).map_or(harmless, |typed| typed.trim().to_owned());
         Self { url, shown: shown.replace('|', "%7C") }

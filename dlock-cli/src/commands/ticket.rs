@@ -39,7 +39,7 @@ pub(crate) async fn acquire(store: &StoreArgs, args: AcquireArgs) -> Result<Exit
 /// The store may have made the ticket although its reply was lost, and this process can't wait until it is back.
 fn without_ticket(error: dlocks::Error, key: &str, time: Duration) -> Failure {
     let may_stay = error.effect() == Effect::Unknown;
-    let Failure { code, mut message } = error.into();
+    let Failure { code, mut message, .. } = error.into();
     if may_stay {
         let time = text::duration(time);
         let key = text::quoted(key);

@@ -38,18 +38,32 @@ pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<
 
 /// Connects for a command that only looks, and so creates nothing. `note` gets the doubts about whether this is the right store.
 pub(crate) async fn connect_to_look(store: &StoreArgs, note: fn(&str)) -> Result<Locks, Failure> {
-    let locks = connect_with(store, &config(existing_url(store, note)?.read_only(), store), note).await?;
+    let url = existing_url(store, note)?;
+    let locks = match connect_with(store, &config(url.read_only(), store), note).await {
+        Err(failure) if awaits_first_lock(&url, &failure) => {
+            note("the store is not set up yet, so it has no locks; with create=true, the first lock sets it up");
+            open(store, &config("memory:".parse()?, store)).await?
+        }
+        connected => connected?,
+    };
     finish_move_check(store).await;
     Ok(locks)
+}
+
+/// In a move, the other store may have locks.
+fn awaits_first_lock(url: &StoreUrl, failure: &Failure) -> bool {
+    failure.is_not_set_up && url.stores_of_move().is_none() && url.flag("create").unwrap_or(false)
 }
 
 /// Like [`connect_to_look`], but also returns a client while the store is down.
 #[cfg(feature = "exporter")]
 pub(crate) async fn connect_to_watch(store: &StoreArgs) -> Result<Locks, Failure> {
-    let mut config = config(url(store)?.read_only(), store);
+    let url = url(store)?;
+    // The private file may also lack its folder until the first job runs.
+    let is_unused = given_url(store)?.is_none() && lacks_its_file(store)?;
+    let mut config = config(url.read_only(), store);
     match connect_with(store, &config, messages::queue).await {
-        // The private file may also lack its folder until the first job runs.
-        Err(failure) if failure.code == UNAVAILABLE || given_url(store)?.is_none() && lacks_its_file(store)? => {
+        Err(failure) if failure.code == UNAVAILABLE || is_unused || awaits_first_lock(&url, &failure) => {
             config.lazy = Some(true);
             Ok(store.context.registry.connect_with(&config).await?)
         }

@@ -111,7 +111,7 @@ impl Call {
         Ok(())
     }
 
-    async fn wait_in_graph<G: Deref<Target = Held>>(
+    async fn wait_in_graph<G: Deref<Target = Held> + std::fmt::Debug + Send>(
         &self,
         lock: &Lock,
         acquire: impl Future<Output = Result<G>> + Send,

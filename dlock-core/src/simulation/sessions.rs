@@ -284,7 +284,16 @@ impl SessionStore for Sessions {
 
     async fn inspect(&self, _: Option<&Session>, key: &LockKey) -> Result<LockInfo> {
         let key = key.clone();
-        self.read(move |server| server.queue(&key).info(&key)).await
+        let inspect = move |server: &Server| {
+            let mut info = server.queue(&key).info(&key);
+            // Like Consul, this store knows only the whole time of a ticket.
+            for holder in info.holders.iter_mut().filter(|holder| holder.is_ticket()) {
+                let stored = server.entries.iter().find(|stored| stored.entry.id == holder.id);
+                holder.remaining = stored.and_then(|stored| Some(server.sessions.get(&stored.session)?.ttl));
+            }
+            info
+        };
+        self.read(inspect).await
     }
 
     async fn keys(&self, _: Option<&Session>, prefix: &str) -> Result<Vec<LockKey>> {
