@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 #[derive(Debug)]
 pub(crate) struct Connections<DB: Dialect> {
@@ -22,7 +22,7 @@ pub(crate) struct Connections<DB: Dialect> {
     /// `None` if the pool belongs to the application. dlock then returns each connection at once, and leaves the pool open.
     pub(crate) login: Option<Login>,
     /// One permit for each connection of the pool. Statements wait here in order of arrival.
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     /// Idle connections that the client keeps for its next statements instead of returning them to the pool: see [`KEEP`].
     kept: Mutex<Vec<Borrowed<DB>>>,
     /// How many statements the server has answered.
@@ -32,8 +32,8 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) runtime: Handle,
     /// The default time limit for statements.
     pub(crate) op_timeout: Duration,
-    /// Whether prepared statements work. Behind a transaction pooler for PostgreSQL, connections share sessions, so they don't.
-    pub(crate) can_prepare: AtomicBool,
+    /// Whether a connection is known to keep its prepared statements and bells. Behind a transaction pooler for PostgreSQL, it does not.
+    pub(crate) has_sessions: AtomicBool,
     /// Signals that the server has answered [`PREPARE_AFTER`] statements.
     pub(crate) is_busy: Notify,
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
@@ -51,19 +51,31 @@ struct Borrowed<DB: Dialect> {
 }
 
 /// A connection whose session has state. It is closed unless it is [given back](Self::give_back).
-pub(crate) struct Reserved<'a, DB: Dialect> {
-    connections: &'a Connections<DB>,
+#[derive(Debug)]
+pub(crate) struct Reserved<DB: Dialect> {
+    connections: Arc<Connections<DB>>,
     borrowed: Option<Borrowed<DB>>,
-    _permit: SemaphorePermit<'a>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl<DB: Dialect> Reserved<'_, DB> {
+impl<DB: Dialect> Reserved<DB> {
     /// Runs a statement that may wait in the server for the time `waits`.
     pub(crate) async fn run(&mut self, sql: &str, args: &[Arg<'_>], waits: Duration) -> sqlx::Result<Reply> {
+        let answer_by = Clock::system().now() + waits + self.connections.op_timeout;
+        self.send(DB::query(sql, args, false)?, answer_by).await
+    }
+
+    pub(crate) async fn send(&mut self, query: Query<DB>, answer_by: Moment) -> sqlx::Result<Reply> {
         let clock = Clock::system();
-        let connection = &mut self.borrowed.as_mut().ok_or(sqlx::Error::PoolClosed)?.connection;
-        let reply = DB::send(connection, DB::query(sql, args, false)?);
-        clock.timeout_at(clock.now() + waits + self.connections.op_timeout, reply).await.ok_or_else(timed_out)?
+        let borrowed = self.borrowed.as_mut().ok_or(sqlx::Error::PoolClosed)?;
+        let reply =
+            clock.timeout_at(answer_by, DB::send(&mut borrowed.connection, query)).await.ok_or_else(timed_out)?;
+        borrowed.answered = clock.now();
+        reply
+    }
+
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.borrowed.as_ref().is_some_and(|borrowed| Clock::system().now() < borrowed.answered + TRUST)
     }
 
     pub(crate) fn give_back(mut self) {
@@ -71,7 +83,7 @@ impl<DB: Dialect> Reserved<'_, DB> {
     }
 }
 
-impl<DB: Dialect> Drop for Reserved<'_, DB> {
+impl<DB: Dialect> Drop for Reserved<DB> {
     fn drop(&mut self) {
         self.borrowed.take().into_iter().for_each(|borrowed| drop(borrowed.connection.detach()));
         self.connections.reserved.fetch_sub(1, Ordering::Relaxed);
@@ -126,12 +138,12 @@ impl<DB: Dialect> Connections<DB> {
     /// Must be called on the client's runtime, which runs the statements.
     pub(crate) fn new(pool: Pool<DB>, login: Option<Login>, op_timeout: Duration) -> Arc<Self> {
         let this = Arc::new(Self {
-            permits: Semaphore::new(pool.options().get_max_connections() as usize),
+            permits: Arc::new(Semaphore::new(pool.options().get_max_connections() as usize)),
             kept: Mutex::default(),
             answers: AtomicU64::new(0),
             reserved: AtomicU32::new(0),
             runtime: Handle::current(),
-            can_prepare: AtomicBool::new(false),
+            has_sessions: AtomicBool::new(false),
             is_busy: Notify::new(),
             demoted: Notify::new(),
             pool,
@@ -174,6 +186,11 @@ impl<DB: Dialect> Connections<DB> {
         if answer_by == Moment::MAX { Clock::system().now() + self.op_timeout } else { answer_by }
     }
 
+    pub(crate) fn query(&self, sql: &str, args: &[Arg<'_>]) -> sqlx::Result<Query<DB>> {
+        let is_busy = self.answers.load(Ordering::Relaxed) >= PREPARE_AFTER;
+        DB::query(sql, args, is_busy && self.has_sessions.load(Ordering::Relaxed))
+    }
+
     /// Runs a statement. Returns by `answer_by`. If that is [`Moment::MAX`], `op_timeout` applies instead.
     ///
     /// The statement runs in its own task. Otherwise, an unpolled future could tie up a connection that is needed for renewals.
@@ -182,8 +199,7 @@ impl<DB: Dialect> Connections<DB> {
     /// If the future is dropped, the statement still runs.
     pub(crate) async fn run(self: &Arc<Self>, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
         let answer_by = self.limit(answer_by);
-        let is_busy = self.answers.load(Ordering::Relaxed) >= PREPARE_AFTER;
-        let query = DB::query(sql, args, is_busy && self.can_prepare.load(Ordering::Relaxed))?;
+        let query = self.query(sql, args)?;
         let this = self.clone();
         let task = self.runtime.spawn(async move { this.send(query, answer_by).await });
         task.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
@@ -236,12 +252,14 @@ impl<DB: Dialect> Connections<DB> {
     }
 
     /// Takes a connection for the caller alone. Fails unless another one is open for statements, because the server may refuse more.
-    pub(crate) async fn reserve(self: &Arc<Self>) -> sqlx::Result<Reserved<'_, DB>> {
-        let _permit = self.permits.acquire().await.map_err(|_| sqlx::Error::PoolClosed)?;
+    pub(crate) async fn reserve(self: &Arc<Self>) -> sqlx::Result<Reserved<DB>> {
+        let _permit = self.permits.clone().acquire_owned().await.map_err(|_| sqlx::Error::PoolClosed)?;
         let borrowed = Some(self.borrow().await?);
         let count = self.reserved.fetch_add(1, Ordering::Relaxed) + 1;
-        let reserved = Reserved { connections: self, borrowed, _permit };
+        let reserved = Reserved { connections: self.clone(), borrowed, _permit };
         if self.pool.size() <= count {
+            // Without a permit, the spare connection could take the pool's last slot from a statement.
+            let _permit = self.permits.acquire().await.map_err(|_| sqlx::Error::PoolClosed)?;
             match self.borrow().await {
                 Ok(spare) => self.keep(spare),
                 Err(error) => {
@@ -267,7 +285,16 @@ impl<DB: Dialect> Connections<DB> {
             return Ok(borrowed);
         }
         self.refresh_login();
-        let connection = self.pool.acquire().await?;
+        let mut from_pool = Box::pin(self.pool.acquire());
+        let connection = loop {
+            if let Some(connection) = Clock::system().timeout_at(Clock::system().now() + PING, &mut from_pool).await {
+                break connection?;
+            }
+            // The server may accept no further connection, and the pool does not know of those that have become idle since.
+            if let Some(borrowed) = locked(&self.kept).pop() {
+                return Ok(borrowed);
+            }
+        };
         let answered = Clock::system().now();
         let until = if self.login.is_some() { answered + KEEP } else { Moment::MIN };
         Ok(Borrowed { connection, until, answered })

@@ -20,5 +20,5 @@ pub trait SqlDatabase: Database + Dialect {
 
     /// Finishes connecting. `is_usual_session` is the answer to the statement `session`.
     #[doc(hidden)]
-    async fn start(table: &Arc<LockTable<Self>>, is_usual_session: bool) -> Result<Waking>;
+    async fn start(table: &Arc<LockTable<Self>>, is_usual_session: bool) -> Result<Waking<Self>>;
 }

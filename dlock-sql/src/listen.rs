@@ -1,5 +1,6 @@
 //! Receives the notifications that PostgreSQL uses to wake waiters.
 
+use crate::bells::Bells;
 use crate::config::POLL_INTERVAL;
 use crate::lock_table::{LockTable, MOST_PREFETCHED};
 use dlock_core::record::{Change, Entry, Holder};
@@ -68,9 +69,14 @@ pub(crate) struct Listener {
 impl Listener {
     /// Returns `None` if notifications don't arrive, for example behind a transaction pooler. If the connection `seems_direct`, that
     /// test is left until the client needs its result.
-    pub(crate) async fn start(table: &Arc<LockTable<Postgres>>, seems_direct: bool) -> Option<Self> {
+    pub(crate) async fn start(
+        table: &Arc<LockTable<Postgres>>,
+        bells: Option<Arc<Bells<Postgres>>>,
+        seems_direct: bool,
+    ) -> Option<Self> {
         let shared = Arc::new(ListenTask {
             table: table.clone(),
+            bells,
             own_channel: channel_of(&table.origin)?,
             is_wanted: Notify::new(),
             is_listening: AtomicBool::new(false),
@@ -95,6 +101,7 @@ impl Listener {
 #[derive(Debug)]
 struct ListenTask {
     table: Arc<LockTable<Postgres>>,
+    bells: Option<Arc<Bells<Postgres>>>,
     own_channel: String,
     is_wanted: Notify,
     is_listening: AtomicBool,
@@ -107,7 +114,7 @@ impl ListenTask {
             Some(listener) => listener,
             None => self.test_when_needed().await,
         };
-        self.table.connections.can_prepare.store(true, Ordering::Relaxed);
+        self.table.connections.has_sessions.store(true, Ordering::Relaxed);
         self.is_listening.store(true, Ordering::SeqCst);
         self.table.notifier.notify_all();
         let (changed, keys) = mpsc::channel(MOST_PREFETCHED);
@@ -158,6 +165,7 @@ impl ListenTask {
     async fn prefetch(&self, mut keys: mpsc::Receiver<LockKey>) {
         while let Some(key) = keys.recv().await {
             if let Ok(snapshot) = self.table.read(&key, Moment::MAX).await {
+                self.bells.iter().for_each(|bells| bells.give_to_holder(&key, &snapshot.record));
                 self.table.keep_prefetched(key, snapshot);
             }
         }

@@ -9,7 +9,7 @@ use crate::error::Caller;
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::statements::{Arg, PAGE, Query, Statements, in_text};
+use crate::statements::{Arg, BellStatements, PAGE, Query, Statements, in_text};
 use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
 use crate::waking::Waking;
@@ -21,6 +21,7 @@ use sqlx::mysql::{MySqlArguments, MySqlConnectOptions, MySqlSslMode};
 use sqlx::{Arguments, AssertSqlSafe, MySql, MySqlConnection};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// The SQL that creates the tables in MySQL or MariaDB. `dlock init` and `create=true` also update older tables.
 pub fn mysql_schema(table: &str) -> String {
@@ -56,6 +57,13 @@ const CHANGES: &str = "JSON_TABLE($1, '$[*]' COLUMNS (name varchar(255) CHARACTE
                        record mediumtext CHARACTER SET utf8mb4 PATH '$.record', \
                        holders text CHARACTER SET utf8mb4 PATH '$.holders', expires bigint PATH '$.expires', \
                        last_token bigint PATH '$.last_token')) c";
+
+const LISTEN: &str = "SELECT IF(IS_FREE_LOCK($2), GET_LOCK($2, 0), 0), \
+                      CASE WHEN IS_FREE_LOCK($3) THEN -1 WHEN GET_LOCK($3, 1) THEN RELEASE_LOCK($3) ELSE 0 END AS number";
+
+/// Returns a row if every connection that this user can see could open a second one.
+const HAS_ROOM: &str = "SELECT 1 FROM DUAL WHERE (SELECT COUNT(*) FROM information_schema.processlist) * 2 \
+                        < IF(@@max_user_connections > 0, LEAST(@@max_user_connections, @@max_connections), @@max_connections)";
 
 /// Some server defaults would break locks. Without `autocommit`, no write would be committed. Some SQL modes turn an empty
 /// string into NULL. With READ UNCOMMITTED, a waiter could see a grant that is then rolled back.
@@ -140,6 +148,10 @@ impl Dialect for MySql {
         };
         let if_exists = present("");
         let if_differs = present(" AND version <> $7");
+        let update = format!(
+            "{if_differs}UPDATE {table} SET version = IF({returns_time}, $1, NULL), record = $2, holders = $3, expires = {expires}, \
+             last_token = $5, changed = UTC_TIMESTAMP(6) WHERE `key` = $6 AND version = $7 AND NOT {READ_ONLY}"
+        );
         // MySQL has no `ADD COLUMN IF NOT EXISTS`, so this script first looks up which columns the table has.
         let migrate = format!(
             "{create}; SELECT CONCAT('ALTER TABLE {table} ', IF(SUM(column_name = 'last_token') > 0, '', 'ADD ({ADDED}), '), \
@@ -178,10 +190,17 @@ impl Dialect for MySql {
                 "{if_exists}INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
                  VALUES (IF({returns_time} AND NOT {READ_ONLY}, $1, NULL), $2, $3, {expires}, $5, $6, UTC_TIMESTAMP(6))"
             ),
-            update: format!(
-                "{if_differs}UPDATE {table} SET version = IF({returns_time}, $1, NULL), record = $2, holders = $3, expires = {expires}, \
-                 last_token = $5, changed = UTC_TIMESTAMP(6) WHERE `key` = $6 AND version = $7 AND NOT {READ_ONLY}"
-            ),
+            bell: BellStatements {
+                has_room: HAS_ROOM,
+                take: "DO IF(IS_FREE_LOCK($1), GET_LOCK($1, 0), 0)",
+                listen: LISTEN,
+                longest_listen: Duration::from_secs(1),
+                ring: "DO RELEASE_LOCK($1)",
+                update: format!("{update}; DO IF(ROW_COUNT() > 0, RELEASE_LOCK($8), 0)"),
+                hand_over: None,
+                lifetime: None,
+            },
+            update,
             update_and_notify: None,
             // After a conflict, a client needs two statements to join the queue, and would keep losing against releases that never conflict.
             hand_over: None,
@@ -255,9 +274,9 @@ impl Dialect for MySql {
     }
 
     async fn send(connection: &mut MySqlConnection, query: Query<Self>) -> sqlx::Result<Reply> {
-        let (rows, result) = fetch::<Self>(connection, query).await?;
-        let number = i64::try_from(result.last_insert_id()).ok();
-        Ok(Reply { rows, affected: result.rows_affected(), number })
+        let (rows, results) = fetch::<Self>(connection, query).await?;
+        let write = results.into_iter().find(|result| result.rows_affected() > 0).unwrap_or_default();
+        Ok(Reply { rows, affected: write.rows_affected(), number: i64::try_from(write.last_insert_id()).ok() })
     }
 }
 
@@ -270,14 +289,14 @@ impl SqlDatabase for MySql {
         Ok(Replication { is_hidden, cluster: cluster_of(table).await? })
     }
 
-    async fn start(table: &Arc<LockTable<Self>>, has_autocommit: bool) -> Result<Waking> {
+    async fn start(table: &Arc<LockTable<Self>>, has_autocommit: bool) -> Result<Waking<Self>> {
         if !has_autocommit {
             return Err(Error::invalid_config(
                 "the connections of this pool have autocommit off, so no lock would be committed; run SET autocommit = 1 in the pool's \
                  after_connect",
             ));
         }
-        table.connections.can_prepare.store(true, Ordering::Relaxed);
+        table.connections.has_sessions.store(true, Ordering::Relaxed);
         let has_own_pool = table.connections.login.is_some();
         // The sessions of an application's pool are not dlock's to change.
         if !has_own_pool && let Some(error) = cluster_of(table).await?.and_then(Cluster::problem) {

@@ -1,5 +1,6 @@
 //! The parts that are specific to PostgreSQL.
 
+use crate::bells::Bells;
 use crate::config::POLL_INTERVAL;
 use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
@@ -7,7 +8,7 @@ use crate::listen::Listener;
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::statements::{Arg, PAGE, Query, Statements, in_text};
+use crate::statements::{Arg, BellStatements, PAGE, Query, Statements, in_text};
 use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
 use crate::waking::Waking;
@@ -18,6 +19,7 @@ use dlock_core::record::Purger;
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgSslMode};
 use sqlx::{Arguments, AssertSqlSafe, PgConnection, Postgres};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The SQL that creates the tables in PostgreSQL, or updates older ones.
 ///
@@ -62,6 +64,22 @@ const INIT_LOCK: i64 = 0x646c_6f63_6b00;
 /// might scan the whole table.
 const CHANGES: &str = "unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) change CROSS JOIN jsonb_to_record(change) \
                        c (name text, expected bigint, next bigint, record text, holders text, expires bigint, last_token bigint)";
+
+/// Returns a row if a third of the connections is free, under the limits of the server, the database and the user.
+const HAS_ROOM: &str = "SELECT FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database() \
+                        AND (SELECT sum(numbackends) FROM pg_stat_database) * 1.5 \
+                        < least(current_setting('max_connections')::int, nullif(r.rolconnlimit, -1), nullif(d.datconnlimit, -1))";
+
+/// While the waiter waits for a bell, it holds a third advisory lock, named after both bells. This tells the releasing statement that no
+/// notification is needed. The time limit only matters behind a frozen client, because a bell ends after [`BELL_LIFETIME`].
+const LISTEN: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '7s'; \
+                      SELECT pg_try_advisory_lock(hashtextextended($2, 0)), \
+                      CASE WHEN pg_try_advisory_xact_lock_shared(hashtextextended($3, 0)) THEN -1 \
+                      WHEN pg_try_advisory_xact_lock(hashtextextended($3 || $2, 0)) IS NULL THEN 0 \
+                      ELSE length(pg_advisory_xact_lock_shared(hashtextextended($3, 0))::text) + 1 END::bigint AS number";
+
+/// A waiting statement keeps the server from removing old row versions. After a longer wait, one more round trip hardly matters.
+const BELL_LIFETIME: Duration = Duration::from_secs(3);
 
 #[async_trait]
 impl Dialect for Postgres {
@@ -119,8 +137,26 @@ impl Dialect for Postgres {
         let update = write("$2", "version = $7");
         let hand_over = write("$2 || substr(record, length($7) + 1)", "starts_with(record, $7)");
         // The condition makes the server notify once for the changed row, and not before it.
-        let notify =
-            "(SELECT count(pg_notify(n ->> 0, n ->> 1)) FROM json_array_elements($8::json) n WHERE number > 0)";
+        let notifications =
+            "SELECT count(pg_notify(n ->> 0, n ->> 1)) FROM json_array_elements($8::json) n WHERE number > 0";
+        let notify = format!("({notifications})");
+        // The bell passes from the session to the transaction, so it rings at the commit.
+        let ring = format!(
+            "({notifications} AND pg_try_advisory_xact_lock_shared(hashtextextended($9 || 'dlock:' || (n ->> 1), 0))) + \
+             CASE WHEN pg_try_advisory_xact_lock(hashtextextended($9, 0)) THEN length(pg_advisory_unlock_all()::text) END"
+        );
+        // If the row changed while the statement waited for it, the second SELECT still sees the expected version, and returns nothing.
+        let update_and = |signal: &str| {
+            format!(
+                "WITH changed AS ({update}) SELECT number, NULL::bigint AS version, NULL::text AS record, {signal} FROM changed \
+                 UNION ALL SELECT {MICROS}, version, record, 0 FROM {table} WHERE key = $6 AND version <> $7"
+            )
+        };
+        let hand_over_and = |signal: &str| {
+            format!(
+                "WITH changed AS ({hand_over}, version, record) SELECT number, version, record, {signal} FROM changed"
+            )
+        };
         // While the migration is waiting for a table lock, it blocks all other statements on that table. So limit the wait to 3 s.
         let alone = format!("SELECT set_config('lock_timeout', '3s', true); SELECT pg_advisory_xact_lock({INIT_LOCK})");
         let (schema, name) = match table.rsplit_once('.') {
@@ -166,19 +202,21 @@ impl Dialect for Postgres {
                  RETURNING {MICROS}, {COMMIT}) SELECT number, NULL::bigint AS version, NULL::text AS record FROM inserted \
                  UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
             ),
-            // If the row changed while the statement waited for it, the second SELECT still sees the expected version, and returns nothing.
-            update_and_notify: Some(format!(
-                "WITH changed AS ({update}) SELECT number, NULL::bigint AS version, NULL::text AS record, \
-                 {notify} FROM changed \
-                 UNION ALL SELECT {MICROS}, version, record, 0 FROM {table} WHERE key = $6 AND version <> $7"
-            )),
-            hand_over: Some(format!(
-                "WITH changed AS ({hand_over}, version, record) SELECT number, version, record, {notify} FROM changed"
-            )),
-            update: format!(
-                "WITH changed AS ({update}) SELECT number, NULL::bigint AS version, NULL::text AS record FROM changed \
-                 UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6 AND version <> $7"
-            ),
+            update: update_and("0"),
+            update_and_notify: Some(update_and(&notify)),
+            hand_over: Some(hand_over_and(&notify)),
+            bell: BellStatements {
+                has_room: HAS_ROOM,
+                // The first waiter has looked for the bell before, and tries again when it is woken.
+                take: "SELECT pg_try_advisory_lock(hashtextextended($1, 0)), \
+                       (SELECT count(pg_notify('dlock_' || $2, $3)) WHERE $2 <> '')",
+                listen: LISTEN,
+                longest_listen: Duration::from_secs(7),
+                ring: "SELECT pg_advisory_unlock_all()",
+                update: update_and(&ring),
+                hand_over: Some(hand_over_and(&ring)),
+                lifetime: Some(BELL_LIFETIME),
+            },
             update_many: format!(
                 "UPDATE {table} l SET version = c.next, record = c.record, holders = c.holders, \
                  expires = timestamptz 'epoch' + c.expires * interval '1 microsecond', last_token = c.last_token, \
@@ -238,17 +276,20 @@ impl Dialect for Postgres {
     }
 
     async fn send(connection: &mut PgConnection, query: Query<Self>) -> sqlx::Result<Reply> {
-        let (rows, result) = fetch::<Self>(connection, query).await?;
+        let (rows, results) = fetch::<Self>(connection, query).await?;
         let returned = rows.iter().filter(|row| row.version.is_some()).count() as u64;
-        let affected = result.rows_affected().saturating_sub(returned);
+        let affected = results.last().map_or(0, |result| result.rows_affected()).saturating_sub(returned);
         Ok(Reply { number: rows.first().and_then(|row| row.number), affected, rows })
     }
 }
 
 #[async_trait]
 impl SqlDatabase for Postgres {
-    async fn start(table: &Arc<LockTable<Self>>, seems_direct: bool) -> Result<Waking> {
-        let listener = if table.options.pooler { None } else { Listener::start(table, seems_direct).await };
+    async fn start(table: &Arc<LockTable<Self>>, seems_direct: bool) -> Result<Waking<Self>> {
+        // A pool of the application has no connections to spare.
+        let bells = table.connections.login.is_some().then(|| Bells::new(table.clone()));
+        let listener =
+            if table.options.pooler { None } else { Listener::start(table, bells.clone(), seems_direct).await };
         if listener.is_none() {
             tracing::info!(
                 table = table.options.table,
@@ -256,7 +297,7 @@ impl SqlDatabase for Postgres {
                  pooler=true in the URL, the client connects without a test for one"
             );
         }
-        Ok(Waking { listener, bells: None })
+        Ok(Waking { bells: bells.filter(|_| listener.is_some()), listener })
     }
 }
 

@@ -33,7 +33,7 @@ pub struct Row {
 pub(crate) async fn fetch<DB: Database>(
     connection: &mut DB::Connection,
     query: Query<DB>,
-) -> sqlx::Result<(Vec<Row>, DB::QueryResult)>
+) -> sqlx::Result<(Vec<Row>, Vec<DB::QueryResult>)>
 where
     for<'c> &'c mut DB::Connection: Executor<'c, Database = DB>,
     for<'r> bool: Decode<'r, DB> + Type<DB>,
@@ -43,13 +43,13 @@ where
     &'static str: ColumnIndex<DB::Row>,
 {
     let mut rows = Vec::new();
-    let mut result = DB::QueryResult::default();
+    let mut results = Vec::new();
     let mut parts = connection.fetch_many(query);
     // A duplicate key is an insertion that has changed nothing. The rows in front of that error show what the key has.
     let end_at_duplicate = |error| if mysql_number(&error) == Some(1062) { Ok(None) } else { Err(error) };
     while let Some(part) = parts.try_next().await.or_else(end_at_duplicate)? {
         match part {
-            Either::Left(part) => result.extend([part]),
+            Either::Left(part) => results.push(part),
             Either::Right(row) if column(&row, "read_only")? == Some(true) => return Err(read_only()),
             Either::Right(row) => rows.push(Row {
                 number: column(&row, "number")?,
@@ -61,7 +61,7 @@ where
         }
     }
     drop(parts);
-    Ok((rows, result))
+    Ok((rows, results))
 }
 
 fn column<'r, R: sqlx::Row, T>(row: &'r R, name: &'static str) -> sqlx::Result<Option<T>>

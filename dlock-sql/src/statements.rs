@@ -2,6 +2,7 @@
 
 use dlock_core::LockKey;
 use sqlx::{AssertSqlSafe, Database};
+use std::time::Duration;
 
 /// The maximum number of rows in a reply to [`Statements::unused`].
 pub(crate) const PAGE: usize = 200;
@@ -55,6 +56,28 @@ pub struct Statements {
     pub unused: String,
     /// Deletes a row that has not been updated for at least an hour. Arguments: key, version.
     pub purge: String,
+    pub bell: BellStatements,
+}
+
+/// The statements for the named locks that wake waiters.
+#[derive(Debug)]
+pub struct BellStatements {
+    /// Returns a row if the server has connections to spare.
+    pub has_room: &'static str,
+    /// Takes the bell `$1` for a holder. `$2` and `$3` are the origin and the id of the first waiter, or empty.
+    pub take: &'static str,
+    /// Takes the bell `$2`, and waits for the bell `$3`. Returns the number -1 if nobody had it, 0 if it is still held, or else 1.
+    pub listen: &'static str,
+    /// How long `listen` waits at most.
+    pub longest_listen: Duration,
+    /// Gives up the bell `$1`.
+    pub ring: &'static str,
+    /// Like `update_and_notify`, or `update` if there is none, but rings the bell in its last argument when the write is committed.
+    pub update: String,
+    /// The same for `hand_over`.
+    pub hand_over: Option<String>,
+    /// After how long an acquisition gives up its bell. Set if notifications can take the place of bells.
+    pub lifetime: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug)]

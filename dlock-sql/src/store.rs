@@ -8,7 +8,7 @@ use crate::listen::{Listener, notifications};
 use crate::lock_table::LockTable;
 use crate::notes::Notes;
 use crate::options::SqlOptions;
-use crate::reply::{listed, reading, snapshot};
+use crate::reply::{Reply, listed, reading, snapshot};
 use crate::statements::{Arg, NOTE_MARK, PAGE};
 use crate::waking::Waking;
 use async_trait::async_trait;
@@ -41,7 +41,7 @@ pub type MySqlBackend = RecordBackend<MySqlStore>;
 pub struct SqlStore<DB: SqlDatabase> {
     table: Arc<LockTable<DB>>,
     notes: Notes<DB>,
-    waking: Arc<Waking>,
+    waking: Arc<Waking<DB>>,
     purger: Purger,
 }
 
@@ -116,7 +116,27 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         stream::once(locks).try_flatten().boxed()
     }
 
-    fn bells(&self) -> Option<&Arc<Bells>> {
+    /// Sends `plain`, or else `ringing` if the change ends an entry whose bell can ring in the same request.
+    async fn write(
+        &self,
+        change: &Change<i64>,
+        plain: &str,
+        ringing: Option<&str>,
+        args: &[Arg<'_>],
+        has_written: fn(&Reply) -> bool,
+    ) -> Result<Reply> {
+        if let Some(bells) = self.bells() {
+            bells.count_write();
+            if let Some(sql) = ringing
+                && let Some(reply) = bells.write_and_ring(change, sql, args, has_written).await
+            {
+                return reply;
+            }
+        }
+        self.table.write(plain, args, change.answer_by).await
+    }
+
+    fn bells(&self) -> Option<&Arc<Bells<DB>>> {
         self.waking.bells.as_ref()
     }
 }
@@ -174,8 +194,8 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
                 statement = update_and_notify;
             }
         }
-        self.bells().into_iter().for_each(|bells| bells.count_write());
-        let reply = self.table.write(statement, &args, change.answer_by).await?;
+        let ringing = (change.expected.is_some() && !change.granted.is_empty()).then_some(&*sql.bell.update);
+        let reply = self.write(change, statement, ringing, &args, |reply| reply.affected > 0).await?;
         if reply.affected == 0 {
             return Ok(SwapOutcome::Conflict(reply.rows.first().map(|present| snapshot(present, sent)).transpose()?));
         }
@@ -194,9 +214,12 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         let waiters = serde_json::json!(notifications(change, &self.table.origin)).to_string();
         let mut args = columns.args(dlock_core::backend::random_id().cast_signed(), &front.after, change.key.as_str());
         args.extend([Arg::Text(&front.before), Arg::Text(&waiters)]);
-        let reply = self.table.write(statement, &args, change.answer_by).await?;
+        let ringing = self.table.sql.bell.hand_over.as_deref();
+        let reply = self.write(change, statement, ringing, &args, |reply| !reply.rows.is_empty()).await?;
         let stored = reply.rows.first().map(|row| snapshot(row, sent)).transpose();
-        stored.map_err(|error| error.with_effect(dlock_core::Effect::Unknown))
+        let stored = stored.map_err(|error| error.with_effect(dlock_core::Effect::Unknown))?;
+        self.bells().into_iter().zip(&stored).for_each(|(bells, stored)| bells.seen(&change.key, &stored.record));
+        Ok(stored)
     }
 
     fn max_batch_size(&self) -> usize {

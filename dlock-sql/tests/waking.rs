@@ -1,4 +1,4 @@
-//! Tests how waiters are woken: by their own channel on PostgreSQL, and by named locks on MySQL.
+//! Tests how waiters are woken: by advisory locks and their own channel on PostgreSQL, and by named locks on MySQL.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -97,5 +97,44 @@ async fn a_named_lock_wakes_the_next_waiter_but_never_grants_the_lock() {
         assert_eq!(server.sql(&bell_query(&holder)), "0", "{url}");
         holder.release().await.unwrap();
         granted(waiting).await.release().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_advisory_lock_replaces_the_notification_but_never_grants_the_lock() {
+    const BELLS: &str = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'";
+    let server = Server::postgres();
+    let url = format!("{}?create=true", server.url());
+    let clients = [connect(&url).await.unwrap(), connect(&url).await.unwrap(), connect(&url).await.unwrap()];
+    let mut observer = PgListener::connect(&server.url()).await.unwrap();
+    let first = clients[0].lock("k").acquire().await.unwrap();
+    let second = queue_up(&clients[1]).await;
+    wait_for(&server, BELLS, "1");
+    let third = queue_up(&clients[2]).await;
+    wait_for(&server, &format!("{BELLS} AND NOT granted"), "1");
+    let channel = server.sql("SELECT 'dlock_' || (record::json #>> '{queue,1,origin}') FROM dlock_locks");
+    observer.listen(&channel).await.unwrap();
+    first.release().await.unwrap();
+    granted(second).await.release().await.unwrap();
+    let holder = granted(third).await;
+    server.sql(&format!("NOTIFY {channel}, 'end'"));
+    assert_eq!(observer.recv().await.unwrap().payload(), "end", "[delay] the waiter got a notification");
+    holder.release().await.unwrap();
+    wait_for(&server, BELLS, "0");
+
+    // A holder that did not wait takes its advisory lock for the first waiter. That lock ends early, or after its lifetime.
+    for is_killed in [false, true] {
+        let holder = clients[1].lock("k").acquire().await.unwrap();
+        let waiting = queue_up(&clients[2]).await;
+        wait_for(&server, &format!("{BELLS} AND NOT granted"), "1");
+        if is_killed {
+            server.sql("SELECT pg_terminate_backend(unnest(pg_blocking_pids(pid))) FROM pg_locks WHERE NOT granted");
+        }
+        wait_for(&server, &format!("{BELLS} AND NOT granted"), "0");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert!(holder.is_valid() && !waiting.is_finished());
+        holder.release().await.unwrap();
+        granted(waiting).await.release().await.unwrap();
+        wait_for(&server, BELLS, "0");
     }
 }

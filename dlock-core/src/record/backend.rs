@@ -19,6 +19,7 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use futures_util::future::join;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -143,10 +144,7 @@ impl<S: RecordStore> RecordBackend<S> {
             if let Some(holder) = own_grant.take(&updater.clock).await {
                 return Ok(lease_of(&holder));
             }
-            snapshot = match updater.store.take_prefetched(key).filter(|read| read.record.holder(&id).is_some()) {
-                Some(granted) => granted,
-                None => updater.read(key, updater.clock.now() + request.op_timeout()).await?,
-            };
+            snapshot = self.read_for_waiter(request, subscription).await?;
             view = updater.view(key, &snapshot)?;
             if let Some(holder) = snapshot.record.holder(&id) {
                 break lease_of(holder);
@@ -154,6 +152,31 @@ impl<S: RecordStore> RecordBackend<S> {
         };
         updater.cache(key, snapshot);
         Ok(lease)
+    }
+
+    /// Reads the record, unless the store's own read shows the waiter's grant first.
+    async fn read_for_waiter(&self, request: &Request, subscription: &Subscription) -> Result<Snapshot<S::Version>> {
+        let id = request.holder();
+        let mut read = pin!(self.0.read(request.key(), self.0.clock.now() + request.op_timeout()));
+        let mut was_notified = false;
+        loop {
+            if let Some(granted) =
+                self.0.store.take_prefetched(request.key()).filter(|read| read.record.holder(&id).is_some())
+            {
+                return Ok(granted);
+            }
+            tokio::select! {
+                biased;
+                snapshot = &mut read => {
+                    // The reply may be older than the notification, so the waiter must read once more.
+                    if was_notified {
+                        self.0.notifier.notify(&id);
+                    }
+                    return snapshot;
+                }
+                () = subscription.notified() => was_notified = true,
+            }
+        }
     }
 
     async fn remove(&self, key: &LockKey, id: &HolderId, op_timeout: Duration, purpose: Purpose) -> Result<bool> {

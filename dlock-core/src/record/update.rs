@@ -2,9 +2,11 @@
 
 use super::retry::{Purpose, Retries};
 use super::updater::RecordUpdater;
-use super::{Change, ExpiryView, HandOver, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update};
+use super::{
+    Change, Entry, ExpiryView, HandOver, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update,
+};
 use crate::time::backoff::jitter;
-use crate::{Effect, Error, ErrorKind, FencingToken, LockKey, Moment, Result, backoff};
+use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Moment, Request, Result, backoff};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -196,6 +198,63 @@ impl<S: RecordStore> Update<'_, S> {
             SwapOutcome::Conflict(present) => Swapped::Conflict(present),
             SwapOutcome::Throttled(error) => Swapped::Throttled(error),
         })
+    }
+}
+
+impl<S: RecordStore> RecordUpdater<S> {
+    /// Applies `transition` to the record of a key, and starts over after each conflict.
+    pub(super) async fn update<T>(
+        self: &Arc<Self>,
+        key: &LockKey,
+        purpose: Purpose,
+        answer_by: Moment,
+        transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
+    ) -> Result<Updated<T, S::Version>> {
+        Update::run(self, key, purpose, answer_by, answer_by, transition).await?.ok_or_else(crowded)
+    }
+
+    /// Renews a lease. Returns its entry and the time from which it counts, or `None` if the record has no such holder.
+    pub(super) async fn renew(
+        self: &Arc<Self>,
+        key: &LockKey,
+        lease: &Holder,
+        answer_by: Moment,
+    ) -> Result<Option<(Holder, Moment)>> {
+        let id = &lease.entry.id;
+        let purpose = Purpose::Renew(lease.entry.ttl());
+        if lease.entry.mode == crate::Mode::Exclusive {
+            let renewed = self.update(key, purpose, answer_by, |record, view| record.renew(id, view)).await?;
+            return Ok(renewed.answer.map(|holder| (holder, renewed.sent)));
+        }
+        let write = |ids: Vec<HolderId>| async move {
+            // Otherwise, a client that keeps adding leases would win every conflict with its own renewals.
+            let _write = self.wait_for_turn(key, answer_by).await;
+            let renewed = self.update(key, purpose, answer_by, |record, view| record.renew_all(&ids, view)).await?;
+            Ok((Arc::new(renewed.snapshot.record), renewed.sent))
+        };
+        let (record, sent) = Box::pin(self.joint.renew(key, id, &self.clock, answer_by, write)).await?;
+        Ok(record.holder(id).map(|holder| (holder.clone(), sent)))
+    }
+
+    /// Gives an exclusive lock to `request`. Returns the same as [`renew`](Self::renew).
+    pub(super) async fn transfer(
+        self: &Arc<Self>,
+        from: &HolderId,
+        request: &Request,
+        origin: Option<String>,
+    ) -> Result<Option<(Holder, Moment)>> {
+        let entry = Entry::of(request, origin);
+        let answer_by = self.clock.now() + request.op_timeout();
+        let transfer = |record: &mut Record, view: &ExpiryView| {
+            if request.refuses_late_ticket && record.is_late(from, view) {
+                return None;
+            }
+            // Nobody renews a finished job, so it needs no shortest TTL (rule P3).
+            let left = request.job_ends.and_then(|end| u64::try_from(end.since(self.clock.now()).as_millis() + 1).ok());
+            record.transfer(from, Entry { ttl_ms: left.unwrap_or(entry.ttl_ms), ..entry.clone() }, view)
+        };
+        let updated = self.update(request.key(), Purpose::Acquire(entry.ttl()), answer_by, transfer).await?;
+        Ok(updated.answer.map(|holder| (holder, updated.sent)))
     }
 }
 

@@ -4,11 +4,10 @@ use super::batcher::{Batch, Batcher};
 use super::joint_renewals::JointRenewals;
 use super::own_grants::OwnGrants;
 use super::retry::{MAX_PAUSE, Purpose};
-use super::update::{Update, Updated, crowded};
 use super::write_order::{Write, WriteOrder};
-use super::{ClockReading, Entry, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
+use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
 use crate::types::mutex::locked;
-use crate::{Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Request, Result};
+use crate::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
 use lru::LruCache;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,8 +24,8 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) grants: OwnGrants,
     pub(super) renewals: Batcher<S>,
     pub(super) bulk: Batcher<S>,
-    /// The result of a renewal is the record afterwards, and [`Updated::sent`].
-    joint: JointRenewals<(Arc<Record>, Moment)>,
+    /// The result of a renewal is the record afterwards, and the time from which the leases count.
+    pub(super) joint: JointRenewals<(Arc<Record>, Moment)>,
     expiry: Mutex<ExpiryTracker>,
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
     cache: Mutex<LruCache<LockKey, Snapshot<S::Version>>>,
@@ -65,61 +64,6 @@ impl<S: RecordStore> RecordUpdater<S> {
             clock,
             store,
         }
-    }
-
-    /// Applies `transition` to the record of a key, and starts over after each conflict.
-    pub(super) async fn update<T>(
-        self: &Arc<Self>,
-        key: &LockKey,
-        purpose: Purpose,
-        answer_by: Moment,
-        transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
-    ) -> Result<Updated<T, S::Version>> {
-        Update::run(self, key, purpose, answer_by, answer_by, transition).await?.ok_or_else(crowded)
-    }
-
-    /// Renews a lease. Returns its entry and the time from which it counts, or `None` if the record has no such holder.
-    pub(super) async fn renew(
-        self: &Arc<Self>,
-        key: &LockKey,
-        lease: &Holder,
-        answer_by: Moment,
-    ) -> Result<Option<(Holder, Moment)>> {
-        let id = &lease.entry.id;
-        let purpose = Purpose::Renew(lease.entry.ttl());
-        if lease.entry.mode == crate::Mode::Exclusive {
-            let renewed = self.update(key, purpose, answer_by, |record, view| record.renew(id, view)).await?;
-            return Ok(renewed.answer.map(|holder| (holder, renewed.sent)));
-        }
-        let write = |ids: Vec<HolderId>| async move {
-            // Otherwise, a client that keeps adding leases would win every conflict with its own renewals.
-            let _write = self.wait_for_turn(key, answer_by).await;
-            let renewed = self.update(key, purpose, answer_by, |record, view| record.renew_all(&ids, view)).await?;
-            Ok((Arc::new(renewed.snapshot.record), renewed.sent))
-        };
-        let (record, sent) = Box::pin(self.joint.renew(key, id, &self.clock, answer_by, write)).await?;
-        Ok(record.holder(id).map(|holder| (holder.clone(), sent)))
-    }
-
-    /// Gives an exclusive lock to `request`. Returns the same as [`renew`](Self::renew).
-    pub(super) async fn transfer(
-        self: &Arc<Self>,
-        from: &HolderId,
-        request: &Request,
-        origin: Option<String>,
-    ) -> Result<Option<(Holder, Moment)>> {
-        let entry = Entry::of(request, origin);
-        let answer_by = self.clock.now() + request.op_timeout();
-        let transfer = |record: &mut Record, view: &ExpiryView| {
-            if request.refuses_late_ticket && record.is_late(from, view) {
-                return None;
-            }
-            // Nobody renews a finished job, so it needs no shortest TTL (rule P3).
-            let left = request.job_ends.and_then(|end| u64::try_from(end.since(self.clock.now()).as_millis() + 1).ok());
-            record.transfer(from, Entry { ttl_ms: left.unwrap_or(entry.ttl_ms), ..entry.clone() }, view)
-        };
-        let updated = self.update(request.key(), Purpose::Acquire(entry.ttl()), answer_by, transfer).await?;
-        Ok(updated.answer.map(|holder| (holder, updated.sent)))
     }
 
     /// Whether an update shares its requests with those for other locks.
@@ -180,7 +124,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         Some(self.wait_for_turn(key, answer_by).await)
     }
 
-    async fn wait_for_turn<'a>(&'a self, key: &'a LockKey, answer_by: Moment) -> Write<'a> {
+    pub(super) async fn wait_for_turn<'a>(&'a self, key: &'a LockKey, answer_by: Moment) -> Write<'a> {
         let write = self.order.begin(key);
         let now = self.clock.now();
         write.wait_for_previous(now + MAX_PAUSE.min(answer_by.since(now) / 4)).await;
