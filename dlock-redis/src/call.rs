@@ -74,6 +74,14 @@ impl Form {
     }
 }
 
+/// What a request depends on, apart from its calls.
+#[derive(Clone, Copy)]
+pub(crate) struct Route {
+    pub(crate) form: Form,
+    pub(crate) is_cluster: bool,
+    pub(crate) uses_bells: bool,
+}
+
 impl Call {
     pub(crate) fn without_id(key: &LockKey, operation: Operation) -> Self {
         Self { key: key.clone(), id: HolderId::from_store(""), operation }
@@ -113,8 +121,7 @@ impl Call {
 /// Builds the command that runs the script for these calls.
 pub(crate) fn command<'a>(
     context: &Context,
-    is_cluster: bool,
-    form: Form,
+    Route { form, is_cluster, uses_bells }: Route,
     calls: impl ExactSizeIterator<Item = &'a Call> + Clone,
 ) -> Cmd {
     const KEYS_PER_CALL: usize = 1 + keys::HELPERS.len();
@@ -127,13 +134,17 @@ pub(crate) fn command<'a>(
     command.arg("EVALSHA").arg(context.script.get_hash());
     match calls.clone().next() {
         Some(first) if first.declares_all_keys(is_cluster, form) => {
-            command.arg(KEYS_PER_CALL * calls.len() + usize::from(is_cluster));
+            let rings = uses_bells && calls.len() == 1 && matches!(first.operation, Operation::Remove { .. });
+            command.arg(KEYS_PER_CALL * calls.len() + usize::from(is_cluster) + usize::from(rings));
             for call in calls.clone() {
                 command.arg(call.key.as_str());
                 keys::write_helpers(&mut command, call.key.as_str(), &keys::HELPERS, form == Form::Sharded);
             }
             if is_cluster {
                 keys::write_helpers(&mut command, first.key.as_str(), &[keys::ABSENT], form == Form::Sharded);
+            }
+            if rings {
+                keys::write_helpers(&mut command, first.key.as_str(), &[keys::BELL], form == Form::Sharded);
             }
         }
         first => {

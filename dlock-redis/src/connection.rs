@@ -1,7 +1,7 @@
 //! [`Connection`]: the connections that all calls of a client share.
 
 use crate::address::Address;
-use crate::call::{Call, Operation};
+use crate::call::{Call, Form, Operation};
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::error::{Failure, from_redis, is_unreplicated, lacks_command, most_telling};
@@ -163,6 +163,16 @@ impl Connection {
             Servers::One(_) => None,
             Servers::Cluster(cluster) => Some(cluster),
         }
+    }
+
+    /// The open connection that a call for this lock would use now.
+    pub(crate) fn current_link(&self, key: &LockKey) -> Option<(Arc<Link>, Form)> {
+        Some(match &self.servers {
+            Servers::One(node) => (node.current_link()?, Form::Usual),
+            Servers::Cluster(cluster) => {
+                (cluster.primary_of(crate::keys::slot(key.as_str())).current_link()?, cluster.usual_form())
+            }
+        })
     }
 
     /// Returns a connection to each primary. For a cluster, also returns its current slot map.

@@ -3,6 +3,7 @@
 mod address;
 mod backend;
 mod batcher;
+mod bell;
 mod builder;
 mod call;
 mod catalog;
@@ -31,6 +32,7 @@ mod server_info;
 mod slot_map;
 mod snapshot;
 mod socket;
+mod spares;
 mod survey;
 mod table;
 mod task;

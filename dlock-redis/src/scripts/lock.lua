@@ -2,7 +2,7 @@
 -- because a MULTI transaction can't first check for waiters or for a cancelled request (rule R3).
 --
 -- KEYS contains the five keys of each call's lock, in the order of the list below, and may end with a key that no call uses. A request
--- with a single call may instead contain only the lock's own key.
+-- with a single call may instead contain only the lock's own key, or end with its bell.
 --
 -- ARGV contains two arguments for each call: an id, and one of these operations:
 --   acquire|TTL|options    Takes the lock, or enters the queue if the options contain a channel.
@@ -26,6 +26,7 @@
 --   {a}<tab>queue       A list of the waiters' ids.
 --   {a}<tab>waiters     A hash that maps each waiter's id to its data as JSON.
 --   {a}<tab>withdrawn   A sorted set of the ids whose late `acquire` must be ignored.
+--   {a}<tab>bell        A list that gets an element at a hand-over, for a waiter that blocks on it.
 --
 -- The script runs under Lua 5.1 (Redis, Valkey) and 5.4 (Dragonfly). In 5.4, `math.max` and `math.min` don't take text, and the numbers in
 -- JSON are floats, which `math.floor` turns into integers.
@@ -57,6 +58,9 @@ local try, find, match, type = redis.pcall, string.find, string.match, type
 local unsent
 
 local function notify(channel, waiter)
+  local bell = KEYS[#KEYS]
+  -- The ring lasts for a slow round trip, because the waiter's `BLPOP` may still be in flight.
+  if find(bell, '\tbell$') and try('EXISTS', bell) == 0 and try('RPUSH', bell, '') == 1 then try('PEXPIRE', bell, '250') end
   if type(try('PUBLISH', channel, waiter)) ~= 'table' then return end
   unsent = unsent or {}
   unsent[#unsent + 1] = channel
