@@ -52,7 +52,58 @@ local QUEUE_DURATION = '20000'
 local LONGEST_QUEUE = 512
 
 -- Lua finds local variables faster than global ones.
-local try, find, match, type = redis.pcall, string.find, string.match, type
+local try, find, match, sub, type = redis.pcall, string.find, string.match, string.sub, type
+
+local keys, args = KEYS, ARGV
+if #keys == 1 then
+  local key = keys[1]
+  local prefix = find(key, '}', 1, true) and key .. '\t\t' or '{' .. key .. '}\t'
+  keys = {key, prefix .. 'fence', prefix .. 'queue', prefix .. 'waiters', prefix .. 'withdrawn'}
+end
+
+-- The server's time in microseconds, as text. Nil if the server refuses the command; `run` then reports that.
+local now = try('TIME')
+now = now[1] and now[1] .. sub('00000' .. now[2], -6)
+
+-- The operation that was parsed last, and its parts. Most calls of a request have the same operation, so it is parsed only once.
+local parsed, usual_ttl, usual_tail
+
+-- The functions whose names end with "usual" are faster versions of `run`. In all other cases, they change nothing and return nil. This one
+-- acquires and releases an exclusive lock without waiters. Its second result says whether `hand_over_usual` may finish a release.
+local function run_usual(key, fence_key, id, operation)
+  if not now then return nil end
+  if operation == 'remove|0' then
+    local value = try('GET', key)
+    local last = type(value) == 'string' and find(value, id, 1, true) == 1 and match(value, '^|%d+|(%d+)|', #id + 1)
+    if not last or #last ~= #now then return nil end
+    local fence = try('GET', fence_key)
+    if fence and #fence ~= #last then
+      local marked = #fence == #last + 1 and match(fence, '^(%d+)|$')
+      return nil, marked and marked <= last and last < now
+    end
+    if fence and fence > last or try('DEL', key) ~= 1 then return nil end
+    try('SET', fence_key, last, 'PX', last > now and math.ceil((last - now) / 1000) + KEEP_TOKEN or KEEP_TOKEN)
+    return true
+  end
+  if operation ~= parsed then
+    local _, bar, ttl = find(operation, '^acquire|(%d+)|exclusive|1|')
+    parsed, usual_ttl = operation, ttl
+    usual_tail = ttl and '|' .. now .. '|' .. now .. sub(operation, (find(operation, '|', bar + 1, true)))
+  end
+  local ttl = usual_ttl
+  if not ttl then return nil end
+  local fence = try('GET', fence_key)
+  if fence and (#fence ~= #now or fence >= now) then return nil end
+  if try('SET', key, id .. usual_tail, 'NX', 'GET', 'PX', ttl) then return nil end
+  -- If the TTL is shorter than KEEP_TOKEN, also store the token in the fence key. Compare the lengths of the two strings first, because
+  -- converting text to a number is slow.
+  if #ttl <= #KEEP_TOKEN and ttl - KEEP_TOKEN < 0 then try('SET', fence_key, now, 'PX', ttl + KEEP_TOKEN) end
+  return now
+end
+
+-- Lua creates the functions below for each request, which would add a quarter to the cost of a single usual call.
+local reply, may_hand_over = run_usual(keys[1], keys[2], args[1], args[2])
+if reply and #args == 2 then return reply end
 
 -- The channels and waiters whose notifications the server has refused. Nil if there are none.
 local unsent
@@ -114,7 +165,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     else
       held_as = 'unknown'
       -- The value may be an application's data, so no reply contains it. A caller that knows the value may still use it as the id.
-      leases[name == 'remove' and id == value and id or 'other-' .. string.sub(redis.sha1hex(value), 1, 16)] = {expiry = expiry}
+      leases[name == 'remove' and id == value and id or 'other-' .. sub(redis.sha1hex(value), 1, 16)] = {expiry = expiry}
     end
   end
   for holder, lease in pairs(leases) do
@@ -324,30 +375,6 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
   return reply
 end
 
--- The next functions are faster versions of `run` for the usual cases: an exclusive lock without waiters, and its hand-over. In all other
--- cases, they change nothing and return nil. `run` creates many functions and tables, which costs more than the commands do.
-
--- The server's time in microseconds, as text. Nil until a call needs it.
-local now
-
--- Returns nil if the server refuses the command. `run` then reports that.
-local function read_clock()
-  local time = try('TIME')
-  now = time[1] and time[1] .. string.sub('00000' .. time[2], -6)
-  return now
-end
-
-local function acquire_usual(key, fence_key, id, ttl, label)
-  if not (now or read_clock()) then return nil end
-  local fence = try('GET', fence_key)
-  if fence and (#fence ~= #now or fence >= now) then return nil end
-  if try('SET', key, id .. '|' .. now .. '|' .. now .. '|' .. label, 'NX', 'GET', 'PX', ttl) then return nil end
-  -- If the TTL is shorter than KEEP_TOKEN, also store the token in the fence key. Compare the lengths of the two strings first, because
-  -- converting text to a number is slow.
-  if #ttl <= #KEEP_TOKEN and ttl - KEEP_TOKEN < 0 then try('SET', fence_key, now, 'PX', ttl + KEEP_TOKEN) end
-  return now
-end
-
 -- Gives the lock to the first waiter, if it is alive and exclusive. All earlier tokens must be in the past.
 local function hand_over_usual(key, fence_key, queue, waiters, withdrawn)
   local first = try('LINDEX', queue, '0')
@@ -355,7 +382,7 @@ local function hand_over_usual(key, fence_key, queue, waiters, withdrawn)
   if not is_json or type(waiter) ~= 'table' or waiter.mode ~= 'exclusive' then return nil end
   local expiry, ttl, tokens = tonumber(waiter.expiry), tonumber(waiter.ttl), tonumber(waiter.tokens)
   if not (expiry and ttl and tokens and type(waiter.label) == 'string' and type(waiter.channel) == 'string') then return nil end
-  local left = math.min(expiry - string.sub(now, 1, -4), ttl)
+  local left = math.min(expiry - sub(now, 1, -4), ttl)
   if left <= 0 then return nil end
   local last = tokens == 1 and now or string.format('%.0f', now + math.min(tokens, MOST_TOKENS) - 1)
   -- Begin with a deletion, which lets the script go on without free memory.
@@ -368,60 +395,34 @@ local function hand_over_usual(key, fence_key, queue, waiters, withdrawn)
   return true
 end
 
-local function release_usual(key, fence_key, queue, waiters, withdrawn, id)
-  local value = try('GET', key)
-  local last = type(value) == 'string' and find(value, id, 1, true) == 1 and match(value, '^|%d+|(%d+)|', #id + 1)
-  if not last then return nil end
-  if not (now or read_clock()) then return nil end
-  if #last ~= #now then return nil end
-  local fence = try('GET', fence_key)
-  local marked = type(fence) == 'string' and #fence == #last + 1 and match(fence, '^(%d+)|$')
-  if marked then return marked <= last and last < now and hand_over_usual(key, fence_key, queue, waiters, withdrawn) or nil end
-  if fence and (#fence ~= #last or fence > last) or try('DEL', key) ~= 1 then return nil end
-  try('SET', fence_key, last, 'PX', last > now and math.ceil((last - now) / 1000) + KEEP_TOKEN or KEEP_TOKEN)
-  return true
-end
-
 local function renew_usual(key, fence_key, id, ttl)
   local value = try('GET', key)
   if type(value) ~= 'string' or find(value, id, 1, true) ~= 1 then return nil end
   local tokens, last = match(value, '^|(%d+|(%d+))|', #id + 1)
-  if not tokens then return nil end
-  if not (now or read_clock()) then return nil end
+  if not (tokens and now) then return nil end
   if last - now > USUAL_LEAD * 1000 or try('PEXPIRE', key, ttl) ~= 1 then return nil end
   try('PEXPIRE', fence_key, ttl + KEEP_TOKEN, 'GT')
   return tokens
 end
 
-local keys, args, replies = KEYS, ARGV, {}
-if #keys == 1 then
-  local key = keys[1]
-  local prefix = find(key, '}', 1, true) and key .. '\t\t' or '{' .. key .. '}\t'
-  keys = {key, prefix .. 'fence', prefix .. 'queue', prefix .. 'waiters', prefix .. 'withdrawn'}
+local function run_other(at, id, operation)
+  local key, fence_key, queue, waiters, withdrawn = keys[at], keys[at + 1], keys[at + 2], keys[at + 3], keys[at + 4]
+  if may_hand_over and hand_over_usual(key, fence_key, queue, waiters, withdrawn) then return true end
+  local name, ttl, options = match(operation, '^(%a+)|(%d+)|?(.*)$')
+  local tokens = (name == 'renew' or name == 'stay') and renew_usual(key, fence_key, id, ttl)
+  if tokens then return tokens end
+  local is_done, result = pcall(run, key, fence_key, queue, waiters, withdrawn, id, name, tonumber(ttl), options)
+  if is_done then return result end
+  -- Redis errors begin with a code, such as WRONGTYPE. Lua errors have no such code, so add one.
+  local text = type(result) == 'table' and result.err or result
+  return {err = match(text, '^%u+ ') and text or 'ERR ' .. text}
 end
--- The operation that was parsed last, and its parts. Most calls of a request have the same operation, so it is parsed only once.
-local parsed, name, ttl, options, usual_label
+
+local replies = {}
 for i = 1, #args / 2 do
-  local key, fence_key, id, operation = keys[5 * i - 4], keys[5 * i - 3], args[2 * i - 1], args[2 * i]
-  local reply = operation == 'remove|0' and release_usual(key, fence_key, keys[5 * i - 2], keys[5 * i - 1], keys[5 * i], id)
-  if not reply and operation ~= parsed then
-    parsed = operation
-    name, ttl, options = match(operation, '^(%a+)|(%d+)|?(.*)$')
-    usual_label = name == 'acquire' and match(options, '^exclusive|1|[^|]*|(.*)$')
-  end
-  reply = reply
-    or usual_label and acquire_usual(key, fence_key, id, ttl, usual_label)
-    or (name == 'renew' or name == 'stay') and renew_usual(key, fence_key, id, ttl)
-  if not reply then
-    local is_done
-    is_done, reply = pcall(run, key, fence_key, keys[5 * i - 2], keys[5 * i - 1], keys[5 * i], id, name, tonumber(ttl), options)
-    if not is_done then
-      -- Redis errors begin with a code, such as WRONGTYPE. Lua errors have no such code, so add one.
-      local text = type(reply) == 'table' and reply.err or reply
-      reply = {err = match(text, '^%u+ ') and text or 'ERR ' .. text}
-    end
-  end
-  replies[i] = reply
+  local at, id, operation = 5 * i - 4, args[2 * i - 1], args[2 * i]
+  if i > 1 then reply, may_hand_over = run_usual(keys[at], keys[at + 1], id, operation) end
+  replies[i] = reply or run_other(at, id, operation)
 end
 -- For a single call, return the reply itself, because this is faster than returning a table.
 if #replies == 1 then replies = replies[1] end
