@@ -16,3 +16,14 @@ tests:
         exp_samples:
           - { labels: '{alertname="DlockHeldTooLong"}', value: 1 }
           - { labels: '{alertname="DlockUnreadableLocks"}', value: 1 }
+  # A gap resolves no alert, but the first good value does.
+  - interval: 1m
+    input_series:
+      - { series: 'dlock_store_longest_hold_seconds{group="a"}', values: "9000x9 stale _x5 0" }
+      - { series: 'dlock_store_longest_wait_seconds{group="a"}', values: "9000x9 stale _x5 0" }
+      - { series: 'dlock_store_job_overdue_seconds{key="a"}', values: "9000x9 stale _x5 0" }
+      - { series: 'dlock_store_unreadable_locks{instance="a"}', values: "1x9 stale _x5 0" }
+    promql_expr_test:
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: [{ labels: "{}", value: 4 }] }
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 15m, exp_samples: [{ labels: "{}", value: 4 }] }
+      - { expr: "ALERTS", eval_time: 16m, exp_samples: [] }

@@ -1,20 +1,28 @@
 # Prometheus alert rules for `dlock exporter`. Adjust the times to your jobs. Leave out the locks that are held for good, such as those of
 # leaders and services, as in: dlock_store_longest_hold_seconds{group!~"scheduler|leader/.*"}
+#
+# A failed read or scrape has no series of locks. last_over_time keeps their alerts firing until the alerts about the outage take over.
 groups:
   - name: dlock
     rules:
       - alert: DlockHeldTooLong
-        expr: dlock_store_longest_hold_seconds > 30 * 60
+        expr: last_over_time(dlock_store_longest_hold_seconds[10m]) > 30 * 60
         labels: { severity: warning }
         annotations:
           summary: "A lock of the group {{ $labels.group }} has been held for {{ $value | humanizeDuration }}"
           description: "The metric dlock_store_hold_seconds and `dlock ls` name the key and its holder."
       - alert: DlockAwaitedTooLong
-        expr: dlock_store_longest_wait_seconds > 10 * 60
+        expr: last_over_time(dlock_store_longest_wait_seconds[10m]) > 10 * 60
         labels: { severity: warning }
         annotations:
           summary: "A client has waited for a lock of the group {{ $labels.group }} for {{ $value | humanizeDuration }}"
           description: "The metric dlock_store_wait_seconds names the key, and `dlock show KEY` its holder."
+      - alert: DlockJobOverdue
+        expr: last_over_time(dlock_store_job_overdue_seconds[10m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The job {{ $labels.key }} has been overdue for {{ $value | humanizeDuration }}"
+          description: "`dlock jobs` shows its last runs. If the job no longer exists, run `dlock forget KEY`."
       - alert: DlockStoreDown
         expr: dlock_store_up == 0
         for: 2m
@@ -23,12 +31,12 @@ groups:
           summary: "The exporter {{ $labels.instance }} can't read its store"
           description: "The exporter's log and `dlock doctor` name the cause."
       - alert: DlockUnreadableLocks
-        expr: dlock_store_unreadable_locks > 0
+        expr: last_over_time(dlock_store_unreadable_locks[10m]) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The store of {{ $labels.instance }} has locks that nobody can acquire"
-          description: "Their data is damaged, or has a newer format. `dlock ls` names them."
+          summary: "The store of {{ $labels.instance }} has locks or jobs that nobody can use"
+          description: "Their data is damaged, or has a newer format. `dlock ls` and `dlock jobs` name them."
       - alert: DlockExporterDown
         expr: up == 0 and on (job, instance) present_over_time(dlock_store_up[1d])
         for: 5m

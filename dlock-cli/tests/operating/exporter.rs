@@ -100,3 +100,74 @@ fn scrapes_within_the_interval_share_one_read() {
     succeeds(&["--url", &store.url, "acquire", "later", "--for", "1h"]);
     assert!(pages.iter().all(|page| *page == exporter.page()));
 }
+
+#[test]
+fn stuck_job_is_named_beside_many_leaders() {
+    let store = TestStore::redis();
+    let locks = dlocks::blocking::connect(&store.url).unwrap();
+    let keys = (1..=12).map(|number| format!("leader/{number}")).chain(["nightly".into(), "k8s".into()]);
+    let _held: Vec<_> = keys.map(|key| locks.lock(key).acquire().unwrap()).collect();
+    let page = Exporter::start(&store.url, &["--name-after", "0"]).wait_for("dlock_store_up 1");
+    for key in ["nightly", "k8s"] {
+        assert!(page.contains(&format!(r#"dlock_store_hold_seconds{{group="{key}",key="{key}","#)), "{page}");
+    }
+}
+
+#[test]
+fn exporter_creates_no_file_and_shows_the_jobs_that_run_later() {
+    let store = TestStore::redis();
+    let file = store.path("later.db");
+    for url in [&format!("{}?prefix=shop", store.url), &format!("local:{}", file.display())] {
+        let exporter = Exporter::start(url, &["--interval", "0"]);
+        exporter.wait_for("dlock_store_jobs 0");
+        assert!(!file.exists());
+        succeeds(&["--url", url, "run", "--once-per", "day", "report", "--", "true"]);
+        fails(1, &["--url", url, "run", "--once-for", "42", "schema", "--", "false"]);
+        exporter.wait_for(r#"dlock_store_job_last_success_timestamp_seconds{key="schema"} 0"#);
+        let page = exporter.wait_for(r#"dlock_store_job_overdue_seconds{key="report"} 0"#);
+        let value = |name: &str| {
+            page.lines()
+                .find_map(|line| line.strip_prefix(&format!("dlock_store_{name} ")))
+                .unwrap()
+                .parse::<f64>()
+                .unwrap()
+        };
+        let now = value("read_timestamp_seconds");
+        assert!(
+            (now - 600.0..now + 1.0).contains(&value(r#"job_last_success_timestamp_seconds{key="report"}"#)),
+            "{page}"
+        );
+        assert!(value(r#"job_overdue_timestamp_seconds{key="report"}"#) > now, "{page}");
+    }
+}
+
+#[test]
+fn ended_job_is_no_holder_while_its_command_waits_for_at_least() {
+    let store = TestStore::redis();
+    let exporter = Exporter::start(&store.url, &["--interval", "100ms"]);
+    let mut job = store.dlock(&["run", "--at-least", "10m", "nightly", "--", "true"]).spawn().unwrap();
+    let page = exporter.wait_for(r#"dlock_store_finished_jobs{group="nightly"} 1"#);
+    job.kill().unwrap();
+    job.wait().unwrap();
+    assert!(page.contains(r#"dlock_store_holders{group="nightly"} 0"#), "{page}");
+}
+
+#[test]
+fn applications_data_is_reported_but_neither_shown_nor_deleted_without_force() {
+    let options = dlock_fixtures::RedisOptions::default().with_settings(&["--rename-command", "CLIENT", ""]);
+    let server = dlock_fixtures::RedisServer::start_with(&options);
+    let url = server.url();
+    server.expect_ok(&["SET", "report", "hunter2"]);
+    for (code, command, advice) in [
+        (0, &["run", "--try", "--skip-code", "0", "report", "--", "false"][..], "prefix"),
+        (0, &["ls"], "prefix"),
+        (64, &["break", "report"], "--force"),
+        (64, &["break", "--holder", "hunter2", "report"], "--force"),
+    ] {
+        let message = fails(code, &[&["--url", &url], command].concat());
+        assert!(message.contains(advice) && !message.contains("hunter2"), "{command:?}: {message}");
+    }
+    assert_eq!(server.command(&["GET", "report"]), "hunter2");
+    assert!(!succeeds(&["--url", &url, "break", "--force", "report"]).contains("hunter2"));
+    assert_eq!(server.command(&["EXISTS", "report"]), "0");
+}

@@ -37,6 +37,7 @@ fn alerts_fire_and_every_query_of_the_dashboard_has_data() {
     let locks = dlocks::blocking::connect(&store.url).unwrap();
     let _stuck = locks.lock(key).label("worker\n7").acquire().unwrap();
     let mut waiter = store.dlock(&["run", key, "--", "true"]).stderr(Stdio::null()).spawn().unwrap();
+    crate::succeeds(&["--url", &store.url, "run", "--once-per", "2s", "report", "--", "true"]);
 
     // The rules are those of the repository, with seconds in place of minutes.
     let rules = std::fs::read_to_string(format!("{FOLDER}/alerts.yml"))
@@ -66,6 +67,7 @@ fn alerts_fire_and_every_query_of_the_dashboard_has_data() {
     };
     fires("DlockHeldTooLong");
     fires("DlockAwaitedTooLong");
+    fires("DlockJobOverdue");
     promtool(&["check", "metrics"], &exporter.page());
     let named = &query(port, "dlock_store_hold_seconds")[0]["metric"];
     assert_eq!((&named["key"], &named["holder"]), (&Value::from(key), &Value::from("worker\n7")));
@@ -80,10 +82,18 @@ fn alerts_fire_and_every_query_of_the_dashboard_has_data() {
         wait_until(&expression, PATIENCE, || !query(port, &expression).is_empty());
     }
 
+    let status = &dashboard["panels"][0]["targets"][0];
+    assert_eq!(status["instant"], true);
+    let status = || query(port, &status["expr"].as_str().unwrap().replace("$instance", ".*"))[0]["value"][1].clone();
     store.kill_server();
     fires("DlockStoreDown");
+    let of_locks = r#"ALERTS{alertname=~"DlockHeldTooLong|DlockAwaitedTooLong|DlockJobOverdue",alertstate="firing"}"#;
+    assert_eq!(query(port, of_locks).len(), 3, "the outage has resolved an alert");
+    store.server.as_mut().unwrap().restart_process();
+    wait_until("the dashboard is green", PATIENCE, || status() == "1");
     drop(exporter);
     fires("DlockExporterDown");
+    assert_eq!(status(), "0");
     let _ = waiter.kill();
     waiter.wait().unwrap();
 }

@@ -1,20 +1,21 @@
 //! [`Census`]: adds up the locks of one listing.
 
 use super::groups::Groups;
+use super::jobs::Jobs;
 use dlocks::{HolderId, LockInfo};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant, SystemTime};
 
-/// How many of the longest holds, and of the longest waits, the exporter names.
+/// How many of the longest holds, and of the longest waits, the exporter names. It also names the longest of each group.
 const MOST_NAMED: usize = 10;
 
 pub(super) struct Census {
     groups: Groups,
     name_after: Duration,
-    /// When each hold and each wait of the last complete listing began, by a hash of its key, its id and its state.
+    /// When each hold and each wait of the last successful listing began, by a hash of its key, its id and its state.
     began: HashMap<u64, SystemTime>,
-    /// The start of that listing.
+    /// That listing had every lock that was in use since this time.
     listed_at: Option<SystemTime>,
     hasher: RandomState,
 }
@@ -27,7 +28,9 @@ pub(super) struct Count {
     pub(super) long_waits: Vec<Long>,
     pub(super) unreadable: u64,
     began: HashMap<u64, SystemTime>,
-    started: SystemTime,
+    pub(super) jobs: Jobs,
+    /// The listing has every lock that was in use since this time. `None` while it may lack any lock.
+    pub(super) complete_as_of: Option<SystemTime>,
 }
 
 #[derive(Default)]
@@ -62,7 +65,8 @@ impl Census {
             long_waits: Vec::new(),
             unreadable: 0,
             began: HashMap::new(),
-            started: now,
+            jobs: Jobs::default(),
+            complete_as_of: Some(now),
         }
     }
 
@@ -97,19 +101,23 @@ impl Census {
             *longest = time.max(*longest);
             let place = named.partition_point(|other| other.time >= time);
             // A listing may repeat a lock that was free for a moment, and Prometheus refuses a series that appears twice.
-            if time >= self.name_after && place < MOST_NAMED && named.iter().all(|other| other.key != lock.key.as_str())
+            if time >= self.name_after
+                && (place < MOST_NAMED || time == *longest)
+                && named.iter().all(|other| other.key != lock.key.as_str())
             {
                 let label = label.clone().unwrap_or_default();
                 named.insert(place, Long { time, group: name.clone(), key: lock.key.to_string(), label });
-                named.truncate(MOST_NAMED);
+                let mut groups = HashSet::new();
+                let mut places = 0..MOST_NAMED;
+                named.retain(|long| groups.insert(long.group.clone()) | places.next().is_some());
             }
         }
     }
 
-    /// Call this only if the listing was complete.
+    /// Call this only if the listing has succeeded.
     pub(super) fn finish(&mut self, count: &mut Count) {
         self.began = std::mem::take(&mut count.began);
-        self.listed_at = Some(count.started);
+        self.listed_at = count.complete_as_of;
     }
 }
 

@@ -1,6 +1,7 @@
 //! Writes metrics in Prometheus's text format.
 
 use super::census::{Count, GroupCount, Long};
+use super::jobs::Jobs;
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
@@ -18,12 +19,18 @@ const OF_GROUPS: [(&str, &str, Value); 6] = [
 /// `count` is `None` if the store could not be read. The page then has no series of locks, because zeros would end their alerts.
 pub(super) fn page(count: Option<&Count>, took: Duration) -> String {
     let mut page = Page(String::new());
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let now = timestamp(SystemTime::now());
     page.single("up", "Whether the last read of the store succeeded", f64::from(u8::from(count.is_some())));
     page.single("read_seconds", "How long the last read took", took.as_secs_f64());
-    page.single("read_timestamp_seconds", "When the last read ended", now.as_secs_f64());
+    page.single("read_timestamp_seconds", "When the last read ended", now);
     let Some(count) = count else { return page.0 };
-    page.single("unreadable_locks", "Locks whose data is damaged, or has a newer format", count.unreadable as f64);
+    page.single(
+        "unreadable_locks",
+        "Locks and jobs whose data is damaged, or has a newer format",
+        count.unreadable as f64,
+    );
+    let complete = count.complete_as_of.map_or(0.0, timestamp);
+    page.single("complete_timestamp_seconds", "Locks and jobs that appeared after this time may be missing", complete);
     for (name, help, value) in OF_GROUPS {
         page.header(name, help);
         count.groups.iter().for_each(|(group, counted)| page.sample(name, &[("group", group)], value(counted)));
@@ -38,12 +45,33 @@ pub(super) fn page(count: Option<&Count>, took: Duration) -> String {
             page.sample(name, &[("group", group), ("key", key), (who, label)], time.as_secs_f64());
         }
     }
+    page.jobs(&count.jobs, now);
     page.0
+}
+
+fn timestamp(time: SystemTime) -> f64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
 struct Page(String);
 
 impl Page {
+    fn jobs(&mut self, jobs: &Jobs, now: f64) {
+        self.single("jobs", "Jobs that have a history", jobs.total as f64);
+        let name = "job_last_success_timestamp_seconds";
+        self.header(name, "When the job's last successful run ended; 0 if none has");
+        jobs.named
+            .iter()
+            .for_each(|job| self.sample(name, &[("key", &job.key)], job.last_success.map_or(0.0, timestamp)));
+        let periodic = || jobs.named.iter().filter_map(|job| Some((&job.key, timestamp(job.overdue_at?))));
+        let name = "job_overdue_timestamp_seconds";
+        self.header(name, "When the job is overdue, unless it succeeds before");
+        periodic().for_each(|(key, at)| self.sample(name, &[("key", key)], at));
+        let name = "job_overdue_seconds";
+        self.header(name, "For how long the job was overdue at the last read");
+        periodic().for_each(|(key, at)| self.sample(name, &[("key", key)], (now - at).max(0.0)));
+    }
+
     fn header(&mut self, name: &str, help: &str) {
         let _ = writeln!(self.0, "# HELP dlock_store_{name} {help}\n# TYPE dlock_store_{name} gauge");
     }

@@ -3,36 +3,34 @@
 mod census;
 mod format;
 mod groups;
+mod jobs;
+mod pace;
 mod reader;
 mod server;
 
 use crate::cli::{ExporterArgs, StoreArgs};
 use crate::exit::{CONFIG, Failure, USAGE, print_message};
 use crate::store;
-use dlocks::StoreUrl;
 use std::process::ExitCode;
-use std::time::Duration;
 use tokio::net::TcpListener;
-
-/// The stores that charge for each request.
-const CHARGING: [&str; 10] = ["dynamodb", "dynamo", "firestore", "cosmos", "s3", "s3a", "gs", "gcs", "az", "azure"];
-const CHARGING_INTERVAL: Duration = Duration::from_secs(5 * 60);
-const USUAL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) async fn exporter(store: &StoreArgs, args: ExporterArgs) -> Result<ExitCode, Failure> {
     let address = address(&args.listen)?;
     let url = store::url(store)?;
+    let pace = pace::Pace::new(&url, args.interval);
+    let mut paced = store.clone();
+    paced.context.registry = pace.drivers(paced.context.registry);
     // The exporter must run while the store is down, because that is worth an alert.
-    let locks = store::connect_to_watch(store).await?;
+    let locks = store::connect_to_watch(&paced).await?;
     if store::given_url(store)?.is_none() {
         print_message(store::PRIVATE);
     }
     let listener = TcpListener::bind(&address).await.map_err(|error| {
         Failure::new(CONFIG, format!("can't listen on {address}: {error}; choose another address with --listen"))
     })?;
-    let interval = args.interval.unwrap_or(if charges(&url) { CHARGING_INTERVAL } else { USUAL_INTERVAL });
+    let interval = pace.interval();
     let census = census::Census::new(groups::Groups::new(args.group, args.max_groups.into()), args.name_after);
-    let reader = reader::Reader::start(locks.clone(), census, interval);
+    let reader = reader::Reader::start(locks.clone(), census, pace);
     print_message(&format!(
         "serving http://{}/metrics, and reading {url} at most every {}",
         listener.local_addr()?,
@@ -45,10 +43,6 @@ pub(crate) async fn exporter(store: &StoreArgs, args: ExporterArgs) -> Result<Ex
     // The exporter holds no lock.
     let _ = locks.close().await;
     Ok(ExitCode::SUCCESS)
-}
-
-fn charges(url: &StoreUrl) -> bool {
-    url.stores_of_move().map_or_else(|| CHARGING.contains(&url.scheme()), |stores| stores.iter().any(charges))
 }
 
 /// A port alone means loopback. `:PORT` means all interfaces, as it does for other exporters.
@@ -79,8 +73,9 @@ mod tests {
     }
 
     #[test]
+    #[cfg(all(feature = "dynamo", feature = "object"))]
     fn a_move_from_or_to_a_charging_store_is_read_rarely() {
-        let of = |url: &str| charges(&url.parse().unwrap());
+        let of = |url: &str| pace::Pace::new(&dlocks::registry().parse(url).unwrap(), None).interval().as_secs() == 300;
         assert!(of("dynamodb://locks") && of("gcs://bucket") && of("move:redis://a|s3://b?token_offset=1"));
         assert!(!of("redis://a") && !of("move:redis://a|etcd://b?token_offset=1"));
     }

@@ -2,6 +2,7 @@
 
 use super::census::{Census, Count};
 use super::format;
+use super::pace::Pace;
 use crate::exit::print_message;
 use dlocks::{ErrorKind, Locks};
 use futures_util::StreamExt;
@@ -13,6 +14,8 @@ use tokio::sync::{Notify, watch};
 const PATIENCE: Duration = Duration::from_secs(8);
 /// After a failure, the exporter reads again this soon, even if its interval is longer.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
+const SEARCHING: &str = "the store has many other keys, so locks appear only as a slow search finds them; \
+                         give the locks a prefix, or a database of their own";
 
 #[derive(Clone)]
 pub(super) struct Reader {
@@ -27,7 +30,7 @@ struct Reading {
 }
 
 impl Reader {
-    pub(super) fn start(locks: Locks, mut census: Census, interval: Duration) -> Self {
+    pub(super) fn start(locks: Locks, mut census: Census, pace: Pace) -> Self {
         let wanted = Arc::new(Notify::new());
         let (sender, latest) = watch::channel(None);
         let reader = Self { wanted: wanted.clone(), latest };
@@ -40,14 +43,18 @@ impl Reader {
                     continue;
                 }
                 let started = Instant::now();
-                let count = read(&locks, &mut census).await;
+                let count = read(&locks, &mut census, &pace).await;
                 match &count {
                     Err(error) if was_up => print_message(&error.chain()),
                     Ok(_) if !was_up => print_message("the store can be read again"),
+                    Ok(count) if count.complete_as_of.is_none() && sender.borrow().is_none() => {
+                        print_message(SEARCHING)
+                    }
                     _ => {}
                 }
                 was_up = count.is_ok();
                 let page = format::page(count.as_ref().ok(), started.elapsed());
+                let interval = pace.interval();
                 let lasts = if was_up { interval } else { interval.min(RETRY_AFTER) };
                 sender.send_replace(Some(Reading { page, ended: Instant::now(), lasts }));
             }
@@ -70,21 +77,31 @@ impl Reading {
     }
 }
 
-async fn read(locks: &Locks, census: &mut Census) -> dlocks::Result<Count> {
+async fn read(locks: &Locks, census: &mut Census, pace: &Pace) -> dlocks::Result<Count> {
     let mut count = census.begin(SystemTime::now());
     let mut all = locks.list("");
     while let Some(lock) = all.next().await {
         match lock {
             Ok(lock) => census.add(&mut count, &lock, SystemTime::now()),
-            Err(error)
-                if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported)
-                    && error.operation() != Some("connect") =>
-            {
-                count.unreadable += 1;
-            }
+            Err(error) if is_unreadable(&error) => count.unreadable += 1,
             Err(error) => return Err(error),
         }
     }
+    let mut jobs = locks.jobs("");
+    while let Some(job) = jobs.next().await {
+        match job {
+            Ok(history) => count.jobs.add(&history),
+            // This store keeps no jobs.
+            Err(error) if error.kind() == ErrorKind::Unsupported && error.key().is_none() => {}
+            Err(error) if is_unreadable(&error) => count.unreadable += 1,
+            Err(error) => return Err(error),
+        }
+    }
+    count.complete_as_of = count.complete_as_of.min(pace.complete_as_of());
     census.finish(&mut count);
     Ok(count)
+}
+
+fn is_unreadable(error: &dlocks::Error) -> bool {
+    matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unsupported) && error.operation() != Some("connect")
 }
