@@ -38,7 +38,7 @@ async fn measure(count: usize, others: usize) -> Result<()> {
     let locks = dlocks::connect(&format!("{}?op_timeout=1m&ttl=6h", redis.url())).await?;
     let _guards = try_join_all((0..count).map(|number| locks.lock(format!("invoices/{number}")).acquire())).await?;
     for number in 0..JOBS {
-        let _ = locks.job(format!("report/{number}").as_str()).run(async |_| dlocks::Result::Ok(())).await?;
+        let _ = locks.job(format!("report/{number}").as_str()).run(async |_| Ok::<_, dlocks::Error>(())).await?;
     }
     // The server first finishes growing its tables.
     tokio::time::sleep(6 * INTERVAL).await;

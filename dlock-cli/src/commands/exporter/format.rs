@@ -58,6 +58,9 @@ struct Page(String);
 impl Page {
     fn jobs(&mut self, jobs: &Jobs, now: f64) {
         self.single("jobs", "Jobs that have a history", jobs.total as f64);
+        if jobs.total == 0 {
+            return;
+        }
         let name = "job_last_success_timestamp_seconds";
         self.header(name, "When the job's last successful run ended; 0 if none has");
         jobs.named
