@@ -1,5 +1,6 @@
 //! The periods of the calendar, in a time zone.
 
+use crate::reading::bare;
 use crate::types::ledger::{Millis, Occasion};
 use crate::{Error, Result};
 use jiff::tz::TimeZone;
@@ -58,7 +59,7 @@ impl Unit {
 }
 
 pub(super) fn named_zone(name: &str) -> Result<TimeZone> {
-    let name = name.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'".contains(c));
+    let name = bare(name);
     TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
         Error::invalid_config(format!("the time zone {name:?} is unknown; write a name such as Europe/Berlin or UTC"))
     })

@@ -5,6 +5,7 @@ use crate::api::lock::until_lost;
 use crate::backend::Note;
 use crate::client::watchdog::while_polled;
 use crate::pieces::into_lock::check_client;
+use crate::reading::bare;
 use crate::types::ledger::{self, Ledger, Occasion, millis_at};
 use crate::types::note::MOVE_KEYS;
 use crate::{
@@ -99,9 +100,9 @@ impl Job {
         self
     }
 
-    /// Runs the work unless it has succeeded for this id, such as the version of a schema. White space around the id is ignored.
+    /// Runs the work unless it has succeeded for this id, such as the version of a schema. White space and quotes around it are ignored.
     pub fn once_for(mut self, id: impl AsRef<str>) -> Self {
-        self.id = Some(id.as_ref().trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}').to_owned());
+        self.id = Some(bare(id.as_ref()).to_owned());
         self
     }
 

@@ -3,6 +3,7 @@
 #[cfg(feature = "calendar")]
 use super::calendar::{self, Unit};
 use crate::input::parse_duration;
+use crate::reading::bare;
 use crate::types::ledger::{Millis, Occasion, millis};
 use crate::{Error, Result};
 use std::str::FromStr;
@@ -89,7 +90,7 @@ impl FromStr for Period {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let text = text.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'".contains(c));
+        let text = bare(text);
         #[cfg(feature = "calendar")]
         if let Some(unit) = Unit::named(text) {
             return Ok(Self(Length::Calendar(unit, None)));

@@ -30,7 +30,7 @@ async fn only_a_success_makes_a_job_done() {
     assert!(tokio::spawn(job.run::<_, _, (), Error>(async |_| panic!("on purpose"))).await.unwrap_err().is_panic());
     assert!(runs(&job).await);
     assert_eq!(states(&job).await, [RunState::Failed, RunState::Cancelled, RunState::Failed, RunState::Succeeded]);
-    assert_eq!(job.clone().once_for("\u{feff}schema-42\r\n").done().await.unwrap().unwrap().label, "host 7");
+    assert_eq!(job.clone().once_for("\u{feff}'schema-42'\r\n").done().await.unwrap().unwrap().label, "host 7");
     assert!(!runs(&job).await && runs(&job.clone().force()).await);
     let listed: Vec<_> = locks.jobs("").try_collect().await.unwrap();
     assert_eq!((listed.len(), listed[0].key.as_str()), (1, "a"));

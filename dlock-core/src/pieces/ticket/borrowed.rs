@@ -154,6 +154,21 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn adopter_gets_its_guard_only_after_the_step_has_stopped() {
+        let (locks, ticket) = ticket_for(600).await;
+        let [guard, step] = locks.borrow_ticket(&ticket).await.unwrap();
+        locks.renew_ticket(&ticket, Duration::from_secs(1)).await.unwrap();
+        pass(&locks, 5).await;
+        let other = locks.clone();
+        let adopt = tokio::spawn(async move { other.adopt(&ticket).await });
+        pass(&locks, 12).await;
+        assert!(!guard.is_valid() && !adopt.is_finished());
+        drop(step);
+        pass(&locks, 3).await;
+        assert!(adopt.await.unwrap().unwrap().is_valid());
+    }
+
+    #[tokio::test]
     async fn step_keeps_a_shortened_ticket_and_ends_before_its_release() {
         let (locks, ticket) = ticket_for(600).await;
         let [guard, step] = locks.borrow_ticket(&ticket).await.unwrap();

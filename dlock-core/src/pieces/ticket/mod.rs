@@ -8,6 +8,7 @@ use crate::backend::Parked;
 use crate::backend::parked::cannot_park;
 use crate::client::Client;
 use crate::client::store::Store;
+use crate::reading::{bare, is_wrapping};
 use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Mode, Result};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -48,7 +49,7 @@ impl Ticket {
     #[doc(hidden)]
     pub fn is_meant_by(text: &str) -> bool {
         let has_ticket = |word: &str| word.find(BEGINNING).is_some_and(|start| word[start..].parse::<Self>().is_ok());
-        text.trim_matches(is_wrapping).starts_with(BEGINNING) || text.split(is_wrapping).any(has_ticket)
+        bare(text).starts_with(BEGINNING) || text.split(is_wrapping).any(has_ticket)
     }
 
     /// The lock's key, including the prefix of the client that made the ticket.
@@ -79,7 +80,7 @@ impl FromStr for Ticket {
 
     /// Ignores white space, quotes and a byte order mark around the text.
     fn from_str(text: &str) -> Result<Self> {
-        let text = text.trim_matches(is_wrapping);
+        let text = bare(text);
         let read = || {
             let (key, rest) = text.strip_prefix(BEGINNING)?.split_once('.')?;
             let (token, holder) = rest.split_once('.')?;
@@ -96,10 +97,6 @@ impl FromStr for Ticket {
             })
         })
     }
-}
-
-fn is_wrapping(c: char) -> bool {
-    c.is_whitespace() || "\u{feff}\"'".contains(c)
 }
 
 impl Serialize for Ticket {
@@ -178,8 +175,8 @@ impl LockGuard {
 
 impl Locks {
     /// Takes over the lock of a ticket, with the client's TTL and label, and with a larger token. Of all calls with one ticket, only one
-    /// succeeds. To give up a ticket, adopt it and release the guard. For a step of `dlock run TICKET` that still runs, this is like
-    /// [`break_lock`](Self::break_lock).
+    /// succeeds. To give up a ticket, adopt it and release the guard. A step of `dlock run TICKET` that still runs loses the lock, and
+    /// the call returns only when that step has stopped.
     ///
     /// # Cancel safety
     /// If the future is dropped, the ticket may be used up. The lock is then released in the background.
@@ -193,16 +190,19 @@ impl Locks {
         let own = ticket.clone();
         let adopt = async move {
             let key = key_for(&client, &own).await?;
-            let lock = LockOptions::new(client.clone(), key).check()?;
+            let lock = LockOptions::new(client.clone(), key.clone()).check()?;
             let asked = client.store.clock.now();
             let mut claim = lock.queue.adopt(&own.parked, &lock.terms).await?.ok_or_else(used_up)?;
             claim.start(asked, &lock.terms).map_err(Error::lost)?;
-            client.store.check_open().map(|()| LockGuard::new(claim))
+            let guard = LockGuard::new(claim);
+            Locks(client.clone()).outlast_steps(&own, &key, &guard).await?;
+            client.store.check_open().map(|()| guard)
         };
         self.0.store.calls.call(adopt).await.map_err(|error| self.0.store.in_context(error, "adopt", &ticket.key))
     }
 
-    /// Keeps the lock of a ticket for `time` from now. The ticket's text stays the same.
+    /// Keeps the lock of a ticket for `time` from now. The ticket's text stays the same. While a step of `dlock run TICKET` runs, the
+    /// time is at least 30 s.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -213,8 +213,10 @@ impl Locks {
         let client = self.0.clone();
         let own = ticket.clone();
         let renew = async move {
-            key_for(&client, &own).await?;
+            let key = key_for(&client, &own).await?;
             check_parking(&*client.store.backend, Mode::Exclusive, time)?;
+            let is_too_short = time < Ticket::STEP_TTL && Locks(client.clone()).has_steps(&own, &key).await?;
+            let time = if is_too_short { Ticket::STEP_TTL } else { time };
             client.store.prolong(&own.key, &own.parked, time).await?.then_some(()).ok_or_else(used_up)
         };
         self.0.store.calls.call(renew).await.map_err(|error| self.0.store.in_context(error, "renew", &ticket.key))

@@ -6,7 +6,7 @@
 use super::borrowed::Borrowed;
 use super::{Ticket, key_for, used_up};
 use crate::types::label;
-use crate::{Effect, Error, ErrorKind, HolderInfo, Lock, LockGuard, LockInfo, LockKey, Locks, Result};
+use crate::{Effect, Error, ErrorKind, HolderInfo, Lock, LockGuard, LockInfo, LockKey, Locks, Mode, Result, backoff};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Locks {
     /// work has stopped, even if the first one is lost.
     ///
     /// The first guard has the ticket's token. It keeps the ticket alive, never shortens its time, and leaves it parked at the end. Steps
-    /// don't exclude each other. [`adopt`](Self::adopt) and [`renew_ticket`](Self::renew_ticket) don't look for steps.
+    /// don't exclude each other.
     ///
     /// # Cancel safety
     /// Cancel-safe: the ticket stays valid.
@@ -90,7 +90,7 @@ impl Locks {
         self.0.store.calls.call(release).spawn().await
     }
 
-    /// Like [`renew_ticket`](Self::renew_ticket), but leaves running steps their time. Returns the time that the ticket has got.
+    /// Like [`renew_ticket`](Self::renew_ticket), but no step can begin during the call. Returns the time that the ticket has got.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -112,6 +112,23 @@ impl Locks {
         };
         let store = &self.0.store;
         store.calls.call(renew).spawn().await.map_err(|error| store.in_context(error, "renew", &ticket.key))
+    }
+
+    pub(super) async fn has_steps(&self, ticket: &Ticket, key: &str) -> Result<bool> {
+        let steps = unless_forbidden(self.inspect(&self.steps_of(ticket, key).0.key).await)?;
+        Ok(steps.is_some_and(|steps| steps.holders.iter().any(|holder| holder.mode == Some(Mode::Shared))))
+    }
+
+    /// Waits until the steps of an adopted ticket have stopped. No step can begin or renew any more, so reading is enough.
+    pub(super) async fn outlast_steps(&self, ticket: &Ticket, key: &str, adopted: &LockGuard) -> Result<()> {
+        let all_expired = self.clock().now() + Ticket::STEP_TTL;
+        let mut pauses = backoff();
+        while self.has_steps(ticket, key).await.unwrap_or_else(|_| self.clock().now() < all_expired) {
+            self.0.store.check_open()?;
+            adopted.check()?;
+            self.clock().sleep(pauses.next().unwrap_or_default()).await;
+        }
+        Ok(())
     }
 
     /// This is the same lock for a client with the ticket's prefix and for one without. `key` is the ticket's key for this client.
