@@ -129,7 +129,7 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
     }
     let message = match kind {
         ErrorKind::Corrupt => {
-            "the key does not contain a lock; look at its value, and delete the key if it is not needed"
+            "the key does not contain a lock; give the locks a prefix of their own, or delete the key if it is not needed"
         }
         ErrorKind::Unauthorized => {
             "the server refused the credentials, or the user lacks a permission; locks need their keys (~), \

@@ -4,7 +4,7 @@ use super::ls::{as_json, collect, report_unreadable};
 use crate::cli::StoreArgs;
 use crate::exit::{Failure, HELD_BY_OTHERS, print_message};
 use crate::{keys, store, text};
-use dlocks::{JobHistory, JobRun};
+use dlocks::{JobHistory, JobRun, RunState};
 use std::process::ExitCode;
 use std::time::SystemTime;
 
@@ -14,7 +14,8 @@ pub(crate) async fn jobs(store: &StoreArgs, prefix: &str, json: bool) -> Result<
     found.sort_by(|a, b| a.key.cmp(&b.key));
     if found.is_empty() && unreadable.is_empty() {
         keys::explain_pattern(prefix);
-        text::print(if json { "" } else { "no job has a recorded run\n" })?;
+        let under = if prefix.is_empty() { String::new() } else { format!(" under {prefix:?}") };
+        text::print(&if json { String::new() } else { format!("no job has a recorded run{under}\n") })?;
     }
     text::print(&if json { as_json(&found)? } else { found.iter().map(as_text).collect::<Vec<_>>().join("\n") })?;
     Ok(report_unreadable(unreadable))
@@ -40,6 +41,11 @@ fn run_as_text(run: &JobRun) -> String {
 
 pub(crate) async fn forget(store: &StoreArgs, key: &str) -> Result<ExitCode, Failure> {
     let locks = store::connect_existing(store, print_message).await?;
+    // Its run could no longer record a success.
+    if let Some(run) = locks.job(key).history().await?.runs.first().filter(|run| run.state == RunState::Running) {
+        let message = format!("the job {key:?} is running as {:?}; forget it when that run has ended", run.label);
+        return Err(Failure::new(HELD_BY_OTHERS, message));
+    }
     if !locks.job(key).forget().await? {
         let message = format!("the job {key:?} has no recorded run; `dlock jobs` lists the jobs");
         return Err(Failure::new(HELD_BY_OTHERS, message));

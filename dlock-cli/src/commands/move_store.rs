@@ -63,7 +63,7 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
     }
     let done = match args.switch {
         true => switch(&plan, store, &args, [&old, &new]).await,
-        false => check(&plan, &args, [&old, &new]).await,
+        false => check(&plan, store, &args, [&old, &new]).await,
     };
     // The command holds no lock any more, so a failure here changes nothing.
     let _ = plan.backend().close().await;
@@ -106,7 +106,7 @@ fn read_urls(store: &StoreArgs, args: &MoveArgs) -> Result<[Named; 2], Failure> 
     }
 }
 
-async fn check(plan: &StoreMove, args: &MoveArgs, [old, new]: [&Named; 2]) -> Result<(), Failure> {
+async fn check(plan: &StoreMove, store: &StoreArgs, args: &MoveArgs, [old, new]: [&Named; 2]) -> Result<(), Failure> {
     let backend = plan.backend();
     let diagnosis = backend.diagnose().await.map_err(about_the_stores)?;
     for finding in &diagnosis.findings {
@@ -135,6 +135,7 @@ async fn check(plan: &StoreMove, args: &MoveArgs, [old, new]: [&Named; 2]) -> Re
     };
     let secrets = if both.contains(HIDDEN) { "\nIn each URL, put back what *** hides.\n" } else { "" };
     let stores = diagnosis.version.unwrap_or_default();
+    let prefix = store.prefix.as_ref().map(|prefix| format!("--prefix={} ", quoted(prefix))).unwrap_or_default();
     let steps = format!(
         "Locks work in both stores: {stores}. {state}
 
@@ -144,7 +145,7 @@ async fn check(plan: &StoreMove, args: &MoveArgs, [old, new]: [&Named; 2]) -> Re
 
 2. When no client has the old URL any more, make the switch. It can't be undone.
 
-     dlock move --switch {old} {new}
+     dlock {prefix}move --switch {old} {new}
 
 3. Roll out this URL, and keep its token_offset for good. To roll back, use the URL of step 1.
 

@@ -32,6 +32,7 @@ fn only_a_success_is_done_until_it_is_forced_or_forgotten() {
     assert_eq!(states, ["succeeded", "succeeded", "cancelled", "failed", "failed"]);
     assert!(runs[0]["id"] == "v1" && runs[0]["duration_ms"].is_u64() && runs[0]["started"].is_string(), "{runs:?}");
     expect(&store, "dlock jobs", 0, "exit status 3");
+    expect(&store, "dlock run --history k -- dlock forget k 2>&1", 75, "is running as");
     expect(&store, "dlock forget k && dlock jobs", 0, "no job has");
     expect(&store, "dlock forget k", 75, "no recorded run");
     expect(&store, &format!("{run} -- echo works"), 0, "works");
