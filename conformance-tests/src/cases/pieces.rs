@@ -343,10 +343,13 @@ async fn expiry_after_the_body_is_no_loss(context: CaseContext) {
 async fn broken_leader_whose_body_has_returned_is_done(context: CaseContext) {
     let other = context.client().await;
     let terms = Mutex::new(0);
+    let first_holder = std::sync::OnceLock::new();
     let election = context.locks().await.election(context.name("a")).ttl(context.ttl(60_000));
     let lead = election.run("host", async |held| {
-        assert!(other.break_lock(held.key(), &held.holder()).await.expect("break_lock"));
-        // A store that reports the break at once may stop this body before it returns.
+        if first_holder.set(held.holder()).is_ok() {
+            assert!(other.break_lock(held.key(), &held.holder()).await.expect("break_lock"));
+        }
+        // If the store reports the break at once, only the second term counts.
         *terms.lock().expect("a counter") += usize::from(held.is_valid());
     });
     within(PATIENCE, "a leader whose body has returned stops campaigning", lead).await.expect("run");

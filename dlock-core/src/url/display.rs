@@ -184,7 +184,8 @@ impl fmt::Display for StoreUrl {
         if !shows_path {
             return write!(f, "/{HIDDEN}");
         }
-        f.write_str(&self.spelling.path)?;
+        // A URL that a registry has parsed must work as it is shown.
+        f.write_str(if self.spelling.table.is_some() { &self.spelling.path } else { &self.path })?;
         for (at, (name, value)) in self.params.iter().enumerate() {
             f.write_str(if at == 0 { "?" } else { "&" })?;
             match (self.may_show_name(at), self.may_show_value(name, value, f.alternate())) {

@@ -17,7 +17,7 @@ fn own_command_runs_lists_and_examines() {
     let url = format!("folder:{}/locks", home.path().display());
     expect(&url, &["--help"], 0, "folder:/path/to/locks");
     expect(&url, &["run", "nightly", "--", "true"], 78, "add ?create=true");
-    expect(&format!("{url}?craete"), &["doctor"], 78, "write create=");
+    expect(&format!("{url}?createe"), &["doctor"], 78, "write create=");
     expect(&format!("{url}?create=true"), &["run", "nightly", "--", "sh", "-c", "echo ran; exit 3"], 3, "ran");
     expect(&url, &["run", "--label", "reporter", "nightly", "--", PROGRAM, "ls"], 0, "reporter");
     expect(&url, &["doctor", "--json"], 0, "\"fit\"");
