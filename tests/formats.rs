@@ -101,7 +101,8 @@ pinned! {
         r#"[["dlock_…","…"]]"#,
     ];
     mariadb: RECORD, &[
-        KEY,
+        // The bytes of `KEY`.
+        "X'50696e2f757365723a7b34327d203530252ec3a4'",
         "INSERT INTO dlock_locks (version, record, holders, expires, last_token, `key`, changed)",
         "COMMENT = 'dlock schema 2'",
     ];

@@ -33,7 +33,7 @@ struct Service {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     // Install the recorder before the client is created.
     let metrics = PrometheusBuilder::new().set_buckets(&[0.001, 0.01, 0.1, 1.0, 10.0])?.install_recorder()?;
@@ -79,7 +79,7 @@ fn variable(name: &str) -> Result<String, String> {
 }
 
 /// Two copies that create a table at the same time would get an error from PostgreSQL.
-async fn create_table(locks: &Locks, database: &PgPool) -> Result<(), Box<dyn std::error::Error>> {
+async fn create_table(locks: &Locks, database: &PgPool) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let create = sqlx::query("CREATE TABLE IF NOT EXISTS accounts (id bigint PRIMARY KEY, balance bigint NOT NULL)");
     let migrate = async |_| {
         create.execute(database).await?;
