@@ -97,9 +97,14 @@ proptest! {
         let read: Vec<_> = url.hosts().iter().map(|host| (host.name.clone(), host.port)).collect();
         prop_assert_eq!(&read, &hosts);
         prop_assert_eq!(url.path(), format!("/{path}"));
-        // In the displayed URL, the password is hidden and the path is unescaped.
+        // In the displayed URL, the password is hidden and the path is unescaped. Without a registry, the store is unknown, and the
+        // path may be a password too.
+        let may_be_password = login.is_none()
+            && path.trim_matches('/').len() > 2
+            && path.contains(|c: char| c.is_ascii_digit() || c.is_ascii_uppercase());
+        let rest = if may_be_password { "***".to_owned() } else { format!("{path}?x=1") };
         let login = login.map_or(String::new(), |(user, _)| format!("{user}:***@"));
-        prop_assert_eq!(url.to_string(), format!("{scheme}://{login}{}/{path}?x=1", authority.join(",")));
+        prop_assert_eq!(url.to_string(), format!("{scheme}://{login}{}/{rest}", authority.join(",")));
     }
 
     /// The interval that a client computes always contains the store's time. The client never mistakes clock drift for a clock
