@@ -1,5 +1,9 @@
 import asyncio
+import itertools
+import sqlite3
 import sys
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, closing, contextmanager
 from datetime import timedelta
 
 import pytest
@@ -46,8 +50,54 @@ def test_job_that_exits_is_not_done(memory):
     assert [run.state for run in memory.job("k").history().runs] == ["cancelled"]
 
 
-@pytest.mark.parametrize("body", [lambda: asyncio.sleep(0), lambda: (yield)])
-def test_body_that_would_run_after_the_release_is_refused(memory, body):
+class Awaitable:
+    def __await__(self):
+        yield
+
+
+async def async_generator():
+    yield
+
+
+UNFINISHED = {
+    "coroutine": lambda: asyncio.sleep(0),
+    "gather": lambda: asyncio.gather(asyncio.sleep(0), return_exceptions=True),
+    "task": lambda: asyncio.create_task(asyncio.sleep(0)),
+    "run_in_executor": lambda: asyncio.get_running_loop().run_in_executor(None, int),
+    "future": Future,
+    "awaitable": Awaitable,
+    "generator": lambda: (yield),
+    "async_generator": async_generator,
+    "map": lambda: map(print, "a"),
+    "starmap": lambda: itertools.starmap(print, ["a"]),
+    "contextmanager": contextmanager(lambda: (yield)),
+    "asynccontextmanager": asynccontextmanager(async_generator),
+}
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["def", "async_def"])
+@pytest.mark.parametrize("kind", UNFINISHED)
+def test_body_that_would_run_after_the_release_is_refused(memory, kind, is_async):
+    job = memory.job("k")
+
+    async def async_body():
+        return UNFINISHED[kind]()
+
+    async def call():
+        return await job(async_body)() if is_async else job(UNFINISHED[kind])()
+
     with pytest.raises(TypeError, match="body returned"):
-        memory.job("k")(body)()
-    assert memory.job("k").history().last_success is None
+        asyncio.run(call())
+    assert [run.state for run in job.history().runs] == ["failed"]
+
+
+def test_refused_future_is_cancelled(memory):
+    future = Future()
+    with pytest.raises(TypeError):
+        memory.job("k").run(lambda _: future)
+    assert future.cancelled()
+
+
+def test_job_can_return_a_database_cursor(memory):
+    with closing(sqlite3.connect(":memory:")) as database:
+        assert list(memory.job("k").run(lambda _: database.execute("select 7")).value) == [(7,)]

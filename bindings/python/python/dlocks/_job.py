@@ -1,9 +1,11 @@
 """Jobs: work that succeeds once per period or id."""
 
+import asyncio
+import concurrent.futures
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import contextmanager
+from contextlib import AsyncContextDecorator, ContextDecorator, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
@@ -70,13 +72,29 @@ def _check_body(body: object) -> None:
 
 
 def _finished(value: T) -> Ran[T]:
-    """Refuses a value whose code would run only after the release."""
+    """Refuses a value whose code would run after the release, and stops that code if it can."""
     if inspect.iscoroutine(value):
         value.close()
-        raise TypeError("body returned a coroutine; use run_async, or decorate the async function directly")
-    if inspect.isgenerator(value) or inspect.isasyncgen(value):
-        raise TypeError("body returned a generator, which would run without the lock; return a list")
-    return Ran(value)
+    elif asyncio.isfuture(value) or isinstance(value, concurrent.futures.Future):
+        value.cancel()
+
+    if inspect.isawaitable(value):
+        remedy = "await it in an async function, and decorate that function or pass it to run_async"
+    elif isinstance(value, concurrent.futures.Future):
+        remedy = "wait for its result()"
+    elif isinstance(value, (ContextDecorator, AsyncContextDecorator)) and hasattr(value, "gen"):
+        remedy = "a job can't be a context manager, so use the context manager inside the job"
+    elif _is_lazy_iterator(value):
+        remedy = "return a list"
+    else:
+        return Ran(value)
+    raise TypeError(f"body returned a {type(value).__name__} object, whose work would run without the lock; {remedy}")
+
+
+def _is_lazy_iterator(value: object) -> bool:
+    """Other iterators, such as files and database cursors, can be the result of finished work."""
+    is_generator = inspect.isgenerator(value) or inspect.isasyncgen(value)
+    return is_generator or isinstance(value, (map, filter)) or type(value).__module__ == "itertools"
 
 
 @dataclass
