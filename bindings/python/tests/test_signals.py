@@ -78,6 +78,42 @@ def test_interrupt_at_each_call_of_the_package_leaves_no_lock(python, use):
     assert int(finish(process)) > 20
 
 
+@pytest.mark.parametrize("use", ["block()", "asyncio.run(async_block())", "taken.release()"])
+def test_interrupt_leaves_no_lock_that_close_would_miss(python, use):
+    take = "own.lock('k').acquire()"
+    process = python(f"""
+        import itertools, warnings
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        def block():
+            with taken:
+                pass
+        async def async_block():
+            async with taken:
+                pass
+        def interrupt(frame, event, _):
+            if event in ("call", "c_return") and frame.f_globals["__name__"].startswith("dlocks."):
+                if next(steps) == len(kept):
+                    raise KeyboardInterrupt
+        kept = []
+        while True:
+            own = dlocks.connect(os.environ["DLOCK_URL"], ttl=3600)
+            taken = {take}
+            eventually(lambda: locks.inspect("k").is_held)
+            steps = itertools.count()
+            try:
+                sys.setprofile(interrupt)
+                {use}
+                sys.setprofile(None)
+                break
+            except KeyboardInterrupt as error:
+                kept.append((error, taken))
+            own.close()
+            eventually(lambda: is_unused(locks, "k"))
+        print(len(kept))
+    """)
+    assert int(finish(process)) > 5
+
+
 def test_interrupted_job_is_not_done(locks, python):
     process = python("""
         signal.signal(signal.SIGINT, signal.default_int_handler)

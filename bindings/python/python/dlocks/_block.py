@@ -44,8 +44,8 @@ class _LossWatch:
 class Block:
     """Ends the lock in `slot` according to how the block has ended."""
 
-    def __init__(self, slot: Slot) -> None:
-        self.slot = slot
+    def __init__(self) -> None:
+        self.slot = Slot()
         # Refers to the object that only the `with` statement has. The slot is abandoned when that object goes.
         self.statement: weakref.ref[object] | None = None
         self._watch: _LossWatch | None = None

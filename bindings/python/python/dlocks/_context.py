@@ -26,10 +26,11 @@ from ._waiting import wait, wait_async
 T = TypeVar("T")
 # The ids of a context manager and of a frame, and a line number.
 _Place: TypeAlias = tuple[int, int, int]
+_Leave: TypeAlias = weakref.ref["partial[object]"]
 
 
 class _Lookups(threading.local):
-    last: tuple[_Place, weakref.ref["partial[object]"]] | None = None
+    last: tuple[_Place, _Leave] | None = None
 
 
 _lookups = _Lookups()
@@ -42,6 +43,14 @@ def _place_of_statement(context: object) -> _Place:
     # A greenlet or a thread can call the method without any frame of its own.
     frame = frame.f_back or frame
     return id(context), id(frame), frame.f_lineno
+
+
+def _take_lookup(place: _Place) -> tuple[Block, _Leave | None]:
+    lookup = _lookups.last
+    _lookups.last = None
+    if lookup and lookup[0] == place and (arguments := getattr(lookup[1](), "args", None)):
+        return arguments[0], lookup[1]
+    return Block(), None
 
 
 def _caller() -> object:
@@ -70,7 +79,7 @@ class _Exit:
     def __get__(self, context: "Context[Any] | None", _: type | None = None) -> Callable[..., object]:
         if context is None:
             return partial(self._exit, None)
-        leave = partial(self._exit, Block(context._slot_for_block()), context)
+        leave = partial(self._exit, Block(), context)
         _lookups.last = (_place_of_statement(context), weakref.ref(leave))
         return leave
 
@@ -83,26 +92,19 @@ class _Exit:
 class Context(ABC, Generic[T]):
     """A context manager for `with` and `async with` that threads and tasks can share."""
 
-    def _slot_for_block(self) -> Slot:
-        return Slot()
-
     @abstractmethod
-    def _fill(self, slot: Slot) -> Call | None:
-        """Returns the call that puts a guard into the slot, unless the guard is already there."""
+    def _fill(self, block: Block) -> Call | None:
+        """Puts a guard into the block's slot, or returns the call that does so."""
 
     @abstractmethod
     def _target(self, slot: Slot, result: Json) -> T:
         """Returns the value for `as`."""
 
-    def _begin(self, place: _Place) -> tuple[Block, Call | None]:
-        lookup = _lookups.last
-        _lookups.last = None
-        arguments = getattr(lookup[1](), "args", None) if lookup and lookup[0] == place else None
-        block: Block = arguments[0] if arguments else Block(self._slot_for_block())
-        call = self._fill(block.slot)
-        if lookup and arguments:
-            block.statement = weakref.ref(lookup[1](), block.slot.abandon)
-        return block, call
+    def _begin(self, block: Block, leave: _Leave | None) -> Call | None:
+        call = self._fill(block)
+        if leave and leave():
+            block.statement = weakref.ref(leave(), block.slot.abandon)
+        return call
 
     def _entered(self, block: Block, result: Json) -> T:
         target = self._target(block.slot, result)
@@ -111,18 +113,20 @@ class Context(ABC, Generic[T]):
         return target
 
     def __enter__(self) -> T:
-        block, call = self._begin(_place_of_statement(self))
+        block, leave = _take_lookup(_place_of_statement(self))
         try:
+            call = self._begin(block, leave)
             return self._entered(block, call and wait(call))
         except BaseException:
             block.slot.abandon()
             raise
 
     def __aenter__(self) -> Coroutine[None, None, T]:
-        return self._enter_async(*self._begin(_place_of_statement(self)))
+        return self._enter_async(*_take_lookup(_place_of_statement(self)))
 
-    async def _enter_async(self, block: Block, call: Call | None) -> T:
+    async def _enter_async(self, block: Block, leave: _Leave | None) -> T:
         try:
+            call = self._begin(block, leave)
             result = call and await wait_async(call)
             block.cancel_task_on_loss()
             return self._entered(block, result)

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Self, TypeVar, cast
 
 from ._arguments import Duration, positive_duration
+from ._block import Block
 from ._connection import Connection, stop_keeping
 from ._context import Context
 from ._held import AllHeld, Held, Validity
@@ -58,30 +59,38 @@ class Guard(Validity, Context[T]):
             LeaseLost: The lock was lost before.
             Unavailable: The store did not answer. The client keeps trying in the background.
         """
-        self._take_from_client()
-        wait(self._slot.release())
+        try:
+            self._take_from_client()
+            wait(self._slot.release())
+        except BaseException:
+            self._slot.abandon()
+            raise
 
     async def release_async(self) -> None:
         """Like `release`, for asyncio. If the task is cancelled, the release continues in the background."""
-        self._take_from_client()
-        await wait_async(self._slot.release())
+        try:
+            self._take_from_client()
+            await wait_async(self._slot.release())
+        except BaseException:
+            self._slot.abandon()
+            raise
 
-    def _take_from_client(self) -> bool:
-        """Returns whether the client still kept the lock. Raises `LeaseLost` if `close` has released it."""
+    def _take_from_client(self) -> None:
+        """Raises `LeaseLost` if `close` has released the lock."""
         is_first = not self._was_taken
         self._was_taken = True
-        was_kept = stop_keeping(self._slot)
-        if is_first and not was_kept and self._connection.is_closed:
+        if not stop_keeping(self._slot) and is_first and self._connection.is_closed:
             self.check()
-        return was_kept
 
-    def _slot_for_block(self) -> Slot:
-        return self._slot
-
-    def _fill(self, slot: Slot) -> None:
-        if not self._take_from_client():
-            self.check()
-            raise RuntimeError("this guard is already in a with block, which will release it; use only one block")
+    def _fill(self, block: Block) -> None:
+        if not self._was_taken:
+            # The block owns the slot before the client lets go. No signal handler can run between these two lines.
+            self._was_taken = True
+            block.slot = self._slot
+            if stop_keeping(self._slot):
+                return
+        self.check()
+        raise RuntimeError("this guard is already in a with block, which will release it; use only one block")
 
     def _target(self, slot: Slot, result: Json) -> T:
         self.check()

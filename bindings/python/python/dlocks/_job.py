@@ -12,6 +12,7 @@ from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
 
 from . import _info
 from ._arguments import wrong_type
+from ._block import Block
 from ._connection import Connection
 from ._context import Context
 from ._held import Held
@@ -102,8 +103,8 @@ class _Turn(Context[Held | AlreadyDone | RunningElsewhere]):
     connection: Connection
     settings: JobSettings
 
-    def _fill(self, slot: Slot) -> Call:
-        return self.connection.client().begin_job(self.settings, slot)
+    def _fill(self, block: Block) -> Call:
+        return self.connection.client().begin_job(self.settings, block.slot)
 
     def _target(self, slot: Slot, result: Json) -> Held | AlreadyDone | RunningElsewhere:
         match result:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from . import _guard
+from ._block import Block
 from ._connection import Connection
 from ._context import Context
 from ._guard import AllGuard, LockGuard
@@ -52,11 +53,11 @@ class Acquirable(Context[H], Generic[H, G]):
             TimedOut: Others held the lock for longer than `wait_at_most`.
             Unavailable: The store did not answer.
         """
-        return _guard.acquire(self._connection, self._fill, self._guard_type)
+        return _guard.acquire(self._connection, self._acquire, self._guard_type)
 
     async def acquire_async(self) -> G:
         """Like `acquire`, for asyncio. A cancelled call leaves no lock and no queue entry behind."""
-        return await _guard.acquire_async(self._connection, self._fill, self._guard_type)
+        return await _guard.acquire_async(self._connection, self._acquire, self._guard_type)
 
     def try_acquire(self) -> G | None:
         """Acquires the lock if it is free, and returns `None` otherwise."""
@@ -68,8 +69,11 @@ class Acquirable(Context[H], Generic[H, G]):
         fill = partial(self._connection.client().try_acquire, self._wanted)
         return await _guard.acquire_async(self._connection, fill, self._guard_type._if_filled)
 
-    def _fill(self, slot: Slot) -> Call:
+    def _acquire(self, slot: Slot) -> Call:
         return self._connection.client().acquire(self._wanted, slot)
+
+    def _fill(self, block: Block) -> Call:
+        return self._acquire(block.slot)
 
     def _target(self, slot: Slot, result: Json) -> H:
         return self._held_type(slot.held())
