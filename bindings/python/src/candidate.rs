@@ -4,14 +4,30 @@ use crate::call::{Call, within};
 use crate::error::Raises;
 use crate::held::Held;
 use crate::process::ProcessBound;
+use crate::slot::{Guard, Slot};
+use futures_util::FutureExt;
 use pyo3::prelude::*;
 use std::time::Duration;
 
 #[pyclass(frozen, weakref)]
 pub(crate) struct Candidate(pub(crate) ProcessBound<dlocks::Candidate>);
 
+/// Resigns in the background when it is dropped, even if the candidate has other handles.
+pub(crate) struct Campaign(pub(crate) dlocks::Candidate);
+
+impl Drop for Campaign {
+    fn drop(&mut self) {
+        let _started = self.0.resign().now_or_never();
+    }
+}
+
 #[pymethods]
 impl Candidate {
+    /// Makes the candidate resign when the slot is released or abandoned.
+    fn fill(&self, slot: &Slot) -> Raises<()> {
+        Ok(slot.fill(Guard::Candidate(Campaign(self.0.get()?.clone())))?)
+    }
+
     fn held(&self) -> Raises<Option<Held>> {
         Ok(self.0.get()?.held().map(|held| Held::new(vec![held])))
     }

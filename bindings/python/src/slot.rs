@@ -1,6 +1,7 @@
 //! [`Slot`]: the place of a guard.
 
 use crate::call::Call;
+use crate::candidate::Campaign;
 use crate::error::{Raises, check_parking_time, without_panic};
 use crate::held::Held;
 use crate::process::ProcessBound;
@@ -15,6 +16,7 @@ pub(crate) enum Guard {
     All(AllGuard),
     Job(JobGuard),
     Leader(Leadership),
+    Candidate(Campaign),
 }
 
 impl Guard {
@@ -24,6 +26,8 @@ impl Guard {
             Self::All(guard) => guard.iter().map(|(_, held)| held.clone()).collect(),
             Self::Job(guard) => vec![guard.held()],
             Self::Leader(guard) => vec![guard.held()],
+            // A candidate's block outlasts its terms.
+            Self::Candidate(_) => Vec::new(),
         }
     }
 
@@ -38,6 +42,7 @@ impl Guard {
             Self::One(guard) => guard.release().await,
             Self::All(guard) => guard.release().await,
             Self::Leader(guard) => guard.resign().await,
+            Self::Candidate(campaign) => campaign.0.resign().await,
             Self::Job(guard) => {
                 // As in `Job::run`, a success that can't be recorded is a warning.
                 let kept = guard.check();

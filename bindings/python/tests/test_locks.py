@@ -8,7 +8,7 @@ import pytest
 import redis
 
 import dlocks
-from support import PATIENCE, break_lock, eventually, is_unused
+from support import PATIENCE, break_lock, eventually, is_unused, server
 
 
 @pytest.mark.each_store
@@ -156,9 +156,26 @@ def test_candidate_campaigns_again_after_a_loss_and_leaves_when_dropped(memory):
 
 
 def test_redis_py_and_dlocks_exclude_each_other(server_url):
-    with redis.Redis.from_url(server_url("redis")) as server, dlocks.connect(server_url("redis")) as locks:
-        with server.lock("theirs", timeout=600):
+    with redis.Redis.from_url(server_url("redis")) as client, dlocks.connect(server_url("redis")) as locks:
+        with client.lock("theirs", timeout=600):
             assert locks.lock("theirs").try_acquire() is None
             assert locks.inspect("theirs").is_held
         with locks.lock("ours"):
-            assert not server.lock("ours").acquire(blocking=False)
+            assert not client.lock("ours").acquire(blocking=False)
+
+
+def test_blocks_that_end_in_an_outage_keep_their_own_error(caplog):
+    with ExitStack() as servers:
+        own = dlocks.connect(servers.enter_context(server("redis")), op_timeout=2)
+        _guard = own.lock("guard", ttl=3600).acquire()
+
+        def work():
+            with own, own.election("k", ttl=3600).spawn("here") as candidate:
+                candidate.changed()
+                servers.close()
+                raise KeyError
+
+        with pytest.raises(KeyError):
+            work()
+    assert "the block has ended, but" in caplog.text
+    assert "the client is closed, but" in caplog.text

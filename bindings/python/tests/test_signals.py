@@ -78,9 +78,11 @@ def test_interrupt_at_each_call_of_the_package_leaves_no_lock(python, use):
     assert int(finish(process)) > 20
 
 
-@pytest.mark.parametrize("use", ["block()", "asyncio.run(async_block())", "taken.release()"])
-def test_interrupt_leaves_no_lock_that_close_would_miss(python, use):
-    take = "own.lock('k').acquire()"
+@pytest.mark.parametrize("use", ["block()", "asyncio.run(async_block())", "end()"])
+@pytest.mark.parametrize(
+    ("take", "end"), [("lock('k').acquire()", "release"), ("election('k').spawn('here')", "resign")]
+)
+def test_interrupt_leaves_no_lock_that_close_would_miss(python, take, end, use):
     process = python(f"""
         import itertools, warnings
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
@@ -97,7 +99,8 @@ def test_interrupt_leaves_no_lock_that_close_would_miss(python, use):
         kept = []
         while True:
             own = dlocks.connect(os.environ["DLOCK_URL"], ttl=3600)
-            taken = {take}
+            taken = own.{take}
+            end = taken.{end}
             eventually(lambda: locks.inspect("k").is_held)
             steps = itertools.count()
             try:

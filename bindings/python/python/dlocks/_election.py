@@ -1,18 +1,20 @@
 """One leader among many processes."""
 
 from functools import partial
-from typing import Self, cast
+from typing import cast
 
 from . import _guard, _info, _native
 from ._arguments import Duration, duration, optional, text
+from ._block import Block
 from ._connection import Connection
+from ._context import Context
 from ._guard import Leadership
 from ._held import Held
 from ._lock import Settings
 from ._waiting import wait, wait_async
 
 
-class Candidate:
+class Candidate(Context["Candidate"]):
     """Campaigns in the background, and again after each loss. `Election.spawn` creates it.
 
     It leaves the election at `resign`, at the end of `with candidate:`, or when it is dropped.
@@ -59,26 +61,20 @@ class Candidate:
 
     def resign(self) -> None:
         """Leaves the election. Stop the leader's work first."""
-        self._connection.candidates.discard(self._candidate)
         wait(self._candidate.resign())
+        self._connection.candidates.discard(self._candidate)
 
     async def resign_async(self) -> None:
         """Like `resign`, for asyncio."""
-        self._connection.candidates.discard(self._candidate)
         await wait_async(self._candidate.resign())
-
-    def __enter__(self) -> Self:
         self._connection.candidates.discard(self._candidate)
+
+    def _fill(self, block: Block) -> None:
+        self._candidate.fill(block.slot)
+        self._connection.candidates.discard(self._candidate)
+
+    def _target(self, slot: _native.Slot, result: _info.Json) -> "Candidate":
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self.resign()
-
-    async def __aenter__(self) -> Self:
-        return self.__enter__()
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.resign_async()
 
 
 class Election:

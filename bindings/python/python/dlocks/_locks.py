@@ -1,7 +1,8 @@
 """The client of one store."""
 
 import builtins
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Self
@@ -10,6 +11,7 @@ from . import _guard
 from ._arguments import Duration, count, duration, flag, optional, positive_duration, text, wrong_type
 from ._connection import Connection
 from ._election import Election
+from ._errors import Error
 from ._guard import LockGuard
 from ._info import LockInfo, lock_info
 from ._job import Job
@@ -249,16 +251,26 @@ class Locks:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
+        with _logging_failure():
+            self.close()
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.close_async()
+        with _logging_failure():
+            await self.close_async()
 
     def __repr__(self) -> str:
         return f"<dlocks.Locks {self._connection.config.shown_url()}>"
+
+
+@contextmanager
+def _logging_failure() -> Iterator[None]:
+    try:
+        yield
+    except Error as failure:
+        logger.warning("the client is closed, but its locks may stay held until they expire: %s", failure)
 
 
 def _period(name: str, value: object) -> str:
