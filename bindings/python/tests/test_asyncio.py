@@ -117,6 +117,15 @@ async def test_exit_stack_and_close(url, locks):
 
 
 @in_loop
+async def test_exit_stacks_of_one_task_release_their_own_permits(memory):
+    lock = memory.lock("k", permits=2)
+    async with AsyncExitStack() as first, AsyncExitStack() as second:
+        permits = [await stack.enter_async_context(lock) for stack in (first, second)]
+        await first.aclose()
+        assert [held.is_valid for held in permits] == [False, True]
+
+
+@in_loop
 async def test_async_job_runs_once(locks):
     job = locks.job("k", once_for="1", wait=True)
 

@@ -72,6 +72,47 @@ def test_exit_stacks_of_several_threads_release_their_own_permits(locks):
         assert not any(pool.map(work, range(40)))
 
 
+@pytest.mark.parametrize("mode", [{"permits": 3}, {"shared": True}])
+def test_exit_stacks_of_one_thread_release_their_own_permits(memory, mode):
+    lock = memory.lock("k", **mode)
+    first, second = ExitStack(), ExitStack()
+    permits = [lock.__enter__(), first.enter_context(lock), second.enter_context(lock)]
+    first.close()
+    assert [held.is_valid for held in permits] == [True, False, True]
+    lock.__exit__(None, None, None)
+    assert [held.is_valid for held in permits] == [False, False, True]
+    second.close()
+    assert is_unused(memory, "k")
+
+
+def test_exit_stacks_can_be_closed_on_another_thread(memory):
+    lock = memory.lock("k", permits=2)
+    together = threading.Barrier(2)
+
+    def enter(_):
+        with ExitStack() as stack:
+            held = stack.enter_context(lock)
+            together.wait(PATIENCE)
+            return stack.pop_all(), held
+
+    with ThreadPoolExecutor(2) as pool:
+        entered = list(pool.map(enter, range(2)))
+    for stack, held in entered:
+        assert held.is_valid
+        stack.close()
+        assert not held.is_valid
+
+
+def test_lock_outlives_a_stack_that_was_dropped_with_pop_all(memory):
+    lock = memory.lock("k")
+    with ExitStack() as stack:
+        held = stack.enter_context(lock)
+        stack.pop_all()
+    assert held.is_valid
+    lock.__exit__(None, None, None)
+    assert not held.is_valid
+
+
 def test_methods_can_be_called_by_hand(locks):
     lock = locks.lock("k")
     assert hasattr(lock, "__exit__")

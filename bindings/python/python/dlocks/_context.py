@@ -6,6 +6,9 @@ be renewed for ever. And if threads share a lock object, the method can't tell w
 So each lookup of `__exit__` creates a new callable. The statement looks it up just before it calls `__enter__`, which
 ties the lock to that callable with a weak reference. However the statement ends, it drops the callable. No Python
 frame refers to the callable, so no traceback keeps it alive.
+
+`contextlib.ExitStack` also looks up `__exit__` before it calls `__enter__`, so its callable ends the right block too.
+But that callable does not own the lock, because a program may drop it with `pop_all` and call `__exit__` itself.
 """
 
 import asyncio
@@ -16,7 +19,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from ._block import Block
 from ._info import Json
@@ -24,33 +27,51 @@ from ._native import Call, Slot
 from ._waiting import wait, wait_async
 
 T = TypeVar("T")
-# The ids of a context manager and of a frame, and a line number.
-_Place: TypeAlias = tuple[int, int, int]
 _Leave: TypeAlias = weakref.ref["partial[object]"]
 
 
+class _Place(NamedTuple):
+    """Where a method was looked up or called."""
+
+    # The ids of a frame and of its code. A later frame can have the same id.
+    frame: tuple[int, int]
+    line: int
+
+
+class _Entry(NamedTuple):
+    context: object
+    caller: object
+    leave: _Leave | None
+
+
 class _Lookups(threading.local):
-    last: tuple[_Place, _Leave] | None = None
+    # Also has the id of the context manager, or of its class.
+    last: tuple[int, _Place, _Leave] | None = None
 
 
 _lookups = _Lookups()
-# Blocks that no statement owns, such as those of `contextlib.ExitStack`, each with its context manager and caller.
-_entered_by_call: dict[Block, tuple[object, object]] = {}
+# Blocks that no statement owns, such as those of `contextlib.ExitStack`.
+_entered_by_call: dict[Block, _Entry] = {}
 
 
-def _place_of_statement(context: object) -> _Place:
+def _place_of_caller() -> _Place:
     frame = sys._getframe(1)
     # A greenlet or a thread can call the method without any frame of its own.
     frame = frame.f_back or frame
-    return id(context), id(frame), frame.f_lineno
+    return _Place((id(frame), id(frame.f_code)), frame.f_lineno)
 
 
-def _take_lookup(place: _Place) -> tuple[Block, _Leave | None]:
+def _take_lookup(context: object, place: _Place) -> tuple[Block, _Leave | None, bool]:
+    """Returns the block to enter, the callable that will end it, and whether a statement owns that callable."""
     lookup = _lookups.last
     _lookups.last = None
-    if lookup and lookup[0] == place and (arguments := getattr(lookup[1](), "args", None)):
-        return arguments[0], lookup[1]
-    return Block(), None
+    if lookup:
+        owner, earlier, leave = lookup
+        is_statement = owner == id(context) and earlier == place
+        is_stack = owner == id(type(context)) and earlier.frame == place.frame and earlier.line < place.line
+        if (is_statement or is_stack) and (arguments := getattr(leave(), "args", None)):
+            return arguments[0], leave, is_statement
+    return Block(), None, False
 
 
 def _caller() -> object:
@@ -61,12 +82,21 @@ def _caller() -> object:
         return greenlet.getcurrent() if greenlet else threading.get_ident()
 
 
-def _take_entered_by_call(context: object) -> Block:
-    callers = {block: caller for block, (entered, caller) in _entered_by_call.copy().items() if entered is context}
-    blocks = [block for block, caller in callers.items() if caller == _caller()][-1:] or list(callers)
+def _take_entered_by_call(context: object, block: Block) -> Block:
+    entry = _entered_by_call.get(block)
+    if not entry or entry.context is not context:
+        block = _entered_by_hand(context)
+    del _entered_by_call[block]
+    return block
+
+
+def _entered_by_hand(context: object) -> Block:
+    """Returns the caller's latest block, or else the only block. A block that a stack will end comes last."""
+    entries = {block: entry for block, entry in _entered_by_call.copy().items() if entry.context is context}
+    by_hand = [block for block, entry in entries.items() if not (entry.leave and entry.leave())]
+    blocks = [block for block in by_hand if entries[block].caller == _caller()][-1:] or by_hand or list(entries)
     if len(blocks) != 1:
         raise RuntimeError("this thread or task has not entered the lock; use acquire() and pass its guard on")
-    del _entered_by_call[blocks[0]]
     return blocks[0]
 
 
@@ -76,17 +106,15 @@ class _Exit:
     def __init__(self, leave: Callable[[Block, BaseException | None], object]) -> None:
         self._leave = leave
 
-    def __get__(self, context: "Context[Any] | None", _: type | None = None) -> Callable[..., object]:
-        if context is None:
-            return partial(self._exit, None)
-        leave = partial(self._exit, Block(), context)
-        _lookups.last = (_place_of_statement(context), weakref.ref(leave))
+    def __get__(self, context: "Context[Any] | None", kind: type | None = None) -> Callable[..., object]:
+        leave = partial(self._exit, Block()) if context is None else partial(self._exit, Block(), context)
+        _lookups.last = (id(kind if context is None else context), _place_of_caller(), weakref.ref(leave))
         return leave
 
     def _exit(
-        self, block: Block | None, context: object, _type: object, error: BaseException | None, _traceback: object
+        self, block: Block, context: object, _type: object, error: BaseException | None, _traceback: object
     ) -> object:
-        return self._leave(block if block and block.statement else _take_entered_by_call(context), error)
+        return self._leave(block if block.statement else _take_entered_by_call(context, block), error)
 
 
 class Context(ABC, Generic[T]):
@@ -100,36 +128,36 @@ class Context(ABC, Generic[T]):
     def _target(self, slot: Slot, result: Json) -> T:
         """Returns the value for `as`."""
 
-    def _begin(self, block: Block, leave: _Leave | None) -> Call | None:
+    def _begin(self, block: Block, leave: _Leave | None, is_statement: bool) -> Call | None:
         call = self._fill(block)
-        if leave and leave():
+        if is_statement and leave and leave():
             block.statement = weakref.ref(leave(), block.slot.abandon)
         return call
 
-    def _entered(self, block: Block, result: Json) -> T:
+    def _entered(self, block: Block, leave: _Leave | None, result: Json) -> T:
         target = self._target(block.slot, result)
         if not block.statement:
-            _entered_by_call[block] = (self, _caller())
+            _entered_by_call[block] = _Entry(self, _caller(), leave)
         return target
 
     def __enter__(self) -> T:
-        block, leave = _take_lookup(_place_of_statement(self))
+        block, leave, is_statement = _take_lookup(self, _place_of_caller())
         try:
-            call = self._begin(block, leave)
-            return self._entered(block, call and wait(call))
+            call = self._begin(block, leave, is_statement)
+            return self._entered(block, leave, call and wait(call))
         except BaseException:
             block.slot.abandon()
             raise
 
     def __aenter__(self) -> Coroutine[None, None, T]:
-        return self._enter_async(*_take_lookup(_place_of_statement(self)))
+        return self._enter_async(*_take_lookup(self, _place_of_caller()))
 
-    async def _enter_async(self, block: Block, leave: _Leave | None) -> T:
+    async def _enter_async(self, block: Block, leave: _Leave | None, is_statement: bool) -> T:
         try:
-            call = self._begin(block, leave)
+            call = self._begin(block, leave, is_statement)
             result = call and await wait_async(call)
             block.cancel_task_on_loss()
-            return self._entered(block, result)
+            return self._entered(block, leave, result)
         except BaseException:
             block.slot.abandon()
             raise
