@@ -59,6 +59,27 @@ def test_teardown_releases_nothing_that_a_daemon_thread_could_use(locks, python)
     assert locks.any(["k", "leader"]).try_acquire() is None
 
 
+@pytest.mark.parametrize("enter", ["stack.enter_context(lock)", "lock.__enter__()"])
+def test_daemon_thread_keeps_a_lock_that_it_has_entered_by_a_call(locks, python, enter):
+    code = f"""
+        import contextlib, functools
+        lock = locks.lock("k", ttl=3600)
+        inside = threading.Event()
+        def work(modules):
+            with contextlib.ExitStack() as stack:
+                {enter}
+                inside.set()
+                time.sleep(3600)
+        # The teardown clears the globals of each module that is still referenced, as by a reloader.
+        threading.Thread(target=work, args=[list(sys.modules.values())], daemon=True).start()
+        inside.wait()
+        # Gives a release in the background the time to reach the store.
+        sys.slow_teardown = type("Slow", (), dict(__del__=staticmethod(functools.partial(time.sleep, 1))))()
+    """
+    finish(python(code))
+    assert locks.inspect("k").is_held
+
+
 def test_waiting_daemon_thread_leaves_the_queue(locks, python):
     with locks.lock("k"):
         process = python("threading.Thread(target=locks.lock('k').acquire, daemon=True).start()\nsys.stdin.read()")

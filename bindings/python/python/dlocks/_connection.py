@@ -11,6 +11,7 @@ from pathlib import PurePath
 from typing import Self
 
 from . import _log, _native
+from ._context import spare_blocks_at_exit
 from ._errors import Closed, Error, Unsupported
 from ._waiting import begin_exit, end_daemon_thread_at_exit, wait, wait_async
 
@@ -114,6 +115,8 @@ def _forget_parents_clients() -> None:
 def _close_at_exit() -> None:
     # A daemon thread may be working under any guard. Those locks then expire after the process has ended.
     spares_guards = _log.program_has_other_threads()
+    if spares_guards:
+        spare_blocks_at_exit()
     begin_exit()
     for connection in list(_started):
         try:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeAlias, TypeVar
 
 from ._block import Block
 from ._info import Json
-from ._native import Call, Slot
+from ._native import Call, Slot, leak
 from ._waiting import wait, wait_async
 
 T = TypeVar("T")
@@ -88,6 +88,11 @@ def _take_entered_by_call(context: object, block: Block) -> Block:
         block = _entered_by_hand(context)
     del _entered_by_call[block]
     return block
+
+
+def spare_blocks_at_exit() -> None:
+    """Stops the interpreter's teardown from releasing the locks of blocks that no statement owns."""
+    leak(_entered_by_call)
 
 
 def _entered_by_hand(context: object) -> Block:
