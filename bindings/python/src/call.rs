@@ -70,8 +70,9 @@ impl Call {
         }
     }
 
-    /// Drops the future now, because a traceback may keep this object alive.
-    fn cancel(&self) {
+    /// Drops the future now, because a traceback may keep this object alive. It can be the callback of a weak reference.
+    #[pyo3(signature = (_owner = None, /))]
+    fn cancel(&self, _owner: Option<&Bound<'_, PyAny>>) {
         let _ = without_panic(|| self.0.get().map(|state| *locked(state) = State::Dropped));
     }
 }

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 import dlocks
-from support import PATIENCE, break_lock, eventually, is_unused
+from support import PATIENCE, break_lock, eventually, finish, is_unused
 
 
 def in_loop(test):
@@ -148,3 +148,55 @@ async def test_candidate_follows_a_leader(memory):
         assert await memory.break_lock_async("k", (await election.leader_async()).holder)
         assert await candidate.changed_async(PATIENCE) > term.token
     assert await election.leader_async() is None
+
+
+# The head of a block, and a first line that defines `held`.
+STRANDED = {
+    "statement": ("lock as held", "pass"),
+    "stack": ("contextlib.AsyncExitStack() as stack", "held = await stack.enter_async_context(lock)"),
+    "guard": ("await lock.acquire_async() as held", "pass"),
+    "candidate": ("locks.election('k').spawn('here') as one", "await one.changed_async(); held = one.held"),
+}
+
+
+@pytest.mark.parametrize("kind", STRANDED)
+def test_closing_a_loop_ends_the_blocks_and_waits_of_its_tasks(python, kind):
+    process = python(f"""
+        import contextlib, gc, logging, weakref
+        logging.getLogger("asyncio").disabled = True
+        gc.disable()
+        lock = locks.lock("k", ttl=3600)
+        async def work():
+            async with {STRANDED[kind][0]}:
+                {STRANDED[kind][1]}
+                try:
+                    asyncio.create_task(locks.lock("busy").acquire_async())
+                    while not (await locks.inspect_async("busy")).waiters:
+                        pass
+                    loop.call_soon(signal.raise_signal, signal.SIGINT)
+                    await asyncio.sleep(3600)
+                finally:
+                    print("cleans up:", held.is_valid)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        with locks.lock("busy"):
+            loop = asyncio.new_event_loop()
+            task = loop.create_task(work())
+            with contextlib.suppress(KeyboardInterrupt):
+                loop.run_until_complete(task)
+            assert locks.inspect("k").is_held
+            loop.close()
+            eventually(lambda: is_unused(locks, "k") and not locks.inspect("busy").waiters)
+        closed = weakref.ref(loop)
+        del loop, task
+        gc.collect()
+        assert closed() is None
+    """)
+    assert finish(process) == "cleans up: True"
+
+
+def test_block_of_a_finished_task_outlives_its_loop(memory):
+    stack = AsyncExitStack()
+    held = asyncio.run(stack.enter_async_context(memory.lock("k")))
+    assert held.is_valid
+    asyncio.run(stack.aclose())
+    assert not held.is_valid

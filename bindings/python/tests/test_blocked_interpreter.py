@@ -65,3 +65,29 @@ def test_patched_process_can_fork_after_its_first_use(python, counter):
     """
     finish(python(code, PATCH))
     assert counter() == 21
+
+
+def test_destroyed_hubs_leave_no_descriptors_and_waiters_and_allow_a_fork(python):
+    code = """
+        import gevent
+        def use_hub(leaves_waiter):
+            hub = gevent.get_hub()
+            if leaves_waiter:
+                gevent.spawn(locks.lock("k").acquire)
+            eventually(lambda: bool(locks.inspect("k").waiters) == leaves_waiter or gevent.sleep(0.001))
+            hub.destroy()
+        def on_thread(leaves_waiter=False):
+            thread = threading.Thread(target=use_hub, args=[leaves_waiter])
+            thread.start()
+            thread.join()
+        with locks.lock("k"):
+            on_thread(leaves_waiter=True)
+            on_thread()
+        files = len(os.listdir("/proc/self/fd"))
+        for _ in range(20):
+            on_thread()
+        assert len(os.listdir("/proc/self/fd")) < files + 10
+        if os.fork():
+            assert os.wait()[1] == 0
+    """
+    finish(python(code))

@@ -24,6 +24,16 @@ class _LossWatch:
         self._dispatcher.callbacks[id(self._lost)] = self._poll
         # The loop polls only while the task is suspended, so a cancellation always arrives inside the block.
         self._first_poll = task.get_loop().call_soon(self._poll)
+        self._on_close = self._dispatcher.when_closed(self._end_stranded_task)
+
+    def _end_stranded_task(self, _: object) -> None:
+        """Does now what the garbage collector might never do: runs the task's cleanup, and then frees its lock."""
+        if self._slot.is_filled() and self._task.get_loop().is_closed() and not self._task.done():
+            try:
+                if coroutine := self._task.get_coro():
+                    coroutine.close()
+            finally:
+                self._slot.abandon()
 
     def _poll(self) -> None:
         if self._lost.poll(self._dispatcher.bell, id(self._lost)):
@@ -32,6 +42,7 @@ class _LossWatch:
 
     def stop(self, error: BaseException | None) -> None:
         """Raises `LeaseLost` if the loss alone has cancelled the block."""
+        self._on_close = None
         self._first_poll.cancel()
         self._dispatcher.callbacks.pop(id(self._lost), None)
         self._lost.cancel()

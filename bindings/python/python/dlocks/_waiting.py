@@ -8,9 +8,10 @@ import json
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from ._errors import Closed
 from ._info import Json
@@ -24,19 +25,32 @@ _IDLE_MILLIS = 3_600_000
 class Dispatcher:
     """Runs a callback on an event loop when a call needs another poll. The key of a callback is the call's `id`."""
 
+    _reader: weakref.ref[Callable[[], None]]
+
     def __init__(self) -> None:
         self.bell = Bell()
         self.callbacks: dict[int, Callable[[], object]] = {}
 
-    def dispatch(self) -> None:
+    def new_reader(self) -> Callable[[], None]:
+        """Returns the function to call when the bell is readable. Its owner must drop it when the loop is closed."""
+        reader = self._dispatch
+        self._reader = weakref.ref(reader)
+        return reader
+
+    def when_closed(self, callback: Callable[[object], object]) -> object:
+        """Calls `callback` when the loop is closed, unless the result was dropped before."""
+        return weakref.ref(self._reader(), callback)
+
+    def _dispatch(self) -> None:
         for woken in self.bell.take():
             if callback := self.callbacks.get(woken):
                 callback()
 
 
-_loops: WeakKeyDictionary[asyncio.AbstractEventLoop, Dispatcher] = WeakKeyDictionary()
-# gevent's hubs, each with the watcher of its bell.
-_hubs: WeakKeyDictionary[Any, tuple[Dispatcher, Any]] = WeakKeyDictionary()
+# A dispatcher refers to its loop through the callbacks, so only the loop may own it.
+_loops: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[Dispatcher]] = weakref.WeakKeyDictionary()
+# gevent's hubs, each with the reader and the watcher of its bell. gevent never frees a hub or an active watcher.
+_hubs: dict[Any, tuple[Dispatcher, object, Any]] = {}
 _exiting_thread: int | None = None
 
 
@@ -57,11 +71,12 @@ def end_daemon_thread_at_exit() -> None:
 
 def asyncio_dispatcher() -> Dispatcher:
     loop = asyncio.get_running_loop()
-    dispatcher = _loops.get(loop)
+    known = _loops.get(loop)
+    dispatcher = known() if known else None
     if dispatcher is None:
         dispatcher = Dispatcher()
-        loop.add_reader(dispatcher.bell.fileno(), dispatcher.dispatch)
-        _loops[loop] = dispatcher
+        loop.add_reader(dispatcher.bell.fileno(), dispatcher.new_reader())
+        _loops[loop] = weakref.ref(dispatcher)
     return dispatcher
 
 
@@ -72,18 +87,26 @@ def _gevent_dispatcher() -> Dispatcher | None:
     if hub is None or hub is sys.modules["greenlet"].getcurrent() or is_exiting():
         return None
     if hub not in _hubs:
+        _forget_hubs([other for other in _hubs.copy() if other.dead])
         dispatcher = Dispatcher()
+        reader = dispatcher.new_reader()
         readable = 1
         watcher = hub.loop.io(dispatcher.bell.fileno(), readable, ref=False)
-        watcher.start(dispatcher.dispatch)
-        _hubs[hub] = (dispatcher, watcher)
+        _hubs[hub] = (dispatcher, reader, watcher)
+        watcher.start(weakref.proxy(reader))
     return _hubs[hub][0]
 
 
+def _forget_hubs(hubs: list[Any]) -> None:
+    for hub in hubs:
+        if known := _hubs.pop(hub, None):
+            # A watcher refuses all calls once its loop is destroyed.
+            with suppress(ValueError):
+                known[2].stop()
+
+
 def _forget_parents_loops() -> None:
-    for _, watcher in _hubs.values():
-        watcher.stop()
-    _hubs.clear()
+    _forget_hubs(list(_hubs))
     _loops.clear()
 
 
@@ -117,6 +140,7 @@ def _wait_in_greenlet(call: Call, dispatcher: Dispatcher, timer: float | None) -
     from gevent.event import Event  # type: ignore[import-untyped]
 
     woken = Event()
+    _on_close = dispatcher.when_closed(call.cancel)
     try:
         dispatcher.callbacks[id(call)] = woken.set
         while not call.poll(dispatcher.bell, id(call)):
@@ -129,6 +153,7 @@ def _wait_in_greenlet(call: Call, dispatcher: Dispatcher, timer: float | None) -
 async def wait_async(call: Call) -> Json:
     dispatcher = asyncio_dispatcher()
     woken = asyncio.Event()
+    _on_close = dispatcher.when_closed(call.cancel)
     try:
         dispatcher.callbacks[id(call)] = woken.set
         while not call.poll(dispatcher.bell, id(call)):
