@@ -22,6 +22,11 @@ impl Held {
         self.0.in_any_process().iter()
     }
 
+    pub(crate) fn first_loss(&self) -> impl Future<Output = &'static str> + Send + use<> {
+        let losses: Vec<_> = self.each().map(|held| Box::pin(held.lost())).collect();
+        async move { if losses.is_empty() { std::future::pending().await } else { select_all(losses).await.0.as_str() } }
+    }
+
     fn first(&self) -> dlocks::Result<&dlocks::Held> {
         self.each().next().ok_or_else(|| Error::new(ErrorKind::Unexpected, "no lock is held"))
     }
@@ -70,10 +75,7 @@ impl Held {
     }
 
     fn lost(&self, limit: Option<Duration>) -> Call {
-        let losses: Vec<_> = self.each().map(|held| Box::pin(held.lost())).collect();
-        let first = async move {
-            if losses.is_empty() { std::future::pending().await } else { select_all(losses).await.0.as_str() }
-        };
+        let first = self.first_loss();
         Call::new(async move { Ok(within(limit, first).await) })
     }
 }

@@ -17,6 +17,8 @@ pub(crate) enum Guard {
     Job(JobGuard),
     Leader(Leadership),
     Candidate(Campaign),
+    /// Replaces a guard until its ticket exists. If `into_ticket` fails, it stays, and reports the loss to the guard's block.
+    AwaitingTicket(dlocks::Held),
 }
 
 impl Guard {
@@ -28,6 +30,7 @@ impl Guard {
             Self::Leader(guard) => vec![guard.held()],
             // A candidate's block outlasts its terms.
             Self::Candidate(_) => Vec::new(),
+            Self::AwaitingTicket(held) => vec![held.clone()],
         }
     }
 
@@ -43,6 +46,7 @@ impl Guard {
             Self::All(guard) => guard.release().await,
             Self::Leader(guard) => guard.resign().await,
             Self::Candidate(campaign) => campaign.0.resign().await,
+            Self::AwaitingTicket(held) => held.check().and(Err(Error::lost(LostCause::Released))),
             Self::Job(guard) => {
                 // As in `Job::run`, a success that can't be recorded is a warning.
                 let kept = guard.check();
@@ -56,11 +60,17 @@ impl Guard {
 /// Python gives a slot an owner before a call fills it. So a guard has an owner wherever a signal handler raises.
 #[pyclass(frozen, from_py_object)]
 #[derive(Clone)]
-pub(crate) struct Slot(Arc<ProcessBound<Mutex<Option<Guard>>>>);
+pub(crate) struct Slot(Arc<ProcessBound<Place>>);
+
+#[derive(Default)]
+struct Place {
+    guard: Mutex<Option<Guard>>,
+    making_ticket: tokio::sync::Mutex<()>,
+}
 
 impl Slot {
     pub(crate) fn fill(&self, guard: Guard) -> Result<()> {
-        self.0.get().map(|place| *locked(place) = Some(guard))
+        self.0.get().map(|place| *locked(&place.guard) = Some(guard))
     }
 
     pub(crate) async fn released(self) -> Result<()> {
@@ -69,7 +79,20 @@ impl Slot {
     }
 
     fn take(&self) -> Result<Option<Guard>> {
-        Ok(locked(self.0.get().map_err(|_| Error::lost(LostCause::Forked))?).take())
+        Ok(locked(&self.place()?.guard).take())
+    }
+
+    fn take_for_ticket(&self) -> Result<LockGuard> {
+        let mut current = locked(&self.place()?.guard);
+        let Some(Guard::One(guard)) = current.take_if(|guard| matches!(guard, Guard::One(_))) else {
+            return Err(Error::lost(LostCause::Released));
+        };
+        *current = Some(Guard::AwaitingTicket(guard.held()));
+        Ok(guard)
+    }
+
+    fn place(&self) -> Result<&Place> {
+        self.0.get().map_err(|_| Error::lost(LostCause::Forked))
     }
 }
 
@@ -77,16 +100,27 @@ impl Slot {
 impl Slot {
     #[new]
     fn new() -> Self {
-        Self(Arc::new(ProcessBound::new(Mutex::default())))
+        Self(Arc::new(ProcessBound::new(Place::default())))
     }
 
     fn is_filled(&self) -> bool {
-        self.0.get().is_ok_and(|place| locked(place).is_some())
+        self.0.get().is_ok_and(|place| locked(&place.guard).is_some())
     }
 
     fn held(&self) -> Raises<Held> {
-        let locks = locked(self.0.get()?).as_ref().map(Guard::locks);
+        let locks = locked(&self.0.get()?.guard).as_ref().map(Guard::locks);
         Ok(Held::new(locks.ok_or_else(|| Error::lost(LostCause::Released))?))
+    }
+
+    /// Waits until the lock has ended, and no ticket is in flight. If the slot is still filled then, the lock was lost.
+    fn ended(&self) -> Raises<Call> {
+        let lost = self.held()?.first_loss();
+        let slot = self.clone();
+        Ok(Call::new(async move {
+            lost.await;
+            drop(slot.place()?.making_ticket.lock().await);
+            Ok(())
+        }))
     }
 
     /// Ends work that has succeeded.
@@ -118,10 +152,10 @@ impl Slot {
         check_parking_time("time", time)?;
         let slot = self.clone();
         Ok(Call::new(async move {
-            match slot.take()? {
-                Some(Guard::One(guard)) => guard.into_ticket(time).await,
-                _ => Err(Error::lost(LostCause::Released)),
-            }
+            let _in_flight = slot.place()?.making_ticket.lock().await;
+            let ticket = slot.take_for_ticket()?.into_ticket(time).await?;
+            slot.take()?;
+            Ok(ticket)
         }))
     }
 }

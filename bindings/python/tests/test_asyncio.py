@@ -106,6 +106,22 @@ async def test_ticket_made_inside_a_block_does_not_cancel_it(locks):
     assert await locks.list_async() == []
 
 
+@pytest.mark.parametrize("failure", [dlocks.InvalidConfig, TimeoutError])
+@in_loop
+async def test_failed_ticket_cancels_the_block(locks, failure):
+    async def work():
+        async with await locks.lock("k", shared=failure is dlocks.InvalidConfig).acquire_async() as guard:
+            with suppress(failure):
+                async with asyncio.timeout(0):
+                    await guard.into_ticket_async(600)
+                pytest.skip("the store has answered before the timeout")
+            await asyncio.sleep(PATIENCE)
+            pytest.fail("the block was not cancelled")
+
+    with pytest.raises(dlocks.LeaseLost):
+        await work()
+
+
 @in_loop
 async def test_exit_stack_and_close(url, locks):
     async with dlocks.connect(url) as own, AsyncExitStack() as stack:

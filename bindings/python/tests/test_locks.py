@@ -135,6 +135,14 @@ def test_second_block_of_a_guard_is_refused_and_releases_nothing(locks):
         pass
 
 
+@pytest.mark.parametrize("settings", [{"at_least": 600}, {"shared": True}, {"permits": 2}])
+def test_refused_ticket_counts_as_a_loss(memory, settings):
+    guard = memory.lock("k", **settings).acquire()
+    with pytest.raises(dlocks.LeaseLost), guard, pytest.raises(dlocks.InvalidConfig):
+        guard.into_ticket(600)
+    eventually(lambda: is_unused(memory, "k"))
+
+
 def test_loss_is_signalled_logged_and_raised(memory, caplog):
     guard = memory.lock("invoices", ttl=3).acquire()
     assert guard.lost(0.01) is None

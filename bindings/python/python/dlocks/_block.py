@@ -19,7 +19,7 @@ class _LossWatch:
         self._earlier_cancellations = task.cancelling()
         self._has_cancelled = False
         self._held = slot.held()
-        self._lost = self._held.lost(None)
+        self._lost = slot.ended()
         self._dispatcher = asyncio_dispatcher()
         self._dispatcher.callbacks[id(self._lost)] = self._poll
         # The loop polls only while the task is suspended, so a cancellation always arrives inside the block.

@@ -106,18 +106,22 @@ class LockGuard(Guard["LockGuard"], Held):
     def into_ticket(self, time: Duration) -> str:
         """Lets the store keep the lock for `time`, and returns the ticket that `Locks.adopt` takes.
 
-        The guard no longer holds the lock afterwards, even if the store refuses.
+        The guard no longer holds the lock afterwards, even if the call fails. After a failure, the lock counts as lost,
+        so `release` and the end of `with guard:` raise `LeaseLost`.
         """
-        return cast(str, wait(self._make_ticket(time)))
+        return self._handed_over(wait(self._make_ticket(time)))
 
     async def into_ticket_async(self, time: Duration) -> str:
         """Like `into_ticket`, for asyncio."""
-        return cast(str, await wait_async(self._make_ticket(time)))
+        return self._handed_over(await wait_async(self._make_ticket(time)))
 
     def _make_ticket(self, time: Duration) -> Call:
-        call = self._slot.make_ticket(positive_duration("time", time))
-        self._take_from_client()
-        return call
+        return self._slot.make_ticket(positive_duration("time", time))
+
+    def _handed_over(self, ticket: Json) -> str:
+        self._was_taken = True
+        stop_keeping(self._slot)
+        return cast(str, ticket)
 
 
 class AllGuard(Guard["AllGuard"], AllHeld):
