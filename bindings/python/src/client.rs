@@ -61,6 +61,10 @@ impl Config {
         if self.0.url.scheme() == "memory" { Vec::new() } else { self.0.url.warnings() }
     }
 
+    fn check_margin(&self, lock: &LockSettings) -> Raises<()> {
+        Ok(check(&self.0, |locks| lock.check_margin(locks))?)
+    }
+
     fn check_job(&self, job: &JobSettings) -> Raises<()> {
         Ok(check(&self.0, |locks| job.check(locks))?)
     }

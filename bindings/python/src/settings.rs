@@ -64,6 +64,13 @@ impl LockSettings {
         set(lock, self.label.as_deref(), Lock::label)
     }
 
+    /// Checks the TTL alone first, so that the error names the right argument.
+    pub(crate) fn check_margin(&self, locks: &Locks) -> Result<()> {
+        let lock = set(locks.lock(&self.key), self.ttl, Lock::ttl);
+        lock.requested_ttl()?;
+        set(lock, self.margin, Lock::margin).requested_ttl().map(drop).map_err(in_argument("margin"))
+    }
+
     pub(crate) fn election(&self, locks: &Locks) -> Election {
         let election = set(locks.election(&self.key), self.ttl, Election::ttl);
         let election = set(election, self.max_hold, Election::max_hold);

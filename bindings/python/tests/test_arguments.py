@@ -25,7 +25,7 @@ WRONG = {
         "wait_at_most": TIMES,
         "max_hold": [*TIMES, 0],
         "at_least": TIMES,
-        "margin": TIMES,
+        "margin": [*TIMES, 11, timedelta.max],
         "permits": [0, -1, 2**32, 1.5, True],
         "shared": ["no", None],
         "label": TEXTS,
@@ -64,6 +64,16 @@ def test_longest_times_do_not_overflow(locks):
     for name in ("margin", "at_least"):
         with pytest.raises(ValueError, match=name):
             locks.lock("k", **{name: timedelta.max}).acquire()
+
+
+def test_margin_is_checked_against_the_ttl_that_applies(url):
+    patient = dlocks.connect(url, ttl=90)
+    lock = patient.lock("k", margin=30)
+    for make in (patient.job, lambda one, ttl: patient.all([one], ttl=ttl)):
+        with pytest.raises(ValueError, match=r"^margin"):
+            make(lock, ttl=60)
+    with pytest.raises(ValueError, match=r"^margin"):
+        patient.election("k", margin=31)
 
 
 def test_guard_survives_a_wrong_call(memory):

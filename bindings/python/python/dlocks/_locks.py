@@ -85,6 +85,7 @@ class Locks:
             max_hold: The lock is lost after this time, even if the interpreter hangs.
             at_least: The store keeps the lock for this long after it was acquired, unless the block raises.
             margin: Treats the lock as lost this long before its lease ends, so that the holder has time to stop.
+                It can be at most a third of the TTL.
             label: What `inspect` shows for the holder.
         """
         settings = Settings(
@@ -100,6 +101,8 @@ class Locks:
         )
         if shared and permits:
             raise ValueError("shared and permits exclude each other; use one of them")
+        if settings.margin:
+            self._connection.config.check_margin(LockSettings(*settings))
         return Lock(self._connection, [settings])
 
     def all(
