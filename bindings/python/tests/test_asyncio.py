@@ -2,7 +2,7 @@ import asyncio
 import functools
 import os
 import random
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 
 import pytest
 
@@ -82,6 +82,24 @@ async def test_loss_cancels_the_body_and_nothing_after_it(memory, then):
 async def test_loss_does_not_hide_another_cancellation(memory):
     with pytest.raises(asyncio.CancelledError):
         await asyncio.create_task(lose(memory, "cancel"))
+
+
+@in_loop
+async def test_loss_at_a_yield_cancels_the_consumer_unless_it_is_a_context_manager(memory):
+    async def generate(key):
+        async with memory.lock(key, max_hold=0.2):
+            yield
+
+    async def iterate():
+        async with aclosing(generate("iterated")) as items:
+            async for _ in items:
+                await asyncio.Future()
+
+    with pytest.raises(asyncio.CancelledError):
+        await asyncio.create_task(iterate())
+    with pytest.raises(dlocks.LeaseLost):
+        async with asynccontextmanager(generate)("entered"):
+            await asyncio.Future()
 
 
 @in_loop

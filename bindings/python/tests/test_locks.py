@@ -165,6 +165,17 @@ def test_loss_does_not_replace_the_error_of_the_block(memory):
     assert '"k"' in raised.value.__notes__[0]
 
 
+@pytest.mark.parametrize(("code", "error"), [(None, dlocks.LeaseLost), (0, dlocks.LeaseLost), (1, SystemExit)])
+def test_block_can_exit_only_with_a_failure_after_a_loss(memory, code, error):
+    def work():
+        with memory.lock("k", max_hold=0.01) as held:
+            held.lost()
+            raise SystemExit(code)
+
+    with pytest.raises(error):
+        work()
+
+
 def test_at_least_keeps_the_lock_only_after_a_success(locks):
     lock = locks.lock("k", at_least=600, wait_at_most=0)
     with suppress(KeyError), lock:

@@ -89,7 +89,8 @@ class Lock(Acquirable[Held, LockGuard]):
     """A key and its settings, from `Locks.lock`. Threads, tasks and processes can share it. It is not reentrant.
 
     `with` and `async with` wait for the lock, and release it at the end. If the lock was lost in between, they raise
-    `LeaseLost`. `async with` also cancels its body at the loss.
+    `LeaseLost`. `async with` also cancels its body at the loss. In an async generator that yields inside the block,
+    that cancels the consumer, so use `acquire_async` there.
     """
 
     _held_type = Held
