@@ -59,7 +59,7 @@ def hand_overs_per_second(new_lock: NewLock) -> float:
 
 
 def main() -> None:
-    """Lets the libraries take turns, and prints the median and the range of each figure."""
+    """Lets the libraries take turns, and prints the median and the range of each figure and of the ratios."""
     url = os.environ["DLOCK_URL"]
     server = redis.Redis.from_url(url)
     libraries: dict[str, NewLock] = {
@@ -67,12 +67,15 @@ def main() -> None:
         "redis-py": partial(server.lock, "bench/redis-py", timeout=30),
         "python-redis-lock": partial(redis_lock.Lock, server, "bench/python-redis-lock", expire=30),
     }
-    for measure in (pair_micros, hand_overs_per_second):
+    for measure, rival in ((pair_micros, "redis-py"), (hand_overs_per_second, "python-redis-lock")):
         rounds = [{name: measure(new_lock) for name, new_lock in libraries.items()} for _ in range(ROUNDS)]
         for name in libraries:
             figures = [one[name] for one in rounds]
             spread = f"{min(figures):.0f} to {max(figures):.0f}"
             print(f"{measure.__name__:22} {name:18} {statistics.median(figures):6.0f}  ({spread})")
+        ratios = [one["dlocks"] / one[rival] for one in rounds]
+        spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
+        print(f"{measure.__name__:22} dlocks / {rival}: {statistics.median(ratios):.2f}  ({spread})")
 
 
 if __name__ == "__main__":
