@@ -60,6 +60,7 @@ class Block:
         # Refers to the object that only the `with` statement has. The slot is abandoned when that object goes.
         self.statement: weakref.ref[object] | None = None
         self._watch: _LossWatch | None = None
+        self._finishing: weakref.ref[object] | None = None
 
     def cancel_task_on_loss(self) -> None:
         task = asyncio.current_task()
@@ -78,11 +79,25 @@ class Block:
         if isinstance(error, GeneratorExit):
             # A coroutine that is being closed must not await, and its loop may be gone.
             self.slot.abandon()
-            return _finish(None, error)
+            return self._finish(None, error)
         ending = self._ending(error)
-        # Take the guard out of the slot now, because the statement lets go before it awaits the result.
-        ending.poll(asyncio_dispatcher().bell, id(ending))
-        return _finish(ending, error)
+        try:
+            # Take the guard out of the slot now, because the statement lets go before it awaits the result.
+            ending.poll(asyncio_dispatcher().bell, id(ending))
+            finishing = self._finish(ending, error)
+            # A release continues in the background only once its call is dropped, and a traceback may keep the call.
+            self._finishing = weakref.ref(finishing, ending.cancel)
+            return finishing
+        except BaseException:
+            ending.cancel()
+            raise
+
+    async def _finish(self, ending: Call | None, error: BaseException | None) -> None:
+        if ending:
+            try:
+                await wait_async(ending)
+            except Error as failure:
+                _report(failure, error)
 
     def _ending(self, error: BaseException | None) -> Call:
         if error is None:
@@ -94,14 +109,6 @@ class Block:
 
 def _looks_successful(error: BaseException) -> bool:
     return isinstance(error, SystemExit) and error.code in (None, 0)
-
-
-async def _finish(ending: Call | None, error: BaseException | None) -> None:
-    if ending:
-        try:
-            await wait_async(ending)
-        except Error as failure:
-            _report(failure, error)
 
 
 def _report(failure: Error, error: BaseException | None) -> None:
