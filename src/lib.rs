@@ -98,8 +98,14 @@ pub use dlock_core::{
     Effect, Election, Error, ErrorKind, FencingToken, Finding, Finished, Held, HolderId, HolderInfo, IntoLock, Job,
     JobGuard, JobHistory, JobOutcome, JobRun, Leader, Leadership, Lock, LockGuard, LockInfo, LockKey, Locks,
     LocksBuilder, LostCause, Mode, Moment, Period, Registry, ReleaseLock, Result, RunState, Scope, ScopeWait,
-    ScopedGuard, Severity, StoreMove, StoreUrl, Switch, Ticket, TryAcquire, Ttl, WaiterInfo, backend, fence, memory,
+    ScopedGuard, Severity, StoreMove, StoreUrl, Switch, Ticket, TryAcquire, Ttl, WaiterInfo, backend, memory,
 };
+
+/// Fencing tokens. A [`Gate`](fence::Gate) rejects stale tokens in this process, and a [`SqlFence`](fence::SqlFence) in a database.
+pub mod fence {
+    pub use dlock_core::fence::*;
+    pub use dlock_sql_fence::{Admission, SqlFence};
+}
 
 #[cfg(feature = "consul")]
 pub use dlock_consul as consul;

@@ -4,7 +4,7 @@ use crate::reply::Reply;
 use crate::statements::{Arg, Query, Statements};
 use crate::target::{Endpoint, Target};
 use async_trait::async_trait;
-use dlock_core::fence::SqlFence;
+use dlock_sql_fence::SqlFence;
 use sqlx::{Connection, Database};
 
 #[async_trait]

@@ -1,9 +1,9 @@
 //! [`SqlOptions`]: how locks are stored in a database.
 
 use crate::environment::is_postgres;
-use dlock_core::fence::SqlFence;
 use dlock_core::record::Purger;
 use dlock_core::{Config, Error, LocksBuilder, Result, StoreUrl};
+use dlock_sql_fence::SqlFence;
 use std::time::Duration;
 
 /// Options for [`SqlStore::from_pool`](crate::SqlStore::from_pool). In a URL, parameters with the same names set these options.

@@ -1,11 +1,11 @@
 //! Runs the statements of an [`Admission`].
 
-use super::failure::{is_lock_timeout, occupied};
+use super::failure::{failed, is_lock_timeout, occupied};
 use crate::dialect::Dialect;
 use crate::error::{Caller, explain, no_row};
 use crate::reply::Reply;
-use dlock_core::fence::Admission;
 use dlock_core::{Effect, Error, Result};
+use dlock_sql_fence::Admission;
 use sqlx::AssertSqlSafe;
 
 /// The default name of the table that stores fencing tokens.
@@ -40,4 +40,10 @@ pub(super) async fn enter<DB: Dialect>(
         return Err(occupied(resource, error).with_effect(Effect::NotApplied).during("fence", None));
     }
     Err(refused::<DB>(error, table))
+}
+
+/// After a failed statement, PostgreSQL would answer the commit with a rollback, and report no error.
+pub(super) async fn check_not_aborted<DB: Dialect>(connection: &mut DB::Connection) -> Result<()> {
+    let answer = send::<DB>(connection, "SELECT 1".to_owned()).await;
+    answer.map(drop).map_err(|error| failed(error).with_effect(Effect::NotApplied))
 }

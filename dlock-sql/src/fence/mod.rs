@@ -22,14 +22,14 @@
 //! The lock itself may be in another store, such as Redis. Keep the fence's rows during a [move](dlock_core::StoreMove) to another store,
 //! because the tokens keep growing.
 //!
-//! [`Pool`] and [`Transaction`] come from `sqlx` 0.9. For other drivers, [`SqlFence`](dlock_core::fence::SqlFence) has the statements.
+//! [`Pool`] and [`Transaction`] come from `sqlx` 0.9. For other drivers, [`SqlFence`](dlock_sql_fence::SqlFence) has the statements.
 
 mod admission;
 mod failure;
 mod transactions;
 
 use crate::database::SqlDatabase;
-use admission::{TABLE, enter, refused};
+use admission::{TABLE, check_not_aborted, enter, refused};
 use dlock_core::{Effect, FencingToken, Result};
 #[cfg(doc)]
 use dlock_core::{Error, ErrorKind, fence::StaleToken};
@@ -67,6 +67,7 @@ pub async fn run<DB: SqlDatabase, T>(
     let mut transaction = pool.begin().await.map_err(|error| refused::<DB>(error, TABLE))?;
     admit(&mut transaction, resource, token).await?;
     let output = body(&mut transaction).await.map_err(|error| failed(error).with_effect(Effect::NotApplied))?;
+    check_not_aborted::<DB>(&mut transaction).await?;
     transaction.commit().await.map_err(failed)?;
     Ok(output)
 }

@@ -1,10 +1,10 @@
 //! [`Fence`]: runs transactions that only the latest holder of a lock can commit.
 
-use super::admission::{TABLE, enter, refused, send};
+use super::admission::{TABLE, check_not_aborted, enter, refused, send};
 use super::failure::failed;
 use crate::database::SqlDatabase;
-use dlock_core::fence::{Admission, SqlFence};
 use dlock_core::{Effect, Error, FencingToken, Held, Result};
+use dlock_sql_fence::{Admission, SqlFence};
 use sqlx::pool::PoolConnection;
 use sqlx::{Connection, Pool};
 use std::time::Duration;
@@ -173,9 +173,7 @@ impl<DB: SqlDatabase> Fence<DB> {
             if visit.is_shared {
                 self.admit(&mut transaction, visit).await?;
             } else {
-                // After a failed statement, PostgreSQL would answer the commit with a rollback, and report no error.
-                let is_open = send::<DB>(&mut transaction, "SELECT 1".to_owned()).await;
-                is_open.map_err(|error| failed(error).with_effect(Effect::NotApplied))?;
+                check_not_aborted::<DB>(&mut transaction).await?;
             }
             transaction.commit().await.map_err(failed)?;
         }

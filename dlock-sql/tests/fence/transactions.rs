@@ -50,6 +50,7 @@ pub(crate) async fn all<DB: SqlDatabase>(server: &Server) {
     fence_decides_as_a_gate_does(server, &pool).await;
     readers_overlap_and_an_overtaken_one_is_refused(server, &pool).await;
     stale_holder_is_refused_after_a_purge(server, &pool).await;
+    purge_that_waits_for_one_row_blocks_no_other(server, &pool).await;
     session_keeps_its_settings::<DB>(server).await;
     frozen_holder_does_not_hang_its_successor(server, &pool).await;
 }
@@ -141,6 +142,8 @@ async fn permanent_errors_are_not_retryable<DB: SqlDatabase>(server: &Server, po
             })
             .await;
         assert!(matches!(&swallowed, Err(Failure::Lock(error)) if !error.is_retryable()), "{swallowed:?}");
+        let swallowed = fence::run(pool, "o", token, async |db| Ok(execute::<DB>(db, "SELECT 1 / 0").await)).await;
+        assert!(swallowed.is_err_and(|error| !error.is_retryable()));
     }
     assert_eq!(server.sql("SELECT count(*) FROM orders"), "1");
 }
@@ -215,6 +218,23 @@ async fn stale_holder_is_refused_after_a_purge<DB: SqlDatabase>(server: &Server,
     assert!(fence.purge_unused(Duration::ZERO).await.unwrap() > 0);
     assert_eq!(server.sql("SELECT count(*) FROM dlock_fences"), "0");
     assert_eq!([pass(&fence, &stale).await, pass(&fence, &current).await], [Err(ErrorKind::LeaseLost), Ok(())]);
+}
+
+async fn purge_that_waits_for_one_row_blocks_no_other<DB: SqlDatabase>(server: &Server, pool: &Pool<DB>) {
+    let fence = Fence::new(pool.clone());
+    let visit = async |resource| fence.run_with_token(resource, FencingToken(1), async |_| Ok::<_, Error>(())).await;
+    visit("a").await.unwrap();
+    visit("z").await.unwrap();
+    server.sql("UPDATE dlock_fences SET changed = changed - INTERVAL '61' MINUTE WHERE resource = 'z'");
+    let mut open = pool.begin().await.unwrap();
+    fence::admit(&mut open, "z", FencingToken(1)).await.unwrap();
+    let beside = async {
+        for _ in 0..20 {
+            visit("a").await.unwrap();
+        }
+        open.commit().await.unwrap();
+    };
+    assert_eq!(tokio::join!(fence.purge_unused(Duration::ZERO), beside).0.unwrap(), 0);
 }
 
 async fn session_keeps_its_settings<DB: SqlDatabase>(server: &Server) {

@@ -4,8 +4,8 @@
 //! must still compare with the last writer's. So the reader saves that one in a second row, and marks the first by setting `changed` a
 //! thousand years ahead. A writer of any release removes the mark, because it sets `changed` to the present.
 
-use super::gate::{FencingToken, StaleToken};
-use crate::{Error, LockKey, Result};
+use dlock_core::fence::{FencingToken, StaleToken};
+use dlock_core::{Error, LockKey, Result};
 use std::time::Duration;
 
 /// The SQL of a fence, for any driver. With `sqlx` 0.9, `dlocks::sql::fence::Fence` runs it for you.
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// The statements have no parameters. They contain the resource's name as hexadecimal digits, so any name is safe.
 ///
 /// ```
-/// use dlock_core::fence::{FencingToken, SqlFence};
+/// # use {dlock_core::FencingToken, dlock_sql_fence::SqlFence};
 /// let admission = SqlFence::postgres().admit("account/7", FencingToken(33))?;
 /// assert!(admission.query.starts_with("SELECT token FROM dlock_fences"));
 /// assert!(admission.check(33).is_ok() && admission.check(34).is_err());
@@ -122,7 +122,7 @@ impl SqlFence {
         })
     }
 
-    /// Admits an exclusive holder, as [`Gate::admit`](super::Gate::admit) does.
+    /// Admits an exclusive holder, as [`Gate::admit`](dlock_core::fence::Gate::admit) does.
     ///
     /// # Errors
     /// Fails if `resource` would not be a valid [`LockKey`], or if the token is 2^63 or larger.
@@ -131,8 +131,8 @@ impl SqlFence {
         self.admission(&self.raise(&name, token, &format!(", changed = {}", self.now())), &name, token)
     }
 
-    /// Admits the holder of a shared lock or a permit by its [`fence_floor`](crate::Held::fence_floor), as
-    /// [`Gate::admit_shared`](super::Gate::admit_shared) does.
+    /// Admits the holder of a shared lock or a permit by its [`fence_floor`](dlock_core::Held::fence_floor), as
+    /// [`Gate::admit_shared`](dlock_core::fence::Gate::admit_shared) does.
     ///
     /// # Errors
     /// The same errors as [`admit`](Self::admit).
@@ -165,15 +165,19 @@ impl SqlFence {
         self.admission(&script, &second, floor)
     }
 
-    /// Deletes the rows of the resources that nobody has used for `unused_for`, which counts as at least an hour.
+    /// Deletes the rows of the resources that nobody has used for `unused_for`, which counts as at least an hour. Run the
+    /// statements outside a transaction, and don't prepare them.
     ///
     /// Without its row, a resource admits any token. So choose a time above your longest TTL, and call
-    /// [`Held::check`](crate::Held::check) after each admission. If you have only a token, choose a time that no holder can outlive.
+    /// [`Held::check`](dlock_core::Held::check) after each admission. If you have only a token, choose a time that no holder can outlive.
     pub fn purge_unused(&self, unused_for: Duration) -> String {
         let seconds = unused_for.clamp(HOUR, HOUR * 24 * 365 * 50).as_secs();
         let limit = format!("{} - INTERVAL '{seconds}' SECOND", self.now());
+        // At its default level, MySQL would lock every row that it scans, and so stop all fences.
+        let level =
+            if self.dialect == Dialect::MySql { "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; " } else { "" };
         format!(
-            "DELETE FROM {} WHERE changed < {limit} OR {IS_MARKED} AND changed < {limit} + {READERS_MARK}",
+            "{level}DELETE FROM {} WHERE changed < {limit} OR {IS_MARKED} AND changed < {limit} + {READERS_MARK}",
             self.table
         )
     }
