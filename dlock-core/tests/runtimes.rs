@@ -141,6 +141,30 @@ async fn blocking_client_also_works_inside_a_runtime() {
 }
 
 #[tokio::test]
+async fn first_call_of_a_lazy_client_waits_through_an_outage() {
+    static ATTEMPTS: AtomicU32 = AtomicU32::new(1);
+    let registry = Registry::new().with(Driver::new("test", &["test"], &[], |_| {
+        Box::pin(async {
+            if !ATTEMPTS.fetch_add(1, Ordering::SeqCst).is_multiple_of(4) {
+                return Err(Error::new(ErrorKind::Unavailable, "the server is down"));
+            }
+            Ok(Arc::new(Memory::new()) as Arc<dyn LockBackend>)
+        })
+    }));
+    for kind in ["lock", "all", "any", "scope"] {
+        let locks = registry.connect("test:?lazy=true&wait_through_outages=true").await.unwrap();
+        let lock = locks.lock("a").wait_at_most(Duration::from_secs(60));
+        let done = match kind {
+            "lock" => lock.run(async |_| ()).await,
+            "all" => locks.all([lock]).run(async |_| ()).await,
+            "any" => locks.any([lock]).run(async |_| ()).await,
+            _ => locks.scope().run(lock, async |_| ()).await,
+        };
+        assert!(done.is_ok(), "{kind}: {done:?}");
+    }
+}
+
+#[tokio::test]
 async fn lazy_client_starts_while_its_store_is_down_and_connects_once() {
     static IS_UP: AtomicBool = AtomicBool::new(false);
     static CONNECTIONS: AtomicU32 = AtomicU32::new(0);

@@ -346,11 +346,11 @@ async fn broken_leader_whose_body_has_returned_is_done(context: CaseContext) {
     let first_holder = std::sync::OnceLock::new();
     let election = context.locks().await.election(context.name("a")).ttl(context.ttl(60_000));
     let lead = election.run("host", async |held| {
+        // If the store reports the break at once, this body is dropped, and the second term counts.
         if first_holder.set(held.holder()).is_ok() {
             assert!(other.break_lock(held.key(), &held.holder()).await.expect("break_lock"));
         }
-        // If the store reports the break at once, only the second term counts.
-        *terms.lock().expect("a counter") += usize::from(held.is_valid());
+        *terms.lock().expect("a counter") += 1;
     });
     within(PATIENCE, "a leader whose body has returned stops campaigning", lead).await.expect("run");
     assert_eq!(*terms.lock().expect("a counter"), 1, "how often the body has returned");

@@ -6,6 +6,7 @@ use crate::text::quoted;
 use crate::{store, switches, text};
 use dlocks::{HolderInfo, LockGuard, LockInfo, Registry, Severity, StoreMove, StoreUrl, Switch};
 use futures_util::TryStreamExt;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 /// How many locks a message names.
@@ -36,11 +37,12 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
         return Err(Failure::new(USAGE, message));
     }
     let plan = StoreMove::prepare(&store.context.registry, &old.url, &new.url).await.map_err(about_the_stores)?;
+    let plan = plan.for_prefix(store.prefix.clone());
     if !has_offset {
         let separator = if new.shown.contains('?') { '&' } else { '?' };
         new.shown = format!("{}{separator}token_offset={}", new.shown, plan.token_offset());
     }
-    let others = other_switches(store, &old.url, plan.token_offset()).await?;
+    let others = other_switches(store, &old.url, &plan).await?;
     if !others.is_empty() && !plan.is_switched().await? {
         let message = format!(
             "the old store has already been switched with token_offset={}; if that was this move, put that number into the new URL, \
@@ -70,17 +72,16 @@ pub(crate) async fn move_store(store: &StoreArgs, args: MoveArgs) -> Result<Exit
     done.map(|()| ExitCode::SUCCESS)
 }
 
-/// The offsets with which other moves from the old URL have been switched.
-async fn other_switches(store: &StoreArgs, old: &StoreUrl, own: u64) -> Result<Vec<String>, Failure> {
+/// The offsets with which other moves from the old URL have been switched. Release 3 keeps its switch only as a lock.
+async fn other_switches(store: &StoreArgs, old: &StoreUrl, plan: &StoreMove) -> Result<Vec<String>, Failure> {
     let backend = store.context.registry.connect_backend(old).await?;
     let found = switches::stored(&*backend, dlocks::Config::op_timeout_of(old)?).await;
     let _ = backend.close().await;
     let from = switches::offset_of(old);
-    Ok(found
-        .iter()
-        .filter(|switch| switch.old == from && switch.new != own)
-        .map(|switch| switch.new.to_string())
-        .collect())
+    let mut offsets: BTreeSet<_> = found.iter().filter(|switch| switch.old == from).map(|switch| switch.new).collect();
+    offsets.extend(plan.noted_offsets().await?);
+    offsets.remove(&plan.token_offset());
+    Ok(offsets.iter().map(u64::to_string).collect())
 }
 
 /// The command line has no key or TTL, so only a URL can be wrong.

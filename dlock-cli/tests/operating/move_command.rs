@@ -2,7 +2,7 @@
 
 use crate::common::{SOON, TestStore, wait_for_exit};
 use crate::{Steps, dlock, fails, succeeds};
-use dlock_fixtures::{RedisOptions, RedisServer, wait_until};
+use dlock_fixtures::{RedisOptions, RedisSentinels, RedisServer, wait_until};
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
@@ -221,4 +221,34 @@ fn running_holder_stops_the_switch_whatever_its_label() {
     assert!(!succeeds(&["--url", &old.url, "show", "k"]).contains("kept for a ticket"));
     assert!(fails(75, &["move", "--switch", "--separate", &steps.both]).contains("was not made"));
     holder.wait_with_output().unwrap();
+}
+
+#[test]
+fn switch_in_the_note_stops_a_second_offset_and_warns_the_programs_that_took_part() {
+    let (old, new) = (TestStore::local(), TestStore::local());
+    let steps = Steps::of(&old.url, &new.url);
+    let warns = |prefix| {
+        let run = dlock(&["--url", &old.url, "--prefix", prefix, "run", "k", "--", "true"]).output().unwrap();
+        assert!(run.status.success());
+        String::from_utf8_lossy(&run.stderr).contains("locks have moved from this store")
+    };
+    for (prefix, expected) in [("shop", [true, false]), ("mail", [true, true])] {
+        succeeds(&["--prefix", prefix, "move", "--switch", &steps.both]);
+        assert_eq!(["shop", "mail"].map(warns), expected);
+    }
+    let offset = steps.new.rsplit_once('=').unwrap().1;
+    succeeds(&["--url", &old.url, "break", "--force", &format!("dlock-move/0-{offset}")]);
+    assert!(fails(78, &Steps::of(&old.url, &new.url).switch()).contains(offset));
+}
+
+#[test]
+fn printed_sentinel_url_works_as_it_is_and_shows_no_password() {
+    let options = RedisOptions::default();
+    let (old, new) =
+        (RedisSentinels::start(0, std::time::Duration::from_secs(600), &options, &options), TestStore::local());
+    let url = format!("redis+sentinel://127.0.0.1:{}?service={}", old.sentinels[0].port(), RedisSentinels::SERVICE);
+    let steps = Steps::of(&url, &new.url);
+    assert!(token(&steps.old) < token(&steps.both));
+    let printed = dlock(&["move", "--json", &format!("{url}&sentinel_password=hunter2"), &new.url]).output().unwrap();
+    assert!(!format!("{printed:?}").contains("hunter2"), "{printed:?}");
 }

@@ -3,7 +3,7 @@
 use super::guard::LockGuard;
 use super::options::{CheckedLock, LockOptions};
 use crate::client::call::Call;
-use crate::client::machine::{FIRST_ANSWER, timed_out};
+use crate::client::machine::timed_out;
 use crate::client::queue::Queue;
 use crate::{BoxFuture, Error, ErrorKind, LockInfo, LostCause, Moment, Result};
 use std::fmt;
@@ -122,10 +122,7 @@ pub(super) fn acquire(options: &LockOptions) -> Acquire {
 async fn connect_and_wait(options: LockOptions, queue: Arc<OnceLock<Arc<Queue>>>) -> Result<LockGuard> {
     let clock = &options.client.store.clock;
     let asked = clock.now();
-    let limit = options.wait_at_most.filter(|limit| !limit.is_zero());
-    let connect_by = limit.map_or(Moment::MAX, |limit| asked + limit.max(FIRST_ANSWER));
-    let too_late = || Err(Error::new(ErrorKind::Unavailable, "the client could not connect before the time limit"));
-    clock.timeout_at(connect_by, options.client.connect()).await.unwrap_or_else(too_late)?;
+    options.client.connect_within(options.wait_at_most).await?;
     let lock = options.check()?;
     let _ = queue.set(lock.queue.clone());
     wait(lock, options.wait_at_most.map(|limit| limit.saturating_sub(clock.now().since(asked)))).await

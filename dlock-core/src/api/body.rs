@@ -1,8 +1,39 @@
-//! Bodies that can fail, and bodies whose value matters even after a loss.
+//! Runs a body under a lock, and decides what its caller gets.
 
-use super::lock::until_lost;
-use crate::{Error, ErrorKind, Held, Lock, LockGuard, Result};
-use std::panic::resume_unwind;
+use crate::{Error, ErrorKind, Held, Lock, LockGuard, LostCause, Result};
+use futures_util::FutureExt;
+use std::panic::{AssertUnwindSafe, resume_unwind};
+
+/// Runs `body` until it ends or the lock is lost. Catches a panic, which could end the runtime before a release in the background.
+#[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
+pub(crate) async fn until_lost<H, Fut: Future>(
+    lost: impl Future<Output = LostCause>,
+    body: impl FnOnce(H) -> Fut,
+    held: H,
+) -> Result<std::thread::Result<Fut::Output>, LostCause> {
+    tokio::select! {
+        biased;
+        cause = lost => Err(cause),
+        output = AssertUnwindSafe(async move { body(held).await }).catch_unwind() => Ok(output),
+    }
+}
+
+/// The locks of a body that can fail. If it returns an error or panics, they lose their `at_least`, so that another machine tries.
+pub(crate) struct Fallible(pub(crate) Vec<Held>);
+
+impl Fallible {
+    pub(crate) fn judge<T, E>(self, output: Result<T, E>) -> Result<T, E> {
+        output.inspect_err(|_| self.0.iter().for_each(Held::cancel_at_least))
+    }
+}
+
+impl Drop for Fallible {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.0.iter().for_each(Held::cancel_at_least);
+        }
+    }
+}
 
 /// A body that has run to its end: see [`LockGuard::run`].
 #[derive(Debug)]
@@ -20,6 +51,11 @@ impl<T> Finished<T> {
     /// A release that has failed in another way does not matter, because the lock was held until the body finished.
     pub(crate) fn new(output: T, released: Result<()>) -> Self {
         Self { output, loss: released.err().filter(|error| error.kind() == ErrorKind::LeaseLost) }
+    }
+
+    /// Continues the panic that [`until_lost`] has caught.
+    pub(crate) fn caught(output: std::thread::Result<T>, released: Result<()>) -> Self {
+        Self::new(output.unwrap_or_else(|panic| resume_unwind(panic)), released)
     }
 
     pub(crate) fn unless_lost(self) -> Result<T> {
@@ -54,14 +90,22 @@ impl LockGuard {
     pub async fn run<Fut: Future>(self, body: impl FnOnce(Held) -> Fut) -> Result<Finished<Fut::Output>> {
         let output = until_lost(self.lost(), body, self.held()).await;
         let output = output.map_err(|cause| Error::lost(cause).during("keep", Some(self.key())))?;
-        let released = self.release().await;
-        Ok(Finished::new(output.unwrap_or_else(|panic| resume_unwind(panic)), released))
+        Ok(Finished::caught(output, self.release().await))
+    }
+
+    #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
+    pub(crate) async fn run_fallible<Fut, T, E>(self, body: impl FnOnce(Held) -> Fut) -> Result<T, E>
+    where
+        Fut: Future<Output = Result<T, E>>,
+        E: From<Error>,
+    {
+        self.run(async |held| Fallible(vec![held.clone()]).judge(body(held).await)).await?.flatten()
     }
 }
 
 impl Lock {
     /// Like [`run`](Self::run), for a body that can fail. The call returns one `Result` with the program's own error type, which must
-    /// convert from dlock's. If the body fails, the store does not keep the lock for [`at_least`](Self::at_least).
+    /// convert from dlock's. If the body fails or panics, the store does not keep the lock for [`at_least`](Self::at_least).
     ///
     /// The compiler takes the error type from the body's last call, or from the function that returns this call's result.
     ///
@@ -89,7 +133,7 @@ impl Lock {
         E: From<Error>,
     {
         let acquire = self.acquire();
-        async move { run_fallible(acquire.await?, body).await }
+        async move { acquire.await?.run_fallible(body).await }
     }
 
     /// Like [`run_fallible`](Self::run_fallible), but returns `None` without running `body` if others hold the lock.
@@ -111,17 +155,7 @@ impl Lock {
         let acquire = self.try_acquire();
         async move {
             let Some(guard) = acquire.await? else { return Ok(None) };
-            run_fallible(guard, body).await.map(Some)
+            guard.run_fallible(body).await.map(Some)
         }
     }
-}
-
-#[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
-async fn run_fallible<Fut, T, E>(guard: LockGuard, body: impl FnOnce(Held) -> Fut) -> Result<T, E>
-where
-    Fut: Future<Output = Result<T, E>>,
-    E: From<Error>,
-{
-    let body = |held: Held| async move { body(held.clone()).await.inspect_err(|_| held.cancel_at_least()) };
-    guard.run(body).await?.flatten()
 }

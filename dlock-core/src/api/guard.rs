@@ -9,6 +9,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -294,7 +295,12 @@ impl Held {
         if !self.runtime().is_in_this_process() {
             return Some(LostCause::Forked);
         }
-        self.0.hold.state(self.clock().now()).lost_cause()
+        let cause = self.0.hold.state(self.clock().now()).lost_cause();
+        cause.inspect(|_| self.0.was_loss_seen.store(true, Ordering::Relaxed))
+    }
+
+    pub(crate) fn was_loss_seen(&self) -> bool {
+        self.0.was_loss_seen.load(Ordering::Relaxed)
     }
 
     /// Waits until the lock is no longer held, and returns the cause. Resolves no later than [`Held::valid_until`].

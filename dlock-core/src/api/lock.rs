@@ -1,15 +1,15 @@
 //! [`Lock`]: one key and the settings for locking it.
 
 use super::acquire::{self, Acquire, TryAcquire};
-use super::guard::{Held, LockGuard};
+use super::guard::Held;
+#[cfg(doc)]
+use super::guard::LockGuard;
 use super::options::LockOptions;
 use crate::types::label;
 #[cfg(doc)]
 use crate::{Error, ErrorKind};
-use crate::{Finished, LostCause, Mode, Result};
-use futures_util::FutureExt;
+use crate::{Mode, Result};
 use std::num::NonZeroU32;
-use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 /// One key and the settings for locking it.
@@ -292,7 +292,7 @@ impl Lock {
         Fut: Future<Output = T>,
     {
         let acquire = self.acquire();
-        async move { run_guarded(acquire.await?, body).await }
+        async move { acquire.await?.run(body).await?.unless_lost() }
     }
 
     /// Like [`run`](Lock::run), but returns `None` without running `body` if others hold the lock. For a body that can fail, use
@@ -322,41 +322,9 @@ impl Lock {
         let acquire = self.try_acquire();
         async move {
             match acquire.await? {
-                Some(guard) => run_guarded(guard, body).await.map(Some),
+                Some(guard) => guard.run(body).await?.unless_lost().map(Some),
                 None => Ok(None),
             }
         }
     }
-}
-
-pub(crate) async fn run_guarded<F, Fut, T>(guard: LockGuard, body: F) -> Result<T>
-where
-    F: FnOnce(Held) -> Fut,
-    Fut: Future<Output = T>,
-{
-    guard.run(body).await?.unless_lost()
-}
-
-/// Runs `body` until it ends or the lock is lost. Catches a panic, which could end the runtime before a release in the background.
-#[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
-pub(crate) async fn until_lost<H, Fut: Future>(
-    lost: impl Future<Output = LostCause>,
-    body: impl FnOnce(H) -> Fut,
-    held: H,
-) -> Result<std::thread::Result<Fut::Output>, LostCause> {
-    tokio::select! {
-        biased;
-        cause = lost => Err(cause),
-        output = AssertUnwindSafe(async move { body(held).await }).catch_unwind() => Ok(output),
-    }
-}
-
-/// Like [`after_release`], but continues the panic that [`until_lost`] has caught.
-pub(crate) fn after_body<T>(output: std::thread::Result<T>, released: Result<()>) -> Result<T> {
-    after_release(output.unwrap_or_else(|panic| resume_unwind(panic)), released)
-}
-
-/// Returns the output of a body even if the release failed, because the lock was held until the body finished.
-pub(crate) fn after_release<T>(output: T, released: Result<()>) -> Result<T> {
-    Finished::new(output, released).unless_lost()
 }

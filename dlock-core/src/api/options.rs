@@ -1,9 +1,10 @@
 //! [`LockOptions`]: the key and the settings of a lock, and their checks.
 
+use crate::backend::Parked;
 use crate::backend::parked::cannot_park;
 use crate::client::Client;
 use crate::client::queue::{Queue, QueueSettings, Terms};
-use crate::{Capabilities, Error, ErrorKind, LockBackend, Mode, Result, Ttl};
+use crate::{Capabilities, Error, ErrorKind, Lease, LockBackend, LockGuard, Mode, Moment, Result, Ttl};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,6 +35,27 @@ pub(crate) struct LockOptions {
 pub(crate) struct CheckedLock {
     pub(crate) queue: Arc<Queue>,
     pub(crate) terms: Terms,
+}
+
+impl CheckedLock {
+    pub(crate) fn ttl(&self) -> Duration {
+        self.queue.settings.ttl.get()
+    }
+
+    /// Takes over a parked lock. `None` if it has ended or was adopted.
+    pub(crate) async fn adopt(&self, parked: &Parked, asked: Moment) -> Result<Option<LockGuard>> {
+        let Some(mut claim) = self.queue.adopt(parked, &self.terms).await? else { return Ok(None) };
+        claim.start(asked, &self.terms).map_err(Error::lost)?;
+        Ok(Some(LockGuard::new(claim)))
+    }
+
+    /// The guard for a lease that no backend has granted.
+    pub(crate) fn guard_apart(&self, lease: Arc<dyn Lease>, asked: Moment) -> Result<LockGuard> {
+        let mut claim = self.queue.claim_apart(lease, &self.terms)?;
+        let too_late = |_| Error::new(ErrorKind::Unavailable, "the store took longer than the TTL to answer");
+        claim.start(asked, &self.terms).map_err(too_late)?;
+        Ok(LockGuard::new(claim))
+    }
 }
 
 impl LockOptions {

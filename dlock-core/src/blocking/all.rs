@@ -1,9 +1,8 @@
 //! Several locks at once, without an async runtime.
 
 use super::{Locks, block_on, log_dropped, wait_until_lost};
-use crate::api::lock::after_release;
 use crate::client::runtime::ClientRuntime;
-use crate::{AllHeld, IntoLock, LostCause, Result};
+use crate::{AllHeld, Error, Finished, IntoLock, LostCause, Result};
 use std::ops::Deref;
 use std::time::Duration;
 
@@ -75,7 +74,7 @@ impl AllLocks {
     /// # Errors
     /// The same errors as [`crate::AllLocks::run`].
     pub fn run<T>(&self, body: impl FnOnce(AllHeld) -> T) -> Result<T> {
-        self.acquire()?.run(body)
+        self.acquire()?.run(body).unless_lost()
     }
 
     /// Like [`run`](Self::run), but returns `None` without running `body` if others hold one of the locks.
@@ -83,7 +82,26 @@ impl AllLocks {
     /// # Errors
     /// The same errors as [`crate::AllLocks::try_run`].
     pub fn try_run<T>(&self, body: impl FnOnce(AllHeld) -> T) -> Result<Option<T>> {
-        self.try_acquire()?.map(|guard| guard.run(body)).transpose()
+        self.try_acquire()?.map(|guard| guard.run(body).unless_lost()).transpose()
+    }
+
+    /// Like [`run`](Self::run), for a body that can fail.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::AllLocks::run_fallible`].
+    pub fn run_fallible<T, E: From<Error>>(&self, body: impl FnOnce(AllHeld) -> Result<T, E>) -> Result<T, E> {
+        self.acquire()?.run_fallible(body)
+    }
+
+    /// Like [`try_run`](Self::try_run), for a body that can fail.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::AllLocks::try_run_fallible`].
+    pub fn try_run_fallible<T, E: From<Error>>(
+        &self,
+        body: impl FnOnce(AllHeld) -> Result<T, E>,
+    ) -> Result<Option<T>, E> {
+        self.try_acquire()?.map(|guard| guard.run_fallible(body)).transpose()
     }
 
     fn guard(&self, guard: crate::AllGuard) -> AllGuard {
@@ -126,9 +144,13 @@ impl AllGuard {
         self.guard.take().map_or(Ok(()), |guard| block_on(&self.runtime, guard.release()))
     }
 
-    fn run<T>(self, body: impl FnOnce(AllHeld) -> T) -> Result<T> {
-        let output = body(self.held());
-        after_release(output, self.release())
+    /// Runs `body`, and releases the locks. The caller gets the output even if a lock was lost.
+    pub fn run<T>(self, body: impl FnOnce(AllHeld) -> T) -> Finished<T> {
+        Finished::new(body(self.held()), self.release())
+    }
+
+    fn run_fallible<T, E: From<Error>>(self, body: impl FnOnce(AllHeld) -> Result<T, E>) -> Result<T, E> {
+        self.run(|held| held.fallible().judge(body(held))).flatten()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The first free one of several locks, without an async runtime.
 
 use super::{LockGuard, Locks, block_on};
-use crate::{Held, IntoLock, Result};
+use crate::{Error, Held, IntoLock, Result};
 use std::time::Duration;
 
 impl Locks {
@@ -45,5 +45,13 @@ impl AnyLock {
     /// The same errors as [`Lock::run`](super::Lock::run).
     pub fn run<T>(&self, body: impl FnOnce(Held) -> T) -> Result<T> {
         self.acquire()?.run(body).unless_lost()
+    }
+
+    /// Like [`run`](Self::run), for a body that can fail.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::AnyLock::run_fallible`].
+    pub fn run_fallible<T, E: From<Error>>(&self, body: impl FnOnce(Held) -> Result<T, E>) -> Result<T, E> {
+        self.acquire()?.run_fallible(body)
     }
 }

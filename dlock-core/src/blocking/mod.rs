@@ -332,7 +332,7 @@ impl LockGuard {
     }
 
     fn run_fallible<T, E: From<Error>>(self, body: impl FnOnce(Held) -> Result<T, E>) -> Result<T, E> {
-        self.run(|held| body(held.clone()).inspect_err(|_| held.cancel_at_least())).flatten()
+        self.run(|held| crate::api::body::Fallible(vec![held.clone()]).judge(body(held))).flatten()
     }
 }
 

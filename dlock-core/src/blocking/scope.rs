@@ -1,8 +1,7 @@
 //! Scopes without an async runtime.
 
 use super::{Locks, block_on, log_dropped};
-use crate::api::lock::after_release;
-use crate::{Deadlock, Held, IntoLock, Result};
+use crate::{Deadlock, Error, Finished, Held, IntoLock, Result};
 use std::ops::Deref;
 
 impl Locks {
@@ -52,8 +51,22 @@ impl Scope {
     /// The same errors as [`crate::Scope::run`].
     pub fn run<T>(&self, lock: impl IntoLock, body: impl FnOnce(Held) -> T) -> Result<T> {
         let guard = self.acquire(lock)?;
-        let output = body(guard.held());
-        after_release(output, guard.release())
+        Finished::new(body(guard.held()), guard.release()).unless_lost()
+    }
+
+    /// Like [`run`](Self::run), for a body that can fail.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Scope::run_fallible`].
+    pub fn run_fallible<T, E: From<Error>>(
+        &self,
+        lock: impl IntoLock,
+        body: impl FnOnce(Held) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let guard = block_on(self.locks.runtime(), self.scope.acquire(lock.into_lock(&self.locks)))?;
+        let fallible = guard.fallible();
+        let guard = ScopedGuard::new(guard);
+        Finished::new(fallible.judge(body(guard.held())), guard.release()).flatten()
     }
 }
 

@@ -15,6 +15,8 @@ pub(crate) struct HoldRef {
     pub(crate) hold: Arc<Hold>,
     pub(crate) granted: Granted,
     is_released: AtomicBool,
+    /// Whether a handle has reported that the lock is lost.
+    pub(crate) was_loss_seen: AtomicBool,
 }
 
 impl HoldRef {
@@ -31,7 +33,8 @@ pub(crate) struct Claim {
 
 impl Claim {
     pub(super) fn new(queue: &Arc<Queue>, hold: Arc<Hold>, granted: Granted) -> Self {
-        Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted, is_released: AtomicBool::new(false) }) }
+        let (is_released, was_loss_seen) = Default::default();
+        Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted, is_released, was_loss_seen }) }
     }
 
     /// Call this when the task receives its guard. Fails if the lock was lost in the meantime.

@@ -47,6 +47,7 @@ use runtime::ClientRuntime;
 use settings::Settings;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 use store::Store;
 use tokio_util::task::TaskTracker;
 use waits::Waits;
@@ -94,6 +95,20 @@ impl Client {
                 None => Ok(()),
             }
         })
+    }
+
+    /// Connects for a call with this `wait_at_most`.
+    pub(crate) async fn connect_within(&self, limit: Option<Duration>) -> Result<()> {
+        let Some(limit) = limit.filter(|limit| !limit.is_zero() && !self.is_connected()) else {
+            return self.connect().await;
+        };
+        let Store { clock, settings, .. } = &*self.store;
+        let asked = clock.now();
+        let connect = self
+            .store
+            .retry_until(if settings.wait_through_outages { asked + limit } else { asked }, || self.connect());
+        let too_late = || Err(Error::new(ErrorKind::Unavailable, "the client could not connect before the time limit"));
+        clock.timeout_at(asked + limit.max(machine::FIRST_ANSWER), connect).await.unwrap_or_else(too_late)
     }
 
     pub(crate) fn capabilities(&self) -> &Capabilities {
@@ -170,10 +185,10 @@ impl Client {
         calls.call(async move {
             store.mark_closed();
             let store = &store;
-            // A job keeps its lock until its outcome is recorded. Otherwise, a waiter would repeat the work.
-            store.recordings.close();
+            // A job keeps its lock until its outcome is recorded, and an adopter until the ticket's steps have stopped (rules N2 and P6).
+            store.before_close.close();
             if store.runtime().check().is_ok() {
-                store.recordings.wait().await;
+                store.before_close.wait().await;
             }
             let mut endings = Vec::new();
             let mut keeps_locks = false;

@@ -27,8 +27,8 @@ pub(crate) struct Store {
     pub(super) admission: Admission,
     /// Counts the finished jobs that the client is parking.
     pub(super) finished_jobs: TaskTracker,
-    /// Counts the successes that the client is recording.
-    pub(crate) recordings: TaskTracker,
+    /// Counts the calls whose locks `close` must not release yet.
+    pub(crate) before_close: TaskTracker,
     withdrawals: Semaphore,
     is_closed: AtomicBool,
     /// The last field, so that the backend is dropped while its runtime still exists.
@@ -65,7 +65,7 @@ impl Store {
             history: History::new(),
             admission: Admission::new(),
             finished_jobs: TaskTracker::new(),
-            recordings: TaskTracker::new(),
+            before_close: TaskTracker::new(),
             withdrawals: Semaphore::new(MAX_WITHDRAWALS),
             is_closed: AtomicBool::new(false),
             calls: Calls { runtime, tracker: TaskTracker::new(), op_timeout: settings.op_timeout },

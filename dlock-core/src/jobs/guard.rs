@@ -54,7 +54,7 @@ impl JobGuard {
             held.check()?;
             may_be_written.store(true, Ordering::Relaxed);
             ledger.begin(&run);
-            Ok(Decision::Write(Ok(ledger.history(book.name.clone(), true).usual_max_hold())))
+            Ok(Decision::Write(Ok(ledger.history(book.name.clone(), true, book.store.clock.wall()).usual_max_hold())))
         });
         let decided = decided.await.map_err(|error| book.store.in_context(error, "begin", &book.name));
         let mut open = Box::new(OpenRun { book: book.clone(), run, began: clock.now(), lock });
@@ -134,7 +134,7 @@ impl JobGuard {
         let until = open.book.in_op_timeout().max(if is_success { self.held.valid_until() } else { Moment::MIN });
         let mut unrecorded =
             Unrecorded { held: self.held(), why: is_success.then(crate::client::runtime::runtime_is_gone) };
-        let in_flight = is_success.then(|| store.recordings.token());
+        let in_flight = is_success.then(|| store.before_close.token());
         let end = async move {
             let recorded = open.record(until).await;
             let recorded = lost.filter(|_| is_success).map_or(recorded, |cause| Err(Error::lost(cause)));
@@ -164,8 +164,10 @@ impl OpenRun {
 
     /// The note says how the run went, so a failed release changes nothing for the caller.
     async fn release(&mut self) {
-        if let Some(lock) = self.lock.take() {
-            let _ = lock.release().await;
+        let Some(lock) = self.lock.take() else { return };
+        let seemed_valid = lock.is_valid();
+        if lock.release().await.is_err_and(|error| error.lost_cause() == Some(LostCause::Revoked)) && seemed_valid {
+            tracing::warn!(key = %self.book.name, "the lock was broken during the job, so another holder may have worked beside it");
         }
     }
 }

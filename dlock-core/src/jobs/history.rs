@@ -78,11 +78,12 @@ async fn listed(locks: Locks, name: LockKey, text: String) -> Result<Option<JobH
 /// A run without an end is still running only if it holds the lock.
 async fn history(locks: &Locks, book: &Book, ledger: Ledger) -> Result<JobHistory> {
     let key = LockKey::new(book.store.name_of(&book.name))?;
-    let Some(holder) = ledger.running() else { return Ok(ledger.history(key, false)) };
+    let now = book.store.clock.wall();
+    let Some(holder) = ledger.running() else { return Ok(ledger.history(key, false, now)) };
     if locks.inspect(key.as_str()).await?.holders.iter().any(|other| other.id == *holder) {
-        return Ok(ledger.history(key, true));
+        return Ok(ledger.history(key, true, now));
     }
     // The run may have ended between the two reads.
     let later = book.read().await?;
-    Ok(later.history(key, later.running() != Some(holder)))
+    Ok(later.history(key, later.running() != Some(holder), now))
 }

@@ -1,12 +1,12 @@
 //! [`Job`]: the settings of a job, and the decision whether to run it.
 
 use super::book::Book;
-use crate::api::lock::until_lost;
+use crate::api::body::until_lost;
 use crate::backend::Note;
 use crate::client::watchdog::while_polled;
 use crate::pieces::into_lock::check_client;
 use crate::reading::bare;
-use crate::types::ledger::{self, Ledger, Occasion, millis_at};
+use crate::types::ledger::{self, Ledger, Occasion, USUAL_SKEW, millis_at};
 use crate::types::note::MOVE_KEYS;
 use crate::{
     Error, ErrorKind, Held, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode, Moment, Period, Result,
@@ -188,7 +188,7 @@ impl Job {
         Box::pin(async move {
             let turn = this.turn()?;
             let limit = if this.waits { this.lock.0.wait_at_most } else { Some(Duration::ZERO) };
-            let time_up = limit.map(|limit| this.locks.clock().now() + limit);
+            let mut time_up = limit.map(|limit| this.locks.clock().now() + limit);
             // Most callers find the work done. Under the lock, they would take each other for a running job.
             match this.look(&turn).await {
                 Ok(Some(done)) => return Ok(JobOutcome::AlreadyDone(done)),
@@ -200,6 +200,10 @@ impl Job {
                     return begun;
                 }
                 tracing::warn!(key = %turn.book.name, "the lock was released, because the job's future was not polled for a second");
+                if !this.waits {
+                    // This call's own lock, which is still being released, is no run elsewhere.
+                    time_up = Some(turn.book.in_op_timeout());
+                }
             }
         })
     }
@@ -325,9 +329,6 @@ pub(super) struct Turn {
     is_forced: bool,
     pub(super) has_max_hold_from_history: bool,
 }
-
-/// Wall clocks that differ by more than this are wrong.
-const USUAL_SKEW: Duration = Duration::from_secs(300);
 
 impl Turn {
     pub(super) fn done_in(&self, ledger: &Ledger) -> Option<JobRun> {

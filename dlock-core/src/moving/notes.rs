@@ -53,6 +53,10 @@ impl Pair {
             let (old, new) = self.read_both(name).await?;
             let Some(text) = merge(text_of(old.as_ref()), text_of(new.as_ref())) else { return Ok(true) };
             let is_there = text_of(new.as_ref()) == Some(&text);
+            if !is_there && new.is_some() {
+                // What this client can't read, it can't merge.
+                decode::<Ledger>(&text).map_err(|error| self.old.blame(error).during("copy", Some(name)))?;
+            }
             if is_there || self.new.read(self.read_by(), self.new.notes()?.swap_note(name, new.as_ref(), &text)).await?
             {
                 return Ok(text_of(old.as_ref()) == Some(&text));

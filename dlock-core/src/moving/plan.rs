@@ -46,6 +46,7 @@ pub struct StoreMove {
     pair: Arc<Pair>,
     both: StoreUrl,
     new: StoreUrl,
+    prefix: Option<String>,
 }
 
 /// The result of [`StoreMove::switch`].
@@ -91,7 +92,7 @@ impl StoreMove {
         }
         let both = StoreUrl::of_move(old.clone(), new.clone())?;
         let pair = MovingBackend::connect(registry, &both, [old.clone(), new.clone()]).await?.0;
-        let plan = Self { pair, both, new };
+        let plan = Self { pair, prefix: both.param("prefix").map(str::to_owned), both, new };
         if !plan.is_switched().await? {
             plan.check_headroom(token)?;
         }
@@ -103,7 +104,25 @@ impl StoreMove {
     pub(crate) fn between([old, new]: [Arc<dyn LockBackend>; 2], offset: u64, op_timeout: Duration) -> Result<Self> {
         let new = Side::new(super::offset::OffsetBackend::wrap(new, offset));
         let pair = Arc::new(Pair::new(Side::old(old), new, [0, offset], op_timeout)?);
-        Ok(Self { pair, both: "memory:".parse()?, new: "memory:".parse()? })
+        Ok(Self { pair, both: "memory:".parse()?, new: "memory:".parse()?, prefix: None })
+    }
+
+    /// Names the prefix of clients that set it outside their URL. Only they are then warned of an outdated URL.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_prefix(self, prefix: Option<String>) -> Self {
+        Self { prefix: prefix.or(self.prefix), ..self }
+    }
+
+    /// The offsets of all switches from the old URL that its note has.
+    ///
+    /// # Errors
+    /// Fails if the old store can't be reached.
+    #[doc(hidden)]
+    pub async fn noted_offsets(&self) -> Result<Vec<u64>> {
+        let pair = &self.pair;
+        let (switches, _) = pair.old.read(pair.read_by(), Switches::read(&*pair.old.backend)).await?;
+        Ok(switches.left_with(pair.old_offset).collect())
     }
 
     /// The URL with which a client holds each lock in both stores.
@@ -164,7 +183,7 @@ impl StoreMove {
         if !self.is_switched().await? {
             self.check_headroom(next_token(&pair.old, pair.op_timeout).await?)?;
         }
-        let prefix = self.both.param("prefix").filter(|prefix| !prefix.is_empty());
+        let prefix = self.prefix.as_deref().filter(|prefix| !prefix.is_empty());
         pair.carry_notes(prefix).await.map_err(|error| error.during("copy the runs of the jobs", None))?;
         // All releases see the lock, so they switch at the same moment.
         let switch = self.switch_as_lock().await?;

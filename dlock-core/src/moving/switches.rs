@@ -47,7 +47,8 @@ impl Switches {
         let Some(notes) = backend.notes() else { return Ok(()) };
         loop {
             let (mut all, note) = Self::read(backend).await?;
-            if all.mark(switch.offsets).is_some() {
+            let covers = |other: &StoredSwitch| other.prefix.is_none() || other.prefix == switch.prefix;
+            if all.switches.iter().any(|other| other.offsets == switch.offsets && covers(other)) {
                 return Ok(());
             }
             all.switches.insert(0, switch.clone());
@@ -62,6 +63,14 @@ impl Switches {
 
     pub(super) fn mark(&self, offsets: [u64; 2]) -> Option<Mark> {
         self.switches.iter().find(|switch| switch.offsets == offsets).map(|switch| switch.mark)
+    }
+
+    /// The offsets with which locks have left the store, from its own `offset`.
+    pub(super) fn left_with(&self, offset: u64) -> impl Iterator<Item = u64> {
+        self.switches
+            .iter()
+            .filter(move |switch| !switch.is_new && switch.offsets[0] == offset)
+            .map(|switch| switch.offsets[1])
     }
 
     fn warning(&self, offset: u64, prefix: &str) -> Option<String> {

@@ -1,17 +1,15 @@
 //! [`AllLocks`]: several locks at once.
 
+use super::all_guard::release;
 use super::into_lock::{IntoLock, check_client};
 use super::scope_wait::wait_inside;
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
-use crate::api::lock::{after_body, until_lost};
 use crate::client::watchdog::while_polled;
-use crate::{Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, Locks, LostCause, Mode, Moment, Result};
+use crate::{AllGuard, AllHeld, Error, ErrorKind, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
 use futures_util::StreamExt;
-use futures_util::stream::{FuturesOrdered, FuturesUnordered};
+use futures_util::stream::FuturesOrdered;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::ops::Deref;
-use std::sync::Arc;
 use std::time::Duration;
 
 impl Locks {
@@ -135,7 +133,7 @@ impl AllLocks {
         async move {
             let limit = this.parts.iter().filter_map(|lock| lock.0.wait_at_most).min();
             let time_up = limit.map(|limit| this.locks.clock().now() + limit);
-            this.attempt(|attempt| attempt.wait(time_up)).await
+            this.attempt(limit, |attempt| attempt.wait(time_up)).await
         }
     }
 
@@ -149,7 +147,7 @@ impl AllLocks {
     /// The same errors as [`acquire`](Self::acquire), except `TimedOut`.
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<AllGuard>>> + Send + use<> {
         let this = self.clone();
-        async move { this.attempt(Attempt::try_once).await }
+        async move { this.attempt(None, Attempt::try_once).await }
     }
 
     /// Waits for all locks, runs `body`, and releases them. If one of them is lost, `body` is dropped.
@@ -165,10 +163,11 @@ impl AllLocks {
         Fut: Future<Output = T>,
     {
         let acquire = self.acquire();
-        async move { acquire.await?.run(body).await }
+        async move { acquire.await?.run(body).await?.unless_lost() }
     }
 
-    /// Like [`run`](Self::run), but returns `None` without running `body` if others hold one of the locks.
+    /// Like [`run`](Self::run), but returns `None` without running `body` if others hold one of the locks. For a body that can fail,
+    /// use [`try_run_fallible`](Self::try_run_fallible): an error inside the `Option` is easy to miss.
     ///
     /// # Cancel safety
     /// The same as for [`run`](Self::run).
@@ -183,19 +182,63 @@ impl AllLocks {
         let acquire = self.try_acquire();
         async move {
             match acquire.await? {
-                Some(guard) => guard.run(body).await.map(Some),
+                Some(guard) => guard.run(body).await?.unless_lost().map(Some),
                 None => Ok(None),
             }
         }
     }
 
+    /// Like [`run`](Self::run), for a body that can fail: see [`Lock::run_fallible`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`run`](Self::run).
+    ///
+    /// # Errors
+    /// The error of `body`, or else one of [`run`](Self::run).
+    pub fn run_fallible<F, Fut, T, E>(&self, body: F) -> impl Future<Output = Result<T, E>> + use<F, Fut, T, E>
+    where
+        F: FnOnce(AllHeld) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+        E: From<Error>,
+    {
+        let acquire = self.acquire();
+        async move { acquire.await?.run_fallible(body).await }
+    }
+
+    /// Like [`try_run`](Self::try_run), for a body that can fail: see [`Lock::run_fallible`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`run`](Self::run).
+    ///
+    /// # Errors
+    /// The error of `body`, or else one of [`try_run`](Self::try_run).
+    pub fn try_run_fallible<F, Fut, T, E>(
+        &self,
+        body: F,
+    ) -> impl Future<Output = Result<Option<T>, E>> + use<F, Fut, T, E>
+    where
+        F: FnOnce(AllHeld) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+        E: From<Error>,
+    {
+        let acquire = self.try_acquire();
+        async move {
+            let Some(guard) = acquire.await? else { return Ok(None) };
+            guard.run_fallible(body).await.map(Some)
+        }
+    }
+
     /// Starts again each time the caller has not polled an attempt for a second.
-    async fn attempt<T: 'static, F>(&self, make: impl Fn(Attempt) -> F + Send + Sync) -> Result<T>
+    async fn attempt<T: 'static, F>(
+        &self,
+        limit: Option<Duration>,
+        make: impl Fn(Attempt) -> F + Send + Sync,
+    ) -> Result<T>
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
         loop {
-            if let Some(ended) = while_polled(&self.locks.0.store, make(self.begin().await?)).await {
+            if let Some(ended) = while_polled(&self.locks.0.store, make(self.begin(limit).await?)).await {
                 return ended;
             }
             tracing::warn!("several locks were released, because their acquire future was not polled for a second");
@@ -203,13 +246,13 @@ impl AllLocks {
     }
 
     /// Checks all settings before the first request, and orders the locks by their keys.
-    async fn begin(&self) -> Result<Attempt> {
+    async fn begin(&self, limit: Option<Duration>) -> Result<Attempt> {
         if self.parts.len() > Self::MAX_LOCKS {
             let message =
                 format!("{} locks are too many for one call; use at most {}", self.parts.len(), Self::MAX_LOCKS);
             return Err(Error::invalid_config(message));
         }
-        self.locks.0.connect().await?;
+        self.locks.0.connect_within(limit).await?;
         let mut by_key = BTreeMap::new();
         for lock in &self.parts {
             check_client(lock, &self.locks)?;
@@ -350,122 +393,6 @@ impl Attempt {
             guard.start_max_hold(lock.0.max_hold);
             guard.start_at_least(lock.0.at_least);
         }
-        let held =
-            self.wanted.into_iter().map(|lock| lock.0.key).zip(self.guards.iter().map(LockGuard::held)).collect();
-        AllGuard { held: AllHeld(held), guards: self.guards }
-    }
-}
-
-/// Starts all releases at once. The future reports a lost lock rather than any other error.
-fn release(guards: Vec<LockGuard>) -> impl Future<Output = Result<()>> + Send {
-    let releases: FuturesUnordered<_> = guards.into_iter().map(LockGuard::release).collect();
-    async move {
-        let errors = releases.collect::<Vec<_>>().await.into_iter().filter_map(Result::err);
-        errors.min_by_key(|error| error.kind() != ErrorKind::LeaseLost).map_or(Ok(()), Err)
-    }
-}
-
-/// Holds several locks. Dropping the guard releases them in the background.
-#[derive(Debug)]
-#[must_use = "dropping the guard releases the locks"]
-#[non_exhaustive]
-pub struct AllGuard {
-    held: AllHeld,
-    guards: Vec<LockGuard>,
-}
-
-impl AllGuard {
-    /// Returns a handle with which other tasks can check the locks.
-    pub fn held(&self) -> AllHeld {
-        self.held.clone()
-    }
-
-    /// Returns a guard for each lock, ordered by key.
-    #[doc(hidden)]
-    pub fn into_guards(self) -> Vec<LockGuard> {
-        self.guards
-    }
-
-    /// Releases all locks.
-    ///
-    /// # Cancel safety
-    /// The same as for [`LockGuard::release`].
-    ///
-    /// # Errors
-    /// The same errors as [`LockGuard::release`]. The other locks are released even if one fails.
-    pub fn release(self) -> impl Future<Output = Result<()>> + Send + use<> {
-        release(self.guards)
-    }
-
-    #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
-    async fn run<Fut: Future>(self, body: impl FnOnce(AllHeld) -> Fut) -> Result<Fut::Output> {
-        let output = until_lost(self.lost(), body, self.held()).await;
-        let output = output.map_err(|cause| self.check().err().unwrap_or_else(|| Error::lost(cause)))?;
-        after_body(output, self.release().await)
-    }
-}
-
-impl Deref for AllGuard {
-    type Target = AllHeld;
-
-    fn deref(&self) -> &AllHeld {
-        &self.held
-    }
-}
-
-/// Shows whether several locks are still held. They count as lost as soon as one of them is.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct AllHeld(Arc<[(String, Held)]>);
-
-impl AllHeld {
-    /// The lock with this key, as it was given to [`Locks::all`].
-    pub fn get(&self, key: &str) -> Option<&Held> {
-        self.0.binary_search_by_key(&key, |(key, _)| key).ok().map(|index| &self.0[index].1)
-    }
-
-    /// The fencing token of the lock with this key.
-    pub fn token(&self, key: &str) -> Option<FencingToken> {
-        self.get(key).map(Held::token)
-    }
-
-    /// All keys and their locks, ordered by key.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, &Held)> {
-        self.0.iter().map(|(key, held)| (key.as_str(), held))
-    }
-
-    /// Whether all locks are still held.
-    pub fn is_valid(&self) -> bool {
-        self.iter().all(|(_, held)| held.is_valid())
-    }
-
-    /// Fails unless all locks are still held.
-    ///
-    /// # Errors
-    /// [`LeaseLost`](ErrorKind::LeaseLost), with the key of a lost lock.
-    pub fn check(&self) -> Result<()> {
-        self.iter().try_for_each(|(_, held)| held.check())
-    }
-
-    /// Calls [`Held::extend_max_hold`] for each lock.
-    ///
-    /// # Errors
-    /// The same error as [`check`](Self::check).
-    pub fn extend_max_hold(&self, limit: Duration) -> Result<()> {
-        self.iter().try_for_each(|(_, held)| held.extend_max_hold(limit))
-    }
-
-    /// Waits until one of the locks is no longer held, and returns the cause.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe.
-    pub fn lost(&self) -> impl Future<Output = LostCause> + Send + 'static + use<> {
-        let mut each: FuturesUnordered<_> = self.iter().map(|(_, held)| held.lost()).collect();
-        Box::pin(async move {
-            match each.next().await {
-                Some(cause) => cause,
-                None => std::future::pending().await,
-            }
-        })
+        AllGuard::new(self.wanted.into_iter().map(|lock| lock.0.key), self.guards)
     }
 }

@@ -1,7 +1,6 @@
 //! [`AnyLock`]: the first free one of several locks.
 
 use super::into_lock::{IntoLock, check_client};
-use crate::api::lock::run_guarded;
 use crate::client::machine::FIRST_ANSWER;
 use crate::client::watchdog::while_polled;
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, Locks, Moment, Result};
@@ -118,7 +117,24 @@ impl AnyLock {
         Fut: Future<Output = T>,
     {
         let acquire = self.acquire();
-        async move { run_guarded(acquire.await?, body).await }
+        async move { acquire.await?.run(body).await?.unless_lost() }
+    }
+
+    /// Like [`run`](Self::run), for a body that can fail: see [`Lock::run_fallible`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`run`](Self::run).
+    ///
+    /// # Errors
+    /// The error of `body`, or else one of [`run`](Self::run).
+    pub fn run_fallible<F, Fut, T, E>(&self, body: F) -> impl Future<Output = Result<T, E>> + use<F, Fut, T, E>
+    where
+        F: FnOnce(Held) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+        E: From<Error>,
+    {
+        let acquire = self.acquire();
+        async move { acquire.await?.run_fallible(body).await }
     }
 
     async fn try_each(self) -> Result<Option<LockGuard>> {

@@ -1,7 +1,7 @@
 //! [`Candidate`]: takes part in an election in the background.
 
 use super::election::log_resignation;
-use crate::api::lock::until_lost;
+use crate::api::body::until_lost;
 use crate::{Election, Error, ErrorKind, FencingToken, Held, Result};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -17,8 +17,8 @@ enum State {
 impl Election {
     /// Does what [`run`](Self::run) does, in a new task, and returns a handle that says whether this candidate leads.
     ///
-    /// Each term calls `work`. If it returns or panics, the candidate resigns for good, so a leader without work passes
-    /// `|_| std::future::pending()`. The task runs on the caller's tokio runtime, or else on the client's.
+    /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns for good. So a leader without
+    /// work passes `|_| std::future::pending()`. The task runs on the caller's tokio runtime, or else on the client's.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -76,7 +76,7 @@ impl Election {
                 log_resignation(term.resign().await);
                 return Err(Error::new(ErrorKind::Unexpected, "the leader's work panicked"));
             }
-            if term.is_valid() {
+            if !term.was_loss_seen() {
                 return term.resign().await;
             }
         }

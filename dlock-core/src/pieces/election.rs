@@ -1,6 +1,6 @@
 //! [`Election`]: one leader among many processes.
 
-use crate::api::lock::until_lost;
+use crate::api::body::until_lost;
 use crate::backend::random_id;
 use crate::types::label;
 use crate::{
@@ -138,7 +138,8 @@ impl Election {
     }
 
     /// Campaigns, and runs `body` while this candidate is the leader. If the lease is lost, `body` is dropped, and the candidate campaigns
-    /// again. When `body` returns, the leader resigns, and the call returns its output, whatever the store answers.
+    /// again. So it does if `body` returns after its [`Held`] has reported the loss. Otherwise, when `body` returns, the leader resigns, and the
+    /// call returns its output, whatever the store answers.
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well, and the leader resigns in the background.
@@ -158,7 +159,7 @@ impl Election {
                 let term = this.campaign(address.clone()).await?;
                 let Ok(output) = until_lost(term.lost(), &mut body, term.held()).await else { continue };
                 // A body that has seen the loss may have returned because of it.
-                if term.is_valid() || output.is_err() {
+                if !term.was_loss_seen() || output.is_err() {
                     log_resignation(term.resign().await);
                     return Ok(output.unwrap_or_else(|panic| resume_unwind(panic)));
                 }

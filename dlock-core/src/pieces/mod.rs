@@ -1,6 +1,7 @@
 //! What teams build on a lock. Each piece uses only the API and the backend contract, and so works on every store.
 
 pub(crate) mod all;
+pub(crate) mod all_guard;
 mod announcement;
 pub(crate) mod any;
 pub(crate) mod candidate;

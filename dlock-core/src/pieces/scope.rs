@@ -3,13 +3,14 @@
 use super::announcement::ScopeId;
 use super::into_lock::{IntoLock, check_client};
 use super::scope_wait::Wait;
-use crate::api::lock::{after_body, until_lost};
+use crate::api::body::{Fallible, until_lost};
 use crate::client::machine::timed_out;
 use crate::types::mutex::locked;
-use crate::{Error, ErrorKind, Held, HolderId, Lock, LockGuard, LockKey, Locks, Mode, Moment, Result};
+use crate::{Error, ErrorKind, Finished, Held, HolderId, Lock, LockGuard, LockKey, Locks, Mode, Moment, Result};
 use std::collections::HashMap;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 impl Locks {
     /// Opens a scope for one unit of work, such as a request. This sends nothing to the store.
@@ -80,8 +81,9 @@ impl Scope {
         let lock = lock.into_lock(&scope.locks);
         async move {
             let clock = scope.locks.clock();
-            let time_up = lock.0.wait_at_most.map(|limit| clock.now() + limit);
-            let (mut lock, mode, turn) = scope.prepare(lock).await?;
+            let limit = lock.0.wait_at_most;
+            let time_up = limit.map(|limit| clock.now() + limit);
+            let (mut lock, mode, turn) = scope.prepare(lock, limit).await?;
             let no_turn = || timed_out(None).during("acquire", scope.locks.0.key(&lock.0.key).ok().as_ref());
             let _turn = match turn.try_lock() {
                 Ok(turn) => turn,
@@ -112,7 +114,7 @@ impl Scope {
         let scope = self.0.clone();
         let lock = lock.into_lock(&scope.locks);
         async move {
-            let (lock, mode, turn) = scope.prepare(lock).await?;
+            let (lock, mode, turn) = scope.prepare(lock, None).await?;
             let turn = turn.try_lock();
             let own = scope.reenter(&lock.0.key, mode)?;
             if own.is_some() || turn.is_err() {
@@ -136,20 +138,45 @@ impl Scope {
         Fut: Future<Output = T>,
     {
         let acquire = self.acquire(lock);
+        async move { acquire.await?.run(body).await?.unless_lost() }
+    }
+
+    /// Like [`run`](Self::run), for a body that can fail: see [`Lock::run_fallible`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`run`](Self::run).
+    ///
+    /// # Errors
+    /// The error of `body`, or else one of [`run`](Self::run).
+    pub fn run_fallible<L, F, Fut, T, E>(
+        &self,
+        lock: L,
+        body: F,
+    ) -> impl Future<Output = Result<T, E>> + use<L, F, Fut, T, E>
+    where
+        L: IntoLock,
+        F: FnOnce(Held) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+        E: From<Error>,
+    {
+        let acquire = self.acquire(lock);
         async move {
             let guard = acquire.await?;
-            let output = until_lost(guard.lost(), body, guard.held()).await;
-            let output = output.map_err(|cause| Error::lost(cause).during("keep", Some(guard.key())))?;
-            after_body(output, guard.release().await)
+            let fallible = guard.fallible();
+            guard.run(async |held| fallible.judge(body(held).await)).await?.flatten()
         }
     }
 }
 
 impl Inner {
     /// Checks a lock, and marks it as a lock of this scope.
-    async fn prepare(&self, mut lock: Lock) -> Result<(Lock, Mode, Arc<tokio::sync::Mutex<()>>)> {
+    async fn prepare(
+        &self,
+        mut lock: Lock,
+        limit: Option<Duration>,
+    ) -> Result<(Lock, Mode, Arc<tokio::sync::Mutex<()>>)> {
         check_client(&lock, &self.locks)?;
-        self.locks.0.connect().await?;
+        self.locks.0.connect_within(limit).await?;
         let mode = lock.0.queue_settings()?.mode;
         let capabilities = self.locks.capabilities();
         if !capabilities.shared || !capabilities.shows.label {
@@ -245,6 +272,18 @@ impl ScopedGuard {
                 None => checked,
             }
         }
+    }
+
+    #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
+    async fn run<Fut: Future>(self, body: impl FnOnce(Held) -> Fut) -> Result<Finished<Fut::Output>> {
+        let output = until_lost(self.lost(), body, self.held()).await;
+        let output = output.map_err(|cause| Error::lost(cause).during("keep", Some(self.key())))?;
+        Ok(Finished::caught(output, self.release().await))
+    }
+
+    /// The failure of an inner use does not decide about the outer one, which may handle it.
+    pub(crate) fn fallible(&self) -> Fallible {
+        Fallible((Arc::strong_count(&self.0) == 1).then(|| self.held()).into_iter().collect())
     }
 }
 

@@ -293,7 +293,7 @@ impl Call {
         let ticket = guard.into_ticket(Duration::from_secs(3)).await?;
         let step = || async {
             self.work().await;
-            let [guard, _step] = self.impatiently(locks.borrow_ticket(&ticket)).await?;
+            let [guard, _step] = self.impatiently(locks.borrow_ticket(&ticket, None)).await?;
             self.world.model().borrowed(self.number, self.process.id, &guard);
             self.world.clock.timeout_at(self.world.clock.now() + up_to(8_000), guard.lost()).await;
             guard.release().await

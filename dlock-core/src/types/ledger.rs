@@ -12,6 +12,10 @@ const RECENT_RUNS: usize = 20;
 /// This many ids of the greatest length fit into a note.
 pub(crate) const REMEMBERED_IDS: usize = 32;
 pub(crate) const MAX_ID_BYTES: usize = 100;
+/// More than a note has runs.
+const REMEMBERED_ERASURES: usize = 64;
+/// Wall clocks that differ by more than this are wrong.
+pub(crate) const USUAL_SKEW: Duration = Duration::from_secs(300);
 
 /// Milliseconds since the Unix epoch.
 pub(crate) type Millis = u64;
@@ -92,8 +96,9 @@ impl Run {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Ledger {
-    /// The runs up to this number were forgotten, and must not come back from the other store of a move.
-    forgotten: u64,
+    /// The numbers of the forgotten runs, which must not come back from the other store of a move. That store's own runs stay.
+    #[serde(default)]
+    erased: BTreeSet<u64>,
     /// Newest first.
     runs: Vec<Run>,
 }
@@ -145,18 +150,18 @@ impl Ledger {
     }
 
     pub(crate) fn forget(&mut self) {
-        *self = Self { forgotten: self.last_number(), runs: Vec::new() };
+        self.erased.extend(self.runs.drain(..).map(|run| run.number));
     }
 
     fn last_number(&self) -> u64 {
-        self.runs.first().map_or(self.forgotten, |run| run.number)
+        self.runs.first().map(|run| run.number).max(self.erased.last().copied()).unwrap_or(0)
     }
 
     /// All that either ledger knows (rule M6).
     pub(crate) fn merge(mut self, other: Self) -> Self {
-        self.forgotten = self.forgotten.max(other.forgotten);
+        self.erased.extend(other.erased);
         self.runs.extend(other.runs);
-        self.runs.retain(|run| run.number > self.forgotten);
+        self.runs.retain(|run| !self.erased.contains(&run.number));
         self.runs.sort_by_key(|run| (run.identity(), run.state == RunState::Running, Reverse(run.number)));
         self.runs.dedup_by_key(|run| run.identity());
         self.runs.sort_by_key(|run| Reverse(run.number));
@@ -169,22 +174,25 @@ impl Ledger {
     }
 
     /// `is_held` says whether the holder from [`running`](Self::running) still has the lock.
-    pub(crate) fn history(&self, key: LockKey, is_held: bool) -> JobHistory {
+    pub(crate) fn history(&self, key: LockKey, is_held: bool, now: SystemTime) -> JobHistory {
         let mut runs: Vec<_> = self.runs.iter().map(Run::public).collect();
         for run in runs.iter_mut().skip(usize::from(is_held)).filter(|run| run.state == RunState::Running) {
             run.state = RunState::NeverEnded;
         }
-        // The newest success knows the present length of the period.
-        let deciding = self.successes().find(|run| run.period().is_some()).or(self.deciding_period());
-        let overdue_at = deciding.and_then(|run| {
-            run.period().map(|[_, end, next_end]| if run.state == RunState::Succeeded { next_end } else { end })
-        });
-        JobHistory {
-            key,
-            runs,
-            last_success: self.successes().next().map(Run::public),
-            overdue_at: overdue_at.map(time_at),
-        }
+        let last_success = self.successes().next().map(Run::public);
+        JobHistory { key, runs, last_success, overdue_at: self.overdue_at(now).map(time_at) }
+    }
+
+    /// A success in the future makes every caller skip the job, so it must not silence the alert.
+    fn overdue_at(&self, now: SystemTime) -> Option<Millis> {
+        let is_plausible = |[start, ..]: &[Millis; 3]| *start <= millis_at(now + USUAL_SKEW);
+        let periods = || self.successes().filter_map(Run::period).filter(is_plausible);
+        // The newest success knows the present length of the period, but may have been for an earlier period.
+        let after_success = [periods().next(), periods().max()].into_iter().flatten().map(|[.., next_end]| next_end);
+        let ends = || {
+            self.runs.iter().filter_map(Run::period).map(|run| if is_plausible(&run) { run[1] } else { millis_at(now) })
+        };
+        after_success.max().or_else(|| ends().min())
     }
 
     /// The runs without which the job could be repeated, or would not be reported as overdue.
@@ -210,6 +218,11 @@ impl Ledger {
             if !essential.contains(&run.identity()) {
                 self.runs.remove(oldest);
             }
+            text = encode(&self);
+        }
+        while (text.len() > Note::MAX_BYTES || self.erased.len() > REMEMBERED_ERASURES)
+            && self.erased.pop_first().is_some()
+        {
             text = encode(&self);
         }
         text
@@ -242,7 +255,7 @@ mod tests {
     #[test]
     fn longest_ids_and_the_last_period_outlast_any_number_of_failures() {
         let period = Occasion::Period { start: 1_800_000_000_000, end: 1_800_000_001_000, next_end: 1_800_000_002_000 };
-        let mut ledger = Ledger::default();
+        let mut ledger = Ledger { erased: (1_700_000_000_000..).take(100).collect(), runs: Vec::new() };
         ledger.begin(&run(1_000, period.clone(), RunState::Succeeded));
         for number in 0..70 {
             ledger.begin(&run(number, id(number), if number < 40 { RunState::Succeeded } else { RunState::Failed }));
@@ -270,11 +283,34 @@ mod tests {
     }
 
     #[test]
+    fn forgetting_a_trial_in_one_store_keeps_the_earlier_successes_of_the_other() {
+        let (mut old, mut new) = (Ledger::default(), Ledger::default());
+        old.begin(&run(1, id(1), RunState::Succeeded));
+        new.begin(&Run { started: 1_900_000_000_000, ..run(2, id(2), RunState::Succeeded) });
+        new.forget();
+        assert!(old.merge(new).done(&id(1)).is_some());
+    }
+
+    #[test]
+    fn neither_a_run_in_the_future_nor_one_for_the_past_moves_the_alert() {
+        let hour = 3_600_000;
+        let overdue_at = |hours: &[u64]| {
+            let mut ledger = Ledger::default();
+            for (start, attempt) in hours.iter().map(|at| at * hour).zip(0..) {
+                let period = Occasion::Period { start, end: start + hour, next_end: start + 2 * hour };
+                ledger.begin(&run(attempt, period, RunState::Succeeded));
+            }
+            ledger.overdue_at(time_at(10 * hour)).map(|at| at / hour)
+        };
+        assert_eq!([&[9, 900][..], &[9, 3], &[900], &[]].map(overdue_at), [Some(11), Some(11), Some(10), None]);
+    }
+
+    #[test]
     fn first_format_stays_readable() {
-        let text = r#"{"v":1,"write":"9f","forgotten":0,"runs":[
+        let text = r#"{"v":1,"write":"9f","erased":[7],"runs":[
             {"n":3001,"a":8,"s":"failed","t":3000,"f":12,"o":"schema-42","d":5,"l":"b","e":"exit status 3"},
             {"n":1500,"a":7,"s":"succeeded","t":1500,"f":11,"o":{"start":1000,"end":2000,"next_end":3000},"d":20,"l":"a"}]}"#;
-        let history = decode::<Ledger>(text).unwrap().history(LockKey::new("job").unwrap(), false);
+        let history = decode::<Ledger>(text).unwrap().history(LockKey::new("job").unwrap(), false, time_at(4000));
         assert_eq!((history.runs[0].id.as_deref(), history.runs[0].state), (Some("schema-42"), RunState::Failed));
         assert_eq!(
             (history.last_success.unwrap().period, history.overdue_at),

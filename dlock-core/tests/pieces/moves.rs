@@ -45,3 +45,15 @@ async fn switch_outlives_its_locks_and_outdated_urls_get_a_warning() {
         assert_eq!(warning(url).await, None, "{url}");
     }
 }
+
+#[tokio::test]
+async fn unreadable_note_does_not_replace_the_runs_in_the_new_store() {
+    let [old, new] = ["memory:newer-format", "memory:has-runs"].map(|url| url.parse().unwrap());
+    let job = connect(&new).await.job("a").once_for("x");
+    assert!(runs(&job).await);
+    let locks = connect(&old).await;
+    let name = dlock_core::LockKey::new("a").unwrap();
+    assert!(locks.backend().notes().unwrap().swap_note(&name, None, r#"{"v":2}"#).await.unwrap());
+    assert_eq!(prepare(&old, &new).await.switch().await.unwrap_err().kind(), dlock_core::ErrorKind::Unsupported);
+    assert!(!runs(&job).await);
+}

@@ -3,7 +3,10 @@
 use crate::support::{SECOND, builder, client, expect_empty, queued};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, Held, LostCause};
+use futures_util::FutureExt;
+use std::cell::Cell;
 use std::future::pending;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 type AppError = Box<dyn std::error::Error + Send + Sync>;
@@ -15,6 +18,64 @@ async fn failed_body_gives_its_error_and_is_no_finished_job() {
         async |text: &str| -> Result<_, AppError> { lock.try_run_fallible(async |_| Ok(text.parse::<u8>()?)).await };
     assert!(parse("x").await.unwrap_err().is::<std::num::ParseIntError>());
     assert_eq!((parse("7").await.unwrap(), parse("8").await.unwrap()), (Some(7), None));
+}
+
+#[tokio::test]
+async fn no_kind_of_lock_keeps_a_finished_job_after_an_error_or_a_panic() {
+    let body = async |panics: bool| -> Result<(), AppError> {
+        assert!(!panics, "on purpose");
+        Err("no disk".into())
+    };
+    let memory = Memory::new();
+    let locks = client(&memory);
+    let lock = |key| locks.lock(key).at_least(SECOND * 60);
+    for panics in [false, true] {
+        let calls = [
+            lock("a").run_fallible(|_| body(panics)).boxed_local(),
+            locks.all([lock("a"), lock("b")]).run_fallible(|_| body(panics)).boxed_local(),
+            locks.all([lock("a")]).try_run_fallible(|_| body(panics)).map(|done| done.map(drop)).boxed_local(),
+            locks.any([lock("a"), lock("b")]).run_fallible(|_| body(panics)).boxed_local(),
+            locks.scope().run_fallible(lock("a"), |_| body(panics)).boxed_local(),
+        ];
+        for call in calls {
+            let error = AssertUnwindSafe(call).catch_unwind().await.map(|done| done.unwrap_err().to_string());
+            assert_eq!(error.ok().as_deref(), (!panics).then_some("no disk"));
+            expect_empty(&memory).await;
+        }
+    }
+}
+
+#[test]
+fn blocking_body_that_fails_or_panics_is_no_finished_job() {
+    let locks = dlock_core::blocking::Locks::new(Memory::new()).unwrap();
+    let lock = || locks.lock("a").at_least(SECOND * 60).wait_at_most(SECOND * 5);
+    let fail = || Err::<(), AppError>("no disk".into());
+    let panicking = AssertUnwindSafe(|| lock().run_fallible::<(), AppError>(|_| panic!("on purpose")));
+    std::panic::catch_unwind(panicking).unwrap_err();
+    for done in [
+        locks.all([lock()]).run_fallible(|_| fail()),
+        locks.any([lock()]).run_fallible(|_| fail()),
+        locks.scope().run_fallible(lock(), |_| fail()),
+        lock().run_fallible(|_| fail()),
+    ] {
+        assert_eq!(done.unwrap_err().to_string(), "no disk");
+    }
+}
+
+#[tokio::test]
+async fn leader_campaigns_again_only_if_its_work_has_seen_the_loss() {
+    let memory = Memory::new();
+    let election = client(&memory).election("a");
+    for (looks, expected) in [(false, 1), (true, 2)] {
+        let terms = Cell::new(0);
+        let work = async |held: Held| {
+            if terms.replace(terms.get() + 1) == 0 {
+                assert!(memory.lose("a") && !(looks && held.is_valid()));
+            }
+        };
+        election.run("here", work).await.unwrap();
+        assert_eq!(terms.get(), expected);
+    }
 }
 
 #[tokio::test]

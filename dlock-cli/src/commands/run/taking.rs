@@ -38,7 +38,8 @@ async fn borrow_ticket(store: &StoreArgs, args: &RunArgs, ticket: &str) -> Resul
     let ticket = ticket.parse().map_err(Failure::usage)?;
     options::check_for_ticket(args)?;
     let locks = crate::commands::ticket::connect(store, args.ttl, Some(options::label(store, args)?)).await?;
-    let [guard, step] = store::retry(store, || locks.borrow_ticket(&ticket)).await?;
+    let left = || store.context.wait_until.map(|until| until.since(locks.clock().now())).unwrap_or_default();
+    let [guard, step] = store::retry(store, || locks.borrow_ticket(&ticket, Some(left()))).await?;
     Ok(Taken {
         settings: options::settings(guard.ttl(), args.max_hold, args)?,
         max_hold: args.max_hold,

@@ -142,21 +142,21 @@ mod tests {
     async fn ticket_ends_at_its_own_time_or_a_ttl_after_the_guard() {
         for (time, still_held, free) in [(600, 499, 502), (5, 15, 32)] {
             let (locks, ticket) = ticket_for(time).await;
-            let [guard, _step] = locks.borrow_ticket(&ticket).await.unwrap();
+            let [guard, _step] = locks.borrow_ticket(&ticket, None).await.unwrap();
             assert_eq!(guard.token(), ticket.token());
             pass(&locks, 100).await;
             guard.release().await.unwrap();
             pass(&locks, still_held).await;
             assert!(locks.inspect("k").await.unwrap().is_held(), "{time}");
             pass(&locks, free - still_held).await;
-            assert_eq!(locks.borrow_ticket(&ticket).await.unwrap_err().kind(), ErrorKind::LeaseLost, "{time}");
+            assert_eq!(locks.borrow_ticket(&ticket, None).await.unwrap_err().kind(), ErrorKind::LeaseLost, "{time}");
         }
     }
 
     #[tokio::test]
     async fn adopter_gets_its_guard_only_after_the_step_has_stopped() {
         let (locks, ticket) = ticket_for(600).await;
-        let [guard, step] = locks.borrow_ticket(&ticket).await.unwrap();
+        let [guard, step] = locks.borrow_ticket(&ticket, None).await.unwrap();
         locks.renew_ticket(&ticket, Duration::from_secs(1)).await.unwrap();
         pass(&locks, 5).await;
         let other = locks.clone();
@@ -169,16 +169,37 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn adopter_that_closes_keeps_the_lock_until_the_step_has_stopped() {
+        let memory = Memory::with_clock(Clock::manual());
+        let [locks, other] = [(); 2].map(|()| Locks::new(memory.clone()).unwrap());
+        let ticket = locks.lock("k").acquire().await.unwrap().into_ticket(Duration::from_secs(600)).await.unwrap();
+        let [_guard, step] = locks.borrow_ticket(&ticket, None).await.unwrap();
+        let adopter = other.clone();
+        let adopt = tokio::spawn(async move { adopter.adopt(&ticket).await });
+        pass(&locks, 1).await;
+        let close = tokio::spawn(async move { other.close().await });
+        pass(&locks, 3).await;
+        assert!(locks.inspect("k").await.unwrap().is_held());
+        drop(step);
+        pass(&locks, 3).await;
+        assert_eq!(adopt.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+        close.await.unwrap().unwrap();
+        assert!(!locks.inspect("k").await.unwrap().is_held());
+    }
+
+    #[tokio::test]
     async fn step_keeps_a_shortened_ticket_and_ends_before_its_release() {
         let (locks, ticket) = ticket_for(600).await;
-        let [guard, step] = locks.borrow_ticket(&ticket).await.unwrap();
+        let [guard, step] = locks.borrow_ticket(&ticket, None).await.unwrap();
         assert_eq!(locks.renew_ticket_beside_steps(&ticket, Duration::from_secs(1)).await.unwrap(), Ticket::STEP_TTL);
         pass(&locks, 100).await;
         assert!(guard.is_valid());
         let other = locks.clone();
+        let next = ticket.clone();
         let release = tokio::spawn(async move { other.release_ticket(&ticket, None).await });
         pass(&locks, 12).await;
         assert!(!guard.is_valid() && locks.inspect("k").await.unwrap().is_held());
+        assert_eq!(locks.borrow_ticket(&next, Some(Duration::ZERO)).await.unwrap_err().kind(), ErrorKind::TimedOut);
         drop(step);
         pass(&locks, 2).await;
         release.await.unwrap().unwrap();

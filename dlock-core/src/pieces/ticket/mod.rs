@@ -191,10 +191,9 @@ impl Locks {
         let adopt = async move {
             let key = key_for(&client, &own).await?;
             let lock = LockOptions::new(client.clone(), key.clone()).check()?;
-            let asked = client.store.clock.now();
-            let mut claim = lock.queue.adopt(&own.parked, &lock.terms).await?.ok_or_else(used_up)?;
-            claim.start(asked, &lock.terms).map_err(Error::lost)?;
-            let guard = LockGuard::new(claim);
+            let _steps_may_run = client.store.before_close.token();
+            client.store.check_open()?;
+            let guard = lock.adopt(&own.parked, client.store.clock.now()).await?.ok_or_else(used_up)?;
             Locks(client.clone()).outlast_steps(&own, &key, &guard).await?;
             client.store.check_open().map(|()| guard)
         };

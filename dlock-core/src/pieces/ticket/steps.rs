@@ -6,7 +6,7 @@
 use super::borrowed::Borrowed;
 use super::{Ticket, key_for, used_up};
 use crate::types::label;
-use crate::{Effect, Error, ErrorKind, HolderInfo, Lock, LockGuard, LockInfo, LockKey, Locks, Mode, Result, backoff};
+use crate::{Effect, ErrorKind, HolderInfo, Lock, LockGuard, LockInfo, LockKey, Locks, Mode, Result, backoff};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ impl Locks {
     /// work has stopped, even if the first one is lost.
     ///
     /// The first guard has the ticket's token. It keeps the ticket alive, never shortens its time, and leaves it parked at the end. Steps
-    /// don't exclude each other.
+    /// don't exclude each other. While somebody releases the ticket, the call waits for at most `limit`.
     ///
     /// # Cancel safety
     /// Cancel-safe: the ticket stays valid.
@@ -40,25 +40,25 @@ impl Locks {
     /// # Errors
     /// The same errors as [`renew_ticket`](Self::renew_ticket).
     #[doc(hidden)]
-    pub async fn borrow_ticket(&self, ticket: &Ticket) -> Result<[LockGuard; 2]> {
+    pub async fn borrow_ticket(&self, ticket: &Ticket, limit: Option<Duration>) -> Result<[LockGuard; 2]> {
         let locks = self.clone();
         let own = ticket.clone();
         let store = self.0.store.clone();
         let in_context = |error| self.0.store.in_context(error, "use", &ticket.key);
         let ttl = store.settings.ttl.min(Ticket::STEP_TTL);
         let key = key_for(&self.0, ticket).await.map_err(in_context)?;
-        let step = self.steps_of(ticket, &key).shared().ttl(ttl).acquire().await?;
+        let mut steps = self.steps_of(ticket, &key).shared().ttl(ttl);
+        steps.0.wait_at_most = limit;
+        let step = steps.acquire().await?;
         let borrow = async move {
             let lock = locks.lock(key).ttl(ttl).0.check()?;
             let asked = store.clock.now();
             let steps = step.key().clone();
             let step = step.into_claim();
-            let lease = Borrowed::new(store.backend.clone(), own, steps, lock.queue.settings.ttl.get());
+            let lease = Borrowed::new(store.backend.clone(), own, steps, lock.ttl());
             let lease = lease.begin(step.deadline(), asked + store.settings.op_timeout).await?.ok_or_else(used_up)?;
-            let mut claim = lock.queue.claim_apart(Arc::new(lease), &lock.terms)?;
-            let too_late = |_| Error::new(ErrorKind::Unavailable, "the store took longer than the TTL to answer");
-            claim.start(asked, &lock.terms).map_err(too_late)?;
-            store.check_open().map(|()| [claim, step].map(LockGuard::new))
+            let guard = lock.guard_apart(Arc::new(lease), asked)?;
+            store.check_open().map(|()| [guard, LockGuard::new(step)])
         };
         self.0.store.calls.call(borrow).spawn().await.map_err(in_context)
     }
@@ -115,7 +115,10 @@ impl Locks {
     }
 
     pub(super) async fn has_steps(&self, ticket: &Ticket, key: &str) -> Result<bool> {
-        let steps = unless_forbidden(self.inspect(&self.steps_of(ticket, key).0.key).await)?;
+        // Unlike `inspect`, this works while the client is closing.
+        let store = &self.0.store;
+        let key = self.0.key(&self.steps_of(ticket, key).0.key)?;
+        let steps = unless_forbidden(store.read("inspect", Some(&key), store.backend.inspect(&key)).await)?;
         Ok(steps.is_some_and(|steps| steps.holders.iter().any(|holder| holder.mode == Some(Mode::Shared))))
     }
 
@@ -124,7 +127,6 @@ impl Locks {
         let all_expired = self.clock().now() + Ticket::STEP_TTL;
         let mut pauses = backoff();
         while self.has_steps(ticket, key).await.unwrap_or_else(|_| self.clock().now() < all_expired) {
-            self.0.store.check_open()?;
             adopted.check()?;
             self.clock().sleep(pauses.next().unwrap_or_default()).await;
         }
