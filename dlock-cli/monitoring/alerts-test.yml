@@ -27,3 +27,10 @@ tests:
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: [{ labels: "{}", value: 4 }] }
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 15m, exp_samples: [{ labels: "{}", value: 4 }] }
       - { expr: "ALERTS", eval_time: 16m, exp_samples: [] }
+  # A search that outlasts such a gap has an alert of its own.
+  - interval: 1m
+    input_series:
+      - { series: 'dlock_store_complete_timestamp_seconds{instance="a"}', values: "0x10 1800000000" }
+    promql_expr_test:
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 9m, exp_samples: [{ labels: "{}", value: 1 }] }
+      - { expr: "ALERTS", eval_time: 11m, exp_samples: [] }

@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "The store of {{ $labels.instance }} has locks or jobs that nobody can use"
           description: "Their data is damaged, or has a newer format. `dlock ls` and `dlock jobs` name them."
+      - alert: DlockSearchUnfinished
+        expr: dlock_store_complete_timestamp_seconds == 0
+        for: 8m
+        labels: { severity: warning }
+        annotations:
+          summary: "The exporter {{ $labels.instance }} has not yet found all locks among the other keys of its store"
+          description: "Alerts about the missing locks can't fire. Give the locks a prefix, or a database of their own."
       - alert: DlockExporterDown
         expr: up == 0 and on (job, instance) present_over_time(dlock_store_up[1d])
         for: 5m

@@ -81,7 +81,7 @@ pub(crate) enum Command {
     Release {
         /// The text that `dlock acquire` has printed
         ticket: String,
-        /// How long to keep trying if the store is down [default: 30s]
+        /// How long to wait for the store, and for running steps to stop [default: 30s for the store, no limit for the steps]
         #[arg(short, long, alias = "timeout", value_parser = duration, value_name = "DURATION")]
         wait: Option<Duration>,
     },
@@ -129,7 +129,7 @@ pub(crate) enum Command {
         /// Remove only the holder with this fencing token
         #[arg(long)]
         token: Option<u64>,
-        /// Also delete another program's value that has no expiry
+        /// Also delete another program's string value that has no expiry
         #[arg(long)]
         force: bool,
     },

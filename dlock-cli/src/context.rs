@@ -10,6 +10,8 @@ pub(crate) struct Context {
     /// Until when the command waits for a lock, a file, or a store that is down. `None` if the user has set no limit, or wants a single
     /// attempt.
     pub(crate) wait_until: Option<Moment>,
+    /// Whether the user wants a single attempt.
+    pub(crate) tries_once: bool,
     /// The clients that must be closed, however the command ends.
     pub(crate) clients: Arc<Mutex<Vec<Locks>>>,
     /// The task that warns if the URL is out of date after a move.

@@ -31,8 +31,9 @@ const TICKET_WAIT: Duration = Duration::from_secs(30);
 /// Runs a subcommand, and closes its clients. If the store is down or not set up, the error message contains the store's URL, without the
 /// password.
 pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
-    let limit = wait_limit(&cli.command).filter(|limit| !limit.is_zero());
-    cli.store.context.wait_until = limit.map(|limit| Clock::system().now() + limit);
+    let limit = wait_limit(&cli.command);
+    cli.store.context.tries_once = limit == Some(Duration::ZERO);
+    cli.store.context.wait_until = limit.filter(|limit| !limit.is_zero()).map(|limit| Clock::system().now() + limit);
     let store = cli.store.clone();
     // `dlock move` has two stores of its own.
     let has_one_store = !matches!(cli.command, Command::Move(_));
@@ -66,7 +67,9 @@ pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
 
 fn wait_limit(command: &Command) -> Option<Duration> {
     match command {
-        Command::Run(args) if args.ticket().is_some() && !args.limit.try_once => args.limit.wait.or(Some(TICKET_WAIT)),
+        Command::Run(args) if args.limit.try_once => Some(Duration::ZERO),
+        Command::Acquire(args) if args.limit.try_once => Some(Duration::ZERO),
+        Command::Run(args) if args.ticket().is_some() => args.limit.wait.or(Some(TICKET_WAIT)),
         Command::Run(args) => args.limit.wait,
         Command::Acquire(args) => args.limit.wait,
         Command::Renew { wait, .. } | Command::Release { wait, .. } => wait.or(Some(TICKET_WAIT)),

@@ -107,7 +107,13 @@ async fn give_up(store: &StoreArgs, locks: &Locks, ticket: &Ticket, wait: Option
             }),
         }
     };
-    store::retry(store, release).await
+    store::retry(store, release).await.map_err(|failure| match failure.code {
+        HELD_BY_OTHERS => Failure::new(
+            HELD_BY_OTHERS,
+            "the ticket is still valid, because a step has not stopped within --wait; release it again, with a longer --wait or none",
+        ),
+        _ => failure,
+    })
 }
 
 /// Connects for a command that has a ticket.

@@ -13,7 +13,10 @@ static GIVEN: OnceLock<dlocks::Result<Option<StoreUrl>>> = OnceLock::new();
 const SHORTEST_READ: Duration = Duration::from_secs(1);
 
 pub(super) fn read_by(store: &StoreArgs) -> Moment {
-    store.context.wait_until.unwrap_or(Moment::MAX).max(Clock::system().now() + SHORTEST_READ)
+    let now = Clock::system().now();
+    // A single attempt gives the file as long as the store.
+    let otherwise = if store.context.tries_once { now + dlocks::LocksBuilder::OP_TIMEOUT } else { Moment::MAX };
+    store.context.wait_until.unwrap_or(otherwise).max(now + SHORTEST_READ)
 }
 
 /// Reads the URL on a thread of its own, because a pipe or a network drive may block for ever.

@@ -54,6 +54,18 @@ fn silent_pipe_outlasts_neither_the_wait_nor_a_signal() {
 }
 
 #[test]
+fn silent_pipe_does_not_hang_a_single_attempt() {
+    let store = TestStore::local();
+    expect(&store, "mkfifo pipe", 0, "");
+    let commands = ["run k -c true --try", "run k -c true --wait 0s", "acquire k --for 1m --try"];
+    for (code, text) in
+        commands.map(|command| start(&store, &format!("exec dlock --url-file pipe {command}"))).map(finish)
+    {
+        assert!(code == Some(78) && text.contains("could not be read"), "{text}");
+    }
+}
+
+#[test]
 fn hangup_removes_the_queue_entry_of_acquire() {
     let store = TestStore::redis();
     expect(&store, "dlock acquire k --for 5m", 0, "");

@@ -55,6 +55,18 @@ fn step_ends_at_max_hold_and_when_the_store_is_cut_off() {
 }
 
 #[test]
+fn release_that_gives_up_on_a_step_says_that_the_ticket_is_valid() {
+    let store = TestStore::local();
+    let step =
+        start(&store, "dlock acquire k --for 10m >t; dlock run --ttl 6s $(cat t) -c 'echo works >>$J; sleep 200'");
+    store.wait_for("works", SOON);
+    expect(&store, "dlock release $(cat t) --wait 0s", 75, "the ticket is still valid");
+    expect(&store, "dlock release $(cat t)", 0, "");
+    let (code, text) = finish(step);
+    assert!(code == Some(76) && text.contains("its ticket was released"), "{text}");
+}
+
+#[test]
 fn ticket_of_the_longest_key_has_steps_and_can_be_shortened() {
     let store = TestStore::local();
     let steps = "dlock run $T -- dlock --prefix p renew $T --for 20s";

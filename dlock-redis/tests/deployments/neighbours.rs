@@ -25,7 +25,9 @@ async fn foreign_value_is_never_shown_and_can_be_broken() {
         let mut raw = redis::Client::open(url.as_str()).unwrap().get_connection().unwrap();
         let locks = connect(&url).await;
         let observer = observer(dlock_redis::driver(), &url).await;
-        for (value, expiry) in [(PASSWORD.as_bytes(), &[][..]), (b"\xffhunter2", &["EX", "600"]), (b"", &[])] {
+        for (value, expiry) in
+            [(PASSWORD.as_bytes(), &[][..]), (b"\xffhunter2", &["EX", "600"]), (b"", &[]), (b"42|17|3|done", &[])]
+        {
             redis::cmd("SET").arg("k").arg(value).arg(expiry).exec(&mut raw).unwrap();
             let error = locks.lock("k").wait_at_most(Duration::from_millis(200)).acquire().await.unwrap_err();
             check_error(&error, ErrorKind::TimedOut, "other-");

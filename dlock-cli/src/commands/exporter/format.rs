@@ -5,6 +5,9 @@ use super::jobs::Jobs;
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
+/// The shortest time about which the alert rules warn.
+const LONG_SECONDS: f64 = 600.0;
+
 type Value = fn(&GroupCount) -> f64;
 
 const OF_GROUPS: [(&str, &str, Value); 6] = [
@@ -24,16 +27,20 @@ pub(super) fn page(count: Option<&Count>, took: Duration) -> String {
     page.single("read_seconds", "How long the last read took", took.as_secs_f64());
     page.single("read_timestamp_seconds", "When the last read ended", now);
     let Some(count) = count else { return page.0 };
-    page.single(
-        "unreadable_locks",
-        "Locks and jobs whose data is damaged, or has a newer format",
-        count.unreadable as f64,
-    );
+    // During the first search, a small value proves nothing, and would end an alert.
+    let is_complete = count.complete_as_of.is_some();
+    if is_complete || count.unreadable > 0 {
+        let help = "Locks and jobs whose data is damaged, or has a newer format";
+        page.single("unreadable_locks", help, count.unreadable as f64);
+    }
     let complete = count.complete_as_of.map_or(0.0, timestamp);
     page.single("complete_timestamp_seconds", "Locks and jobs that appeared after this time may be missing", complete);
     for (name, help, value) in OF_GROUPS {
         page.header(name, help);
-        count.groups.iter().for_each(|(group, counted)| page.sample(name, &[("group", group)], value(counted)));
+        let least = if is_complete || !name.starts_with("longest") { 0.0 } else { LONG_SECONDS };
+        for (group, counted) in count.groups.iter().filter(|(_, counted)| value(counted) >= least) {
+            page.sample(name, &[("group", group)], value(counted));
+        }
     }
     let named = [
         ("hold_seconds", "The longest holds, with their keys", "holder", &count.long_holds),
@@ -88,5 +95,23 @@ impl Page {
         let escape = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
         let labels: Vec<_> = labels.iter().map(|(label, text)| format!("{label}=\"{}\"", escape(text))).collect();
         let _ = writeln!(self.0, "dlock_store_{name}{{{}}} {value}", labels.join(","));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::exporter::{census::Census, groups::Groups};
+
+    #[test]
+    fn first_search_ends_no_alert() {
+        let mut count = Census::new(Groups::new(Vec::new(), 10), Duration::ZERO).begin(SystemTime::now());
+        let longest_hold = Duration::from_secs(9_000);
+        count.groups.insert("a".to_owned(), GroupCount { longest_hold, ..GroupCount::default() });
+        let series = ["unreadable_locks 0", "longest_wait_seconds{", "longest_hold_seconds{"];
+        let has = |count: &Count| series.map(|name| page(Some(count), Duration::ZERO).contains(name));
+        assert_eq!(has(&count), [true; 3]);
+        count.complete_as_of = None;
+        assert_eq!(has(&count), [false, false, true]);
     }
 }

@@ -196,6 +196,12 @@ impl Hold<'_> {
             None => valid_until + self.warning_time() >= self.taken.started + *limit,
         };
         let Some(limit) = self.taken.max_hold.filter(is_limit) else {
+            if cause == Some(LostCause::Revoked) && self.args.ticket().is_some() {
+                return Failure::new(
+                    LOST,
+                    format!("{} was lost: its ticket was released, adopted or broken", self.taken.name()),
+                );
+            }
             return lost(self.taken.first_to_end(), cause.unwrap_or(LostCause::Expired));
         };
         let option = if self.args.max_hold == Some(limit) { "--max-hold" } else { "--max-hold-from-history" };
