@@ -3,7 +3,6 @@
 use crate::variable;
 use dlock_core::input::read_file;
 use dlock_core::{Error, Result};
-use dlock_http::CredentialCache;
 use serde_json::Value;
 use std::fmt;
 use std::path::PathBuf;
@@ -65,17 +64,6 @@ impl CredentialsFile {
     /// The file's content, including its secrets.
     pub fn to_json(&self) -> String {
         self.content.to_string()
-    }
-
-    /// Keeps a token fresh with Google's library, for a file that is not the key of a service account.
-    ///
-    /// # Errors
-    /// [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig) if the library refuses the file, or without the feature `google`.
-    pub fn into_tokens(self) -> Result<CredentialCache<String>> {
-        #[cfg(feature = "google")]
-        return super::login::tokens(self);
-        #[cfg(not(feature = "google"))]
-        Err(self.unusable("use the key file of a service account, or build with the cargo feature google-credentials"))
     }
 
     pub(super) fn unusable(&self, advice: &str) -> Error {

@@ -1,6 +1,6 @@
 //! Gets tokens with `google-cloud-auth`.
 
-use super::CredentialsFile;
+use super::file::CredentialsFile;
 use crate::text_of;
 use dlock_core::{Clock, Error, ErrorKind, Result, locked};
 use dlock_http::{CredentialCache, Fetch, Fetched};

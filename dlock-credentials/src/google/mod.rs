@@ -12,6 +12,19 @@ use dlock_http::{AccessToken, Bytes, CredentialCache, HttpClient, is_unknown_hos
 use std::sync::Arc;
 use std::time::Duration;
 
+impl CredentialsFile {
+    /// Keeps a token fresh with Google's library, for a file that is not the key of a service account.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the library refuses the file, or without the feature `google`.
+    pub fn into_tokens(self) -> Result<CredentialCache<String>> {
+        #[cfg(feature = "google")]
+        return login::tokens(self);
+        #[cfg(not(feature = "google"))]
+        Err(self.unusable("use the key file of a service account, or build with the cargo feature google-credentials"))
+    }
+}
+
 /// The default host name of the metadata server. `GCE_METADATA_HOST` overrides it.
 pub const METADATA_HOST: &str = "metadata.google.internal";
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
