@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 import dlocks
-from support import break_lock
+from support import break_lock, eventually
 
 
 @pytest.mark.each_store
@@ -101,3 +101,8 @@ def test_refused_future_is_cancelled(memory):
 def test_job_can_return_a_database_cursor(memory):
     with closing(sqlite3.connect(":memory:")) as database:
         assert list(memory.job("k").run(lambda _: database.execute("select 7")).value) == [(7,)]
+
+
+def test_break_that_shows_only_at_the_release_is_logged(locks, caplog):
+    assert isinstance(locks.job("k", ttl=3600).run(lambda _: break_lock(locks, "k")), dlocks.Ran)
+    eventually(lambda: "the lock was broken during the job" in caplog.text)

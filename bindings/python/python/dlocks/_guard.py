@@ -107,7 +107,8 @@ class LockGuard(Guard["LockGuard"], Held):
         """Lets the store keep the lock for `time`, and returns the ticket that `Locks.adopt` takes.
 
         The guard no longer holds the lock afterwards, even if the call fails. After a failure, the lock counts as lost,
-        so `release` and the end of `with guard:` raise `LeaseLost`.
+        so `release` and the end of `with guard:` raise `LeaseLost`. The time is at most a day; a wrong time changes
+        nothing.
         """
         return self._handed_over(wait(self._make_ticket(time)))
 

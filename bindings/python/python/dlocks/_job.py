@@ -125,7 +125,10 @@ class Job:
         self._settings = settings
 
     def run(self, body: Callable[[Held], T]) -> JobOutcome[T]:
-        """Calls `body` under the lock, unless the job is done or running. Raises `LeaseLost` after a loss."""
+        """Calls `body` under the lock, unless the job is done or running.
+
+        Raises `LeaseLost` after a loss. One that shows only after the success is recorded is logged as a warning.
+        """
         _check_body(body)
         with _Turn(self._connection, self._settings) as turn:
             if not isinstance(turn, Held):

@@ -150,7 +150,7 @@ class Locks:
             key: The job's lock.
             once_per: The job succeeds once per `"hour"`, `"day"`, `"week"`, `"month"`, or period of this length.
             time_zone: The zone of a calendar period, such as `"Europe/Berlin"`. The default is the local zone.
-            once_for: The job succeeds once for this id.
+            once_for: The job succeeds once for this id. It remembers its last 32 ids.
             wait: Waits for a run elsewhere, instead of skipping the job.
             wait_at_most: Like `wait`, but raises `TimedOut` after this time.
             force: Runs the job even if it is done.
