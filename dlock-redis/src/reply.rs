@@ -94,8 +94,7 @@ fn parse_lock(key: &LockKey, parts: &[Value]) -> Option<LockInfo> {
 
 pub(crate) fn holder_info(mode: Option<Mode>, (id, left, token, label): Holder) -> HolderInfo {
     let mut holder = HolderInfo::new(HolderId::from_store(id));
-    // Every lock of dlock expires, so even a value that looks like one is foreign.
-    holder.is_foreign_data = left.is_none();
+    holder.is_foreign_data = token.is_none() && left.is_none();
     holder.mode = mode;
     holder.remaining = left.map(Duration::from_millis);
     holder.token = token.map(FencingToken);

@@ -83,7 +83,7 @@ fn add_holders(info: &mut LockInfo, value: &[u8], left: Option<u64>, now: f64) {
             info.holders.push(holder_info(mode, (id.to_owned(), left, token.parse().ok(), Some(label.to_owned()))));
         }
     };
-    if let Some([id, token, last, label]) = split_exclusive(&text) {
+    if let Some([id, token, last, label]) = split_exclusive(&text).filter(|[id, ..]| left.is_some() || id.len() == 32) {
         add(Some(Mode::Exclusive), id, left, token, last, label);
     } else if let Some((mode, json)) = split_shared(&text)
         && let Ok(leases) = serde_json::from_str::<HashMap<String, Lease>>(json)

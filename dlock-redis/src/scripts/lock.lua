@@ -156,7 +156,8 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     local mode, json = match(value, '^~([%w:]+)({.*})$')
     local is_json, decoded = false, nil
     if json then is_json, decoded = pcall(cjson.decode, json) end
-    if holder then
+    -- An application's data may have the same form. Without an expiry, only an id of full length makes it a lock.
+    if holder and (left >= 0 or #holder == 32) then
       held_as = 'exclusive'
       leases[holder] = {expiry = expiry, token = token, last = last_token, label = label}
     elseif is_json then
