@@ -70,7 +70,9 @@ async fn version_is_never_used_again(context: CaseContext) {
         check(&row.version, "the content of the record came back");
     }
     if !context.can(Fault::Purge) {
-        return;
+        return crate::unchecked::not_checked(
+            "add Fault::Purge, to check the version of a record that is created again",
+        );
     }
     for _ in 0..3 {
         clock_passes(row.record.last_token).await;
