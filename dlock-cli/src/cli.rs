@@ -22,7 +22,11 @@ pub(crate) struct Cli {
 impl Cli {
     /// The command line, with the help about the stores of `registry`.
     pub(crate) fn described(registry: &Registry) -> clap::Command {
-        Self::command().long_version(&*help::version(registry).leak()).after_help(help::overview(registry))
+        let mut command = Self::command();
+        if !cfg!(feature = "local") {
+            command = command.mut_arg("url", |url| url.help("The store; `dlock --help` lists the forms of its URL"));
+        }
+        command.long_version(&*help::version(registry).leak()).after_help(help::overview(registry))
     }
 
     /// Without `--any` or `--all`, a second word is no key: in `dlock run k git checkout -- file`, it belongs to the command.
