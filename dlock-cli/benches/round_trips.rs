@@ -55,7 +55,9 @@ fn measure(store: &Store) -> [String; 6] {
     // This creates the table, so that the measured clients need not look for it.
     connect(&url).unwrap().close().unwrap();
     let relay = Relay::slow(server.port(), DELAY);
-    let url = relay.url(&url).replace("create=true", "create=false");
+    // Kubernetes has another port for TLS.
+    let url = if store.name == "kube" { store.url_at(&[relay.port()]) } else { relay.url(&url) };
+    let url = url.replace("create=true", "create=false");
     let clients = [(); 2].map(|()| connect(&url).unwrap());
     let [one, other] = &clients;
     for client in &clients {
