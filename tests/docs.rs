@@ -62,8 +62,9 @@ fn readme_of_each_store_has_the_same_headings_and_is_its_rustdoc() {
     let mut stores = 0;
     for (file, text) in texts().into_iter().filter(|(file, _)| file.ends_with("README.md")) {
         let source = read_to_string(file.with_file_name("src/lib.rs")).unwrap_or_default();
-        let is_store =
-            text.starts_with("# dlock-") && source.split([' ', ':', '{']).any(|word| word.starts_with("driver"));
+        let mut words =
+            source.lines().filter(|line| !line.starts_with("//")).flat_map(|line| line.split([' ', ':', '{']));
+        let is_store = text.starts_with("# dlock-") && words.any(|word| word.starts_with("driver"));
         if is_store {
             stores += 1;
             let headings: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("## ")).collect();

@@ -237,10 +237,10 @@ async fn silent_connections_are_replaced(context: CaseContext) {
         eventually(SOON, "a request succeeds after a connection stopped responding", async || {
             let request = context.request(&part).with_op_timeout(OP_TIMEOUT / 4);
             let tried = within(PATIENCE, "try_acquire answers", client.try_acquire(&request)).await;
-            // The request of an earlier call may have reached the proxy only after that call's time limit.
-            let is_earlier_stalled = !is_first.swap(false, Ordering::Relaxed) && rule.is_triggered();
+            // The fault may have gone to an earlier call that had given up. Its reply, which triggers the rule, may never come.
+            let is_earlier_stalled = !is_first.swap(false, Ordering::Relaxed) && rule.seen() > 1;
             assert!(tried.is_err() || is_earlier_stalled, "try_acquire got no reply, but it answered {tried:?}");
-            rule.is_triggered()
+            rule.is_triggered() || is_earlier_stalled
         })
         .await;
     }
