@@ -32,21 +32,22 @@ fn thousand_free_keys_take_a_few_round_trips() {
     }
 }
 
+/// Counts the runs of the script. Greetings and a standing read (rule D9) depend on how fast the link seems, and so on the machine's load.
 #[test]
 fn short_wait_in_a_scope_costs_no_more_than_a_plain_one() {
     let (server, url) = Store::named("redis-volatile").unwrap().start();
-    let relay = Relay::to(server.port());
-    let through = relay.url(&url);
-    let locks = dlocks::blocking::connect(&through).unwrap();
+    let relay = Relay::recording(server.port());
+    let locks = dlocks::blocking::connect(&format!("{}?ttl=10m", relay.url(&url))).unwrap();
     let scope = locks.scope();
     let _own = scope.acquire("own").unwrap();
     let _other = dlocks::blocking::connect(&url).unwrap().lock("k").acquire().unwrap();
     let lock = locks.lock("k").wait_at_most(Duration::from_millis(300));
+    let scripts = || String::from_utf8_lossy(&relay.sent()).matches("EVALSHA").count();
     let count = |call: &dyn Fn()| {
-        relay.take_round_trips();
+        let before = scripts();
         call();
-        dlock_fixtures::wait_until("the wait is withdrawn", Duration::from_secs(20), || relay.round_trips() >= 2);
-        relay.round_trips()
+        dlock_fixtures::wait_until("the wait is withdrawn", Duration::from_secs(20), || scripts() >= before + 2);
+        scripts() - before
     };
     assert_eq!(count(&|| drop(lock.acquire().unwrap_err())), 2);
     assert_eq!(count(&|| drop(scope.acquire(&lock).unwrap_err())), 2);
