@@ -45,9 +45,15 @@ fn hint(error: &Error) -> Option<String> {
     let is_run = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock run"));
     let is_acquire = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock acquire"));
     match error.kind() {
-        ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument if is_acquire => Some(format!(
-            "write `dlock acquire KEY --for DURATION`, with --try, --wait, --label or --json, or with --any and several keys; its lock is always exclusive; to hold a lock for one command, {RUN_FORMS}"
-        )),
+        ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument if is_acquire => {
+            let option =
+                typed(error, ContextKind::InvalidArg).filter(|typed| typed.starts_with('-') && !may_be_secret(typed));
+            let unknown = option.map(|option| format!("`dlock acquire` has no option {}; ", text::printable(option)));
+            Some(format!(
+                "{}write `dlock acquire KEY --for DURATION`, with --try, --wait, --label or --json, or with --any and several keys; its lock is always exclusive; to hold a lock for one command, {RUN_FORMS}",
+                unknown.unwrap_or_default()
+            ))
+        }
         ErrorKind::MissingRequiredArgument if format!("{:?}", error.get(ContextKind::InvalidArg)).contains("--") => {
             None
         }

@@ -97,6 +97,7 @@ fn wrong_arguments_get_a_hint() {
     let store = TestStore::local();
     for (arguments, hint) in [
         (&["acquire", "k"][..], "--for DURATION"),
+        (&["acquire", "k", "--for", "1m", "--skip-code", "0"], "has no option --skip-code"),
         (&["acquire", "k", "--for", "25h"], "1s to 24h"),
         (&["release", "k"], "dlock break KEY"),
         (&["release", ""], "the ticket is empty"),
