@@ -330,6 +330,13 @@ async fn driver_learns_the_prefix_and_that_the_client_only_looks() {
     assert!(refusal(&stores(), "redis://h").await.contains("read-only: false"));
 }
 
+#[test]
+fn client_that_only_looks_checks_purge_after_and_purges_nothing() {
+    let after = |text| dlock_core::record::Purger::after_of(&url(&format!("zk://h?purge_after={text}")).read_only());
+    assert_eq!(after("30d").unwrap(), None);
+    assert!(after("30s").is_err() && after("soon").is_err());
+}
+
 #[cfg(unix)]
 #[tokio::test]
 async fn silent_pipe_does_not_block_the_runtime_and_a_retry_gets_its_content() {
@@ -374,7 +381,7 @@ impl tracing::Subscriber for Collector {
 }
 
 #[tokio::test]
-async fn constructor_warns_if_it_ignores_what_selects_the_locks() {
+async fn ignored_login_and_ignored_selection_of_locks_cause_a_warning() {
     tracing::subscriber::set_global_default(Collector).unwrap();
     let translated = driver_of(&CACHE).translate(&url("redis://h?prefix=shop")).unwrap();
     assert!(WARNINGS.take().contains("parameter prefix"));
@@ -383,6 +390,16 @@ async fn constructor_warns_if_it_ignores_what_selects_the_locks() {
     stores().connect_backend(&url("memory:?prefix=shop")).await.unwrap();
     assert!(WARNINGS.take().contains("parameter prefix"));
 
+    let memory = |_| async { Ok(std::sync::Arc::new(dlock_core::memory::Memory::new()) as _) }.boxed();
+    Registry::new().with(Driver::from_table(&TREE, memory)).connect("zk://me:hunter2@h").await.unwrap();
+    let warning = WARNINGS.take();
+    assert!(warning.contains("ignores the URL's user and password") && !warning.contains("hunter2"), "{warning}");
+
+    static KEYED: StoreTable =
+        StoreTable::new("keyed", &["zk"], PathKind::Folder).properties(&[Property::PasswordIsKey]);
+    for driver in [Driver::from_table(&TREE, memory).with_login(), Driver::from_table(&KEYED, memory)] {
+        Registry::new().with(driver).connect("zk://me:hunter2@h").await.unwrap();
+    }
     driver_of(&CACHE).translate(&translated).unwrap();
     driver_of(&CACHE).translate(&url("redis://h?primary=main&ttl=5s&prefix=")).unwrap();
     stores().connect("memory:?prefix=shop").await.unwrap();

@@ -18,7 +18,7 @@ pub(crate) struct Settings {
 
 pub(crate) static TABLE: StoreTable = StoreTable::new("cosmos", &["cosmos"], PathKind::Folder)
     .examples(&[("Cosmos DB", "cosmos://account/database/container")])
-    .properties(&[Property::BillsRequests])
+    .properties(&[Property::BillsRequests, Property::PasswordIsKey])
     .parameters(&[
         Parameter::setting("endpoint", "The URL of another server, such as `http://127.0.0.1:8081`.")
             .default("the account's")

@@ -22,7 +22,7 @@ pub(crate) struct Settings {
 pub(crate) static TABLE: StoreTable = StoreTable::new("dynamodb", &["dynamodb"], PathKind::Existing)
     .examples(&[("DynamoDB", "dynamodb://table")])
     .scheme_aliases(&[("dynamo", "dynamodb")])
-    .properties(&[Property::BillsRequests])
+    .properties(&[Property::BillsRequests, Property::PasswordIsKey])
     .parameters(&[
         Parameter::setting("region", "The region of the table.")
             .default("`AWS_REGION` or `AWS_DEFAULT_REGION`")

@@ -49,7 +49,7 @@ pub(crate) static TABLE: StoreTable = StoreTable::new("object", &["s3", "gs", "a
         ("Azure Blobs", "az://container"),
     ])
     .scheme_aliases(&[("gcs", "gs"), ("s3a", "s3")])
-    .properties(&[Property::BillsRequests])
+    .properties(&[Property::BillsRequests, Property::PasswordIsKey])
     .advice(|text| match text.split(':').next()? {
         "azure" | "azblob" | "abfs" | "abfss" | "wasb" | "wasbs" => Some("write az://container/folder?account=name"),
         "https" => Some("write s3://bucket"),

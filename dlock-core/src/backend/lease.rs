@@ -158,7 +158,7 @@ impl fmt::Display for LostCause {
             LostCause::Revoked => "it was broken or taken by another client",
             LostCause::SessionEnded => "the store ended its session",
             LostCause::MaxHold => "it was held for as long as max_hold allows",
-            LostCause::Released => "its holder released it",
+            LostCause::Released => "it was released, or its client was closed",
             LostCause::Forked => "it belongs to the process from which this one was forked",
         })
     }

@@ -5,7 +5,7 @@ use crate::reading::pipe::Pipe;
 use crate::tls::cause::with_tls_cause;
 use crate::tls::schemes::{Switch, TLS_ALIASES, TLS_PARAMETERS, TlsSchemes};
 use crate::url::display::{Doubt, common_value, fold, is_secret};
-use crate::url::table::{StoreTable, Value};
+use crate::url::table::{Property, StoreTable, Value};
 use crate::url::two_stores::TOKEN_OFFSET;
 use crate::url::{hints, parse_flag};
 use crate::{Clock, Config, Error, LockBackend, LocksBuilder, Moment, Result, StoreUrl};
@@ -282,6 +282,10 @@ impl Driver {
             }
             _ => (call(url.clone()).await, None),
         };
+        let ignores_login = self.table.is_some() && !self.has_login && !url.has(Property::PasswordIsKey);
+        if result.is_ok() && ignores_login && url.password().or(url.username()).is_some() {
+            tracing::warn!("the {} store ignores the URL's user and password; remove them", self.name);
+        }
         if !result.as_ref().is_err_and(Error::is_retryable) {
             pipes.iter().for_each(Pipe::finish);
         }

@@ -48,7 +48,8 @@ impl Purger {
     /// A record stays at least this long, so that it stops late requests (rule R3).
     pub const MIN_UNUSED: Duration = Duration::from_secs(3_600);
 
-    /// Reads the parameter `purge_after`. Its unit `M` means months, because no record may be purged after minutes.
+    /// Reads the parameter `purge_after`. Its unit `M` means months, because no record may be purged after minutes. Returns `None` if
+    /// the URL [is read-only](StoreUrl::is_read_only).
     ///
     /// # Errors
     /// [`ErrorKind::InvalidConfig`] unless the value is a duration of at least [`MIN_UNUSED`](Self::MIN_UNUSED).
@@ -62,7 +63,7 @@ impl Purger {
                 "the parameter purge_after is too short, because a late request could bring an old token back; use 1h or more",
             ));
         }
-        Ok(after)
+        Ok(after.filter(|_| !url.is_read_only()))
     }
 
     /// Starts a task that purges within a second, and then four to eight times per `unused_for`, but at least daily. `store` must not

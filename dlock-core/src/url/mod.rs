@@ -91,7 +91,7 @@ impl StoreUrl {
     pub fn read_only(&self) -> Self {
         let mut url = self.clone();
         url.spelling.is_read_only = true;
-        url.params.retain(|(name, _)| name != "create" && name != "purge_after");
+        url.params.retain(|(name, _)| name != "create");
         url.stores = url.stores.map(|stores| Box::new(stores.map(|store| store.read_only())));
         url
     }

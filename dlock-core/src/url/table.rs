@@ -42,6 +42,8 @@ pub enum Property {
     BillsRequests,
     /// A user without a password is never a token, so `{:#}` shows it. Use that form only for a URL with which a client has connected.
     UserIsNoSecret,
+    /// A URL's password is an access key, which the driver uses without [`with_login`](crate::Driver::with_login).
+    PasswordIsKey,
     /// The scheme may end with another language's driver, as in `scheme+driver://`. dlock ignores that part.
     DriverInScheme,
     /// A URL may list several hosts. dlock refuses a path after each of them.
