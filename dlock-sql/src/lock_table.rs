@@ -12,7 +12,7 @@ use dlock_core::record::{Snapshot, WaiterNotifier};
 use dlock_core::{Clock, Error, LockKey, Moment, Result, locked};
 use sqlx::Pool;
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// How often a read is repeated after a conflict.
@@ -31,6 +31,8 @@ pub struct LockTable<DB: Dialect> {
     pub(crate) origin: String,
     /// Whether the server supports `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
+    /// How many updates have succeeded since the last conflict.
+    pub(crate) calm_writes: AtomicU64,
     prefetched: Mutex<HashMap<LockKey, Snapshot<i64>>>,
 }
 
@@ -43,6 +45,7 @@ impl<DB: Dialect> LockTable<DB> {
             notifier: WaiterNotifier::default(),
             origin: format!("{:012x}", dlock_core::backend::random_id() >> 16),
             updates_many: AtomicBool::new(true),
+            calm_writes: AtomicU64::new(0),
             prefetched: Mutex::default(),
         })
     }

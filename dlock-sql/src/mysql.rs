@@ -147,11 +147,11 @@ impl Dialect for MySql {
             ),
         };
         let if_exists = present("");
-        let if_differs = present(" AND version <> $7");
-        let update = format!(
-            "{if_differs}UPDATE {table} SET version = IF({returns_time}, $1, NULL), record = $2, holders = $3, expires = {expires}, \
+        let update_only = format!(
+            "UPDATE {table} SET version = IF({returns_time}, $1, NULL), record = $2, holders = $3, expires = {expires}, \
              last_token = $5, changed = UTC_TIMESTAMP(6) WHERE `key` = $6 AND version = $7 AND NOT {READ_ONLY}"
         );
+        let update = present(" AND version <> $7") + &update_only;
         // MySQL has no `ADD COLUMN IF NOT EXISTS`, so this script first looks up which columns the table has.
         let migrate = format!(
             "{create}; SELECT CONCAT('ALTER TABLE {table} ', IF(SUM(column_name = 'last_token') > 0, '', 'ADD ({ADDED}), '), \
@@ -201,6 +201,7 @@ impl Dialect for MySql {
                 lifetime: None,
             },
             update,
+            update_only,
             update_and_notify: None,
             // After a conflict, a client needs two statements to join the queue, and would keep losing against releases that never conflict.
             hand_over: None,

@@ -203,6 +203,7 @@ impl Dialect for Postgres {
                  UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
             ),
             update: update_and("0"),
+            update_only: update.clone(),
             update_and_notify: Some(update_and(&notify)),
             hand_over: Some(hand_over_and(&notify)),
             bell: BellStatements {

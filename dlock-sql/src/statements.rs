@@ -33,6 +33,8 @@ pub struct Statements {
     pub insert: String,
     /// Updates a row. If the row had another version when the statement began, returns that row.
     pub update: String,
+    /// Like `update`, but returns no row after a conflict, which costs the server less.
+    pub update_only: String,
     /// Like `update`, but also notifies waiters. The last argument is a JSON array of channels with
     /// their texts.
     pub update_and_notify: Option<String>,

@@ -24,6 +24,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+/// After this many updates without a conflict, a client stops sending a read with each one. The next conflict costs a round trip more.
+const CALM_WRITES: u64 = 100;
+
 /// Stores lock records in PostgreSQL.
 pub type PostgresStore = SqlStore<Postgres>;
 
@@ -186,7 +189,8 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         let mut statement = &sql.insert;
         if let Some(expected) = change.expected {
             args.push(Arg::Int(Some(expected)));
-            statement = &sql.update;
+            let is_calm = self.table.calm_writes.fetch_add(1, Ordering::Relaxed) >= CALM_WRITES;
+            statement = if is_calm { &sql.update_only } else { &sql.update };
             let is_contended = !change.granted.is_empty() || !change.next.queue.is_empty();
             if let Some(update_and_notify) = sql.update_and_notify.as_ref().filter(|_| is_contended) {
                 waiters = serde_json::json!(notifications(change, &self.table.origin)).to_string();
@@ -197,6 +201,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         let ringing = (change.expected.is_some() && !change.granted.is_empty()).then_some(&*sql.bell.update);
         let reply = self.write(change, statement, ringing, &args, |reply| reply.affected > 0).await?;
         if reply.affected == 0 {
+            self.table.calm_writes.store(0, Ordering::Relaxed);
             return Ok(SwapOutcome::Conflict(reply.rows.first().map(|present| snapshot(present, sent)).transpose()?));
         }
         self.bells().into_iter().for_each(|bells| bells.written(&change.key, &change.next));

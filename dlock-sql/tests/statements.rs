@@ -144,6 +144,30 @@ async fn free_lock_takes_few_round_trips() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn client_without_conflicts_sends_no_read_with_its_writes() {
+    for server in Server::both() {
+        let relay = Relay::recording(server.port());
+        let locks = connect(&format!("{}?create=true&tls=disable&ttl=10m", relay.url(&server.url()))).await.unwrap();
+        let use_lock = async |locks: &Locks| {
+            let guard = locks.lock("k").try_acquire().await.unwrap().expect("the lock is free");
+            let token = guard.token();
+            guard.release().await.unwrap();
+            token
+        };
+        let reads = || String::from_utf8_lossy(&relay.sent()).matches("version <> ").count();
+        for _ in 0..60 {
+            use_lock(&locks).await;
+        }
+        let before = reads();
+        let token = use_lock(&locks).await;
+        assert_eq!(reads(), before);
+        let other = use_lock(&connect(&server.url()).await.unwrap()).await;
+        assert!(token < other && other < use_lock(&locks).await);
+        assert!(reads() > before, "after a conflict, the next one is likely");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn holder_that_listens_learns_of_a_waiter_and_releases_without_a_conflict() {
     let log = Log::postgres();
     let url = format!("{}?create=true&ttl=10m", log.server.url());
