@@ -3,8 +3,8 @@
 use dlock_fixtures::{Relay, Store};
 use std::time::{Duration, Instant};
 
-/// Returns the result of a call and its round trips, without those that only the passing of time causes: a SQL client gives its
-/// connection back to the pool every 100 ms, and the pool then pings the server.
+/// Returns the result of a call and its round trips, without those that only the passing of time may cause, such as checks of
+/// connections.
 fn round_trips_of<T>(relay: &Relay, call: impl FnOnce() -> T) -> (T, usize) {
     relay.take_round_trips();
     let began = Instant::now();
