@@ -30,11 +30,7 @@ impl Book {
     }
 
     async fn ask<T>(&self, effect: Effect, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.store
-            .clock
-            .timeout_at(self.in_op_timeout(), request)
-            .await
-            .unwrap_or_else(|| Err(Error::no_answer(effect)))
+        self.store.clock.reply_by(self.in_op_timeout(), effect, request).await
     }
 
     async fn note(&self) -> Result<Option<Note>> {

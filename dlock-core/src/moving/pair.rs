@@ -72,8 +72,7 @@ impl Side {
 
     /// Sends a read-only request with a time limit.
     pub(super) async fn read<T>(&self, answer_by: Moment, read: impl Future<Output = Result<T>>) -> Result<T> {
-        let answer = self.backend.clock().timeout_at(answer_by, read).await;
-        answer.unwrap_or_else(|| Err(Error::no_answer(Effect::NotApplied))).map_err(|error| self.blame(error))
+        self.backend.clock().reply_by(answer_by, Effect::NotApplied, read).await.map_err(|error| self.blame(error))
     }
 
     pub(super) async fn inspect(&self, key: &LockKey, answer_by: Moment) -> Result<LockInfo> {

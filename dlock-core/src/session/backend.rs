@@ -316,7 +316,7 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
         let session = self.0.any();
         let broken = self.0.store.break_lock(session.as_ref().map(|session| &session.handle), key, holder);
         let answer_by = self.0.clock.now() + self.0.op_timeout;
-        self.0.clock.timeout_at(answer_by, broken).await.unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
+        self.0.clock.reply_by(answer_by, Effect::Unknown, broken).await
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {

@@ -54,8 +54,7 @@ impl<S: SessionStore> OpenSession<S> {
 
     /// Waits until `answer_by` for the reply to a request.
     pub(super) async fn call<T>(&self, answer_by: Moment, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let answer =
-            self.clock.timeout_at(answer_by, request).await.unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)));
+        let answer = self.clock.reply_by(answer_by, Effect::Unknown, request).await;
         if answer.is_err() && self.store.ended(&self.handle).now_or_never().is_some() {
             self.deadline.end(LostCause::SessionEnded);
         }

@@ -148,11 +148,7 @@ impl<'a, S: SessionStore> Mover<'a, S> {
     }
 
     async fn call<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.pool
-            .clock
-            .timeout_at(self.answer_by, request)
-            .await
-            .unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
+        self.pool.clock.reply_by(self.answer_by, Effect::Unknown, request).await
     }
 }
 

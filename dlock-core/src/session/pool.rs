@@ -102,8 +102,7 @@ impl<S: SessionStore> SessionPool<S> {
         let stop = self.stop.clone();
         let opened = self.runtime.spawn(async move {
             let open = OpenSession::open(&store, ttl, &clock, op_timeout);
-            let opened = clock.timeout_at(clock.now() + op_timeout, open).await;
-            let session = Arc::new(opened.unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))?);
+            let session = Arc::new(clock.reply_by(clock.now() + op_timeout, Effect::Unknown, open).await?);
             tokio::spawn(keep_alive(session.clone(), stop));
             Ok(session)
         });

@@ -3,6 +3,8 @@
 use super::moment::{Moment, system_now};
 use super::timers::{Timer, Timers};
 use crate::types::mutex::locked;
+use crate::{Effect, Error, Result};
+use futures_util::FutureExt;
 use pin_project_lite::pin_project;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -135,6 +137,16 @@ impl Clock {
     pub fn timeout_at<F: Future>(&self, moment: Moment, future: F) -> impl Future<Output = Option<F::Output>> {
         // An async block would store `future` twice.
         Timeout { future, end: Sleep { clock: self, until: moment, timer: None } }
+    }
+
+    /// Waits until `moment` for the store's reply. Without one, the error has this `effect`.
+    pub(crate) fn reply_by<T>(
+        &self,
+        moment: Moment,
+        effect: Effect,
+        request: impl Future<Output = Result<T>>,
+    ) -> impl Future<Output = Result<T>> {
+        self.timeout_at(moment, request).map(move |reply| reply.unwrap_or_else(|| Err(Error::no_answer(effect))))
     }
 }
 

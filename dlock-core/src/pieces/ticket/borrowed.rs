@@ -38,8 +38,7 @@ impl Borrowed {
     }
 
     async fn inspect(&self, key: &LockKey, answer_by: Moment) -> Result<LockInfo> {
-        let read = self.backend.clock().timeout_at(answer_by, self.backend.inspect(key)).await;
-        read.unwrap_or_else(|| Err(Error::no_answer(Effect::NotApplied)))
+        self.backend.clock().reply_by(answer_by, Effect::NotApplied, self.backend.inspect(key)).await
     }
 
     /// Makes the store keep the lock for at least one more TTL, and returns the new deadline. `None` if the ticket is used up.
