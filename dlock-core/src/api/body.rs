@@ -88,8 +88,7 @@ impl LockGuard {
     /// [`LeaseLost`](ErrorKind::LeaseLost) if `body` was dropped before its end, because the lock was lost.
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
     pub async fn run<Fut: Future>(self, body: impl FnOnce(Held) -> Fut) -> Result<Finished<Fut::Output>> {
-        let output = until_lost(self.lost(), body, self.held()).await;
-        let output = output.map_err(|cause| Error::lost(cause).during("keep", Some(self.key())))?;
+        let output = until_lost(self.lost(), body, self.held()).await.map_err(|cause| self.loss(cause))?;
         Ok(Finished::caught(output, self.release().await))
     }
 

@@ -241,7 +241,7 @@ impl Held {
     /// # Errors
     /// [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost.
     pub fn check(&self) -> Result<()> {
-        self.lost_cause().map_or(Ok(()), |cause| Err(Error::lost(cause).during("keep", Some(self.key()))))
+        self.lost_cause().map_or(Ok(()), |cause| Err(self.loss(cause)))
     }
 
     /// Moves the end of [`max_hold`](crate::Lock::max_hold) to `limit` from now, but never to an earlier time. Call it whenever the
@@ -265,8 +265,7 @@ impl Held {
     /// [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost. A lost lock stays lost.
     pub fn extend_max_hold(&self, limit: Duration) -> Result<()> {
         self.check()?;
-        let extended = self.0.limit(|until, now| until.max(now + limit));
-        extended.map_err(|cause| Error::lost(cause).during("keep", Some(self.key())))
+        self.0.limit(|until, now| until.max(now + limit)).map_err(|cause| self.loss(cause))
     }
 
     /// Lets the release free the lock at once, despite [`at_least`](crate::Lock::at_least). Call it if the job has failed, so that
@@ -301,6 +300,11 @@ impl Held {
 
     pub(crate) fn was_loss_seen(&self) -> bool {
         self.0.was_loss_seen.load(Ordering::Relaxed)
+    }
+
+    /// The error that reports the loss of this lock.
+    pub(crate) fn loss(&self, cause: LostCause) -> Error {
+        Error::lost(cause).during("keep", Some(self.key()))
     }
 
     /// Waits until the lock is no longer held, and returns the cause. Resolves no later than [`Held::valid_until`].

@@ -107,7 +107,7 @@ impl LockOptions {
 
     /// Returns the mode, and the TTL rounded up to a value that the store supports.
     fn mode_and_ttl(&self, capabilities: &Capabilities) -> Result<(Mode, Ttl)> {
-        let invalid = |message: String| Err(Error::new(ErrorKind::InvalidConfig, message));
+        let invalid = |message: String| Err(Error::invalid_config(message));
         let Some(mode) = self.mode else {
             return invalid("a permit lock with 0 permits can never be acquired; use at least 1 permit".to_owned());
         };

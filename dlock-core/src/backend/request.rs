@@ -1,7 +1,7 @@
 //! [`Request`]: what a backend needs to know about one acquisition.
 
 use crate::types::mutex::locked;
-use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockInfo, LockKey, Mode, Moment, Ttl};
+use crate::{Cancel, Effect, Error, HolderId, LockInfo, LockKey, Mode, Moment, Ttl};
 use std::any::Any;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -305,6 +305,6 @@ impl Request {
             "other clients use this lock as {in_use}, not as {}; use the same mode and limit in all clients, or a new key for a new limit",
             self.mode
         );
-        Error::new(ErrorKind::InvalidConfig, message)
+        Error::invalid_config(message)
     }
 }

@@ -2,8 +2,8 @@
 
 use crate::backend::{NoteStore, Parked, SharedAttempt};
 use crate::{
-    Attempt, BoxFuture, Capabilities, Clock, Diagnosis, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo,
-    LockKey, Request, Result,
+    Attempt, BoxFuture, Capabilities, Clock, Diagnosis, Error, HolderId, Lease, LockBackend, LockInfo, LockKey,
+    Request, Result,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -49,7 +49,7 @@ impl LazyBackend {
         let connected = backend.get_or_init(|| connected);
         if is_closed.load(Ordering::SeqCst) {
             connected.close().await?;
-            return Err(Error::new(ErrorKind::Closed, "the client was closed"));
+            return Err(Error::closed());
         }
         Ok(connected)
     }

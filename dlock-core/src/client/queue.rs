@@ -7,7 +7,7 @@ use super::hold::{Hold, LeaseId};
 use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, Wanted};
 use super::metrics::ClientMetrics;
 use super::runtime::runtime_is_gone;
-use super::store::{Granted, Store, closed};
+use super::store::{Granted, Store};
 use super::young::Runner;
 use crate::backend::{Lease, Parked, random_id};
 use crate::time::timers::Timer;
@@ -334,7 +334,7 @@ impl Queue {
 
     /// Ends all waits. Returns the holds, which the caller must end.
     pub(super) fn close(self: &Arc<Self>) -> Vec<Arc<Hold>> {
-        self.handle(|machine, now| machine.close(&closed(), now))
+        self.handle(|machine, now| machine.close(&Error::closed(), now))
     }
 }
 

@@ -80,7 +80,7 @@ impl Store {
 
     pub(crate) fn check_open(&self) -> Result<()> {
         if self.is_closed() && self.runtime().is_in_this_process() {
-            return Err(closed());
+            return Err(Error::closed());
         }
         self.runtime().check()
     }
@@ -255,8 +255,4 @@ impl Drop for Store {
             std::mem::forget(self.backend.clone());
         }
     }
-}
-
-pub(crate) fn closed() -> Error {
-    Error::new(ErrorKind::Closed, "the client was closed")
 }

@@ -37,7 +37,7 @@ impl Registry {
             let connected = if url.hosts().is_empty() {
                 Ok(Arc::new(Memory::named(url.path())) as Arc<dyn LockBackend>)
             } else {
-                Err(Error::new(ErrorKind::InvalidConfig, "a memory URL has no host; write memory: or memory:name"))
+                Err(Error::invalid_config("a memory URL has no host; write memory: or memory:name"))
             };
             std::future::ready(connected).boxed()
         });

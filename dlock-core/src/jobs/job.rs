@@ -171,8 +171,7 @@ impl Job {
             let kept = guard.check();
             let (state, detail) = output.as_ref().map_or((RunState::Cancelled, ""), verdict);
             let _logged = guard.end(state, detail).await;
-            let output = output.map_err(|cause| Error::lost(cause).during("keep", Some(guard.key())))?;
-            outcome(output, kept)
+            outcome(output.map_err(|cause| guard.loss(cause))?, kept)
         }
     }
 

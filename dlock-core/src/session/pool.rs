@@ -82,7 +82,7 @@ impl<S: SessionStore> SessionPool<S> {
         let slot = {
             let mut slots = locked(&self.slots);
             if self.stop.is_fired() {
-                return Err(Error::new(ErrorKind::Closed, "the client was closed"));
+                return Err(Error::closed());
             }
             let is_open = |opened: &Opened<S>| opened.as_ref().is_ok_and(|session| !session.has_ended());
             slots.entry(session_ttl).or_default().reuse(is_open, || self.open(session_ttl))

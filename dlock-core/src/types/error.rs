@@ -108,6 +108,10 @@ impl Error {
         Self::new(ErrorKind::Unavailable, "the store did not answer in time").with_effect(effect)
     }
 
+    pub(crate) fn closed() -> Self {
+        Self::new(ErrorKind::Closed, "the client was closed")
+    }
+
     /// Adds the underlying error, whose text must not contain secrets.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {

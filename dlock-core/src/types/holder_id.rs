@@ -1,6 +1,6 @@
 //! [`HolderId`]: the id of an acquisition.
 
-use crate::{Error, ErrorKind};
+use crate::Error;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -38,7 +38,7 @@ impl FromStr for HolderId {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         if text.is_empty() {
-            return Err(Error::new(ErrorKind::InvalidConfig, "the holder id is empty"));
+            return Err(Error::invalid_config("the holder id is empty"));
         }
         Ok(Self(text.into()))
     }

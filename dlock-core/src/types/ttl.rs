@@ -1,6 +1,6 @@
 //! [`Ttl`]: how long a lease lasts without a renewal.
 
-use crate::{Error, ErrorKind};
+use crate::Error;
 use std::fmt;
 use std::time::Duration;
 
@@ -23,13 +23,11 @@ impl Ttl {
     /// Creates a TTL, rounded up to whole milliseconds.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidConfig`] if the duration is not between [`Ttl::MIN`] and [`Ttl::MAX`].
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the duration is not between [`Ttl::MIN`] and [`Ttl::MAX`].
     pub fn new(ttl: Duration) -> Result<Self, Error> {
         if ttl < Self::MIN.0 || ttl > Self::MAX.0 {
-            return Err(Error::new(
-                ErrorKind::InvalidConfig,
-                format!("a TTL of {} is out of range; use {} to {}", Self(ttl), Self::MIN, Self::MAX),
-            ));
+            let message = format!("a TTL of {} is out of range; use {} to {}", Self(ttl), Self::MIN, Self::MAX);
+            return Err(Error::invalid_config(message));
         }
         Ok(Self(round_up(ttl, Duration::from_millis(1))))
     }
