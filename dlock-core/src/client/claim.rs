@@ -5,7 +5,7 @@ use super::hold::Hold;
 use super::queue::{Queue, Terms};
 use super::store::Granted;
 use crate::types::label;
-use crate::{LostCause, Moment, Ttl};
+use crate::{Deadline, LostCause, Moment, Ttl};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -46,6 +46,11 @@ impl Claim {
         }
         queue.metrics().acquired(now.since(asked));
         Ok(())
+    }
+
+    /// The deadline of the lease, for another lease that must end with it.
+    pub(crate) fn deadline(&self) -> &Deadline {
+        self.shared.granted.lease.deadline()
     }
 
     /// Gives the hold back: see [`end_hold`].

@@ -1,18 +1,10 @@
 //! The requests for parked locks, including retries. The store keeps a parked lock although no process renews it.
 
-use super::claim::Claim;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::{Deadline, ErrorKind, Lease, LockKey, Request, Result, Ttl, backoff};
+use crate::{ErrorKind, Lease, LockKey, Request, Result, Ttl, backoff};
 use std::sync::Arc;
 use std::time::Duration;
-
-impl Claim {
-    /// The deadline of the lease, for another lease that must end with it.
-    pub(crate) fn deadline(&self) -> &Deadline {
-        self.shared.granted.lease.deadline()
-    }
-}
 
 impl Store {
     /// The shortest TTL of this store that is at least `time`.
@@ -33,7 +25,10 @@ impl Store {
     }
 
     pub(crate) async fn prolong(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
-        let request = self.request(key, time);
+        let request = Request::new(key.clone())
+            .with_ttl(self.parking_time(time))
+            .with_label(self.settings.label.clone())
+            .with_op_timeout(self.settings.op_timeout);
         self.retry_until(self.clock.now() + request.op_timeout(), || self.backend.prolong(&request, parked)).await
     }
 
@@ -76,11 +71,5 @@ impl Store {
             }
             self.clock.sleep(pause).await;
         }
-    }
-
-    fn request(&self, key: &LockKey, ttl: Duration) -> Request {
-        let request =
-            Request::new(key.clone()).with_ttl(self.parking_time(ttl)).with_label(self.settings.label.clone());
-        request.with_op_timeout(self.settings.op_timeout)
     }
 }

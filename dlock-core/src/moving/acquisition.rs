@@ -36,7 +36,7 @@ const MAX_ROUNDS: usize = 3;
 
 impl<'a> Acquisition<'a> {
     pub(super) fn new(pair: &'a Arc<Pair>, request: &'a Request) -> Self {
-        Self { pair, request, knew_switch: pair.has_seen_switch() }
+        Self { pair, request, knew_switch: pair.seen_switch().is_some() }
     }
 
     pub(super) async fn try_once(&self) -> Result<Attempt> {

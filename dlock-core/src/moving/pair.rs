@@ -93,10 +93,6 @@ impl Pair {
         self.clock.now() + self.op_timeout.mul_f64(0.9)
     }
 
-    pub(super) fn has_seen_switch(&self) -> bool {
-        self.seen_switch().is_some()
-    }
-
     pub(super) fn seen_switch(&self) -> Option<&SeenSwitch> {
         self.switch.get()
     }
@@ -104,7 +100,7 @@ impl Pair {
     /// Whether the switch was made before this call. Both stores keep the switch, so that it survives the loss of one
     /// store's data.
     pub(super) async fn is_switched(&self, answer_by: Moment) -> Result<bool> {
-        if self.has_seen_switch() {
+        if self.seen_switch().is_some() {
             return Ok(true);
         }
         let (old, new) = join(self.mark_in(&self.old, answer_by), self.mark_in(&self.new, answer_by)).await;

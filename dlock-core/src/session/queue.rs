@@ -104,10 +104,6 @@ impl EntryMetadata {
             Since::Number(micros) => UNIX_EPOCH.checked_add(Duration::from_micros(micros)),
         }
     }
-
-    fn newer_format(&self) -> Option<u64> {
-        self.v.filter(|format| *format > FORMAT)
-    }
 }
 
 impl QueueEntry {
@@ -125,7 +121,7 @@ impl QueueEntry {
     }
 
     fn newer_format(&self) -> Option<u64> {
-        self.metadata.as_ref()?.newer_format()
+        self.metadata.as_ref()?.v.filter(|format| *format > FORMAT)
     }
 
     fn holder_info(&self) -> HolderInfo {
