@@ -9,7 +9,6 @@ use crate::{AllGuard, AllHeld, Error, ErrorKind, HolderId, Lock, LockGuard, Lock
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 impl Locks {
@@ -257,18 +256,14 @@ impl AllLocks {
         for lock in &self.parts {
             check_client(lock, &self.locks)?;
             let mode = lock.0.queue_settings()?.mode;
-            match by_key.entry(lock.0.key.as_str()) {
-                Entry::Vacant(vacant) => drop(vacant.insert((lock, mode))),
-                Entry::Occupied(earlier) if !mode.agrees_with(earlier.get().1) => {
-                    let message = format!(
-                        "the lock {:?} is named as {} and as {mode}; use one mode",
-                        lock.0.key,
-                        earlier.get().1
-                    );
-                    return Err(Error::invalid_config(message));
-                }
-                Entry::Occupied(mut earlier) if mode == Mode::Exclusive => drop(earlier.insert((lock, mode))),
-                Entry::Occupied(_) => {}
+            let key = lock.0.key.as_str();
+            let (_, chosen) = *by_key.entry(key).or_insert((lock, mode));
+            if !mode.agrees_with(chosen) {
+                let message = format!("the lock {key:?} is named as {chosen} and as {mode}; use one mode");
+                return Err(Error::invalid_config(message));
+            }
+            if mode == Mode::Exclusive {
+                by_key.insert(key, (lock, mode));
             }
         }
         let wanted = by_key.into_values().map(|(lock, _)| lock.clone()).collect();

@@ -6,7 +6,6 @@ use crate::{Clock, Deadline, Effect, Error, ErrorKind, HolderId, LostCause, Mome
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -95,16 +94,8 @@ impl<S: SessionStore> OpenSession<S> {
     /// Protects an entry from clean-up while a call needs it. Call this method before you send the request that adds the entry.
     pub(super) fn need_entry(self: &Arc<Self>, id: HolderId) -> EntryRef<S> {
         let mut needed = locked(&self.needed);
-        let is_repeated = match needed.entry(id.clone()) {
-            Entry::Occupied(mut need) => {
-                need.get_mut().refs += 1;
-                true
-            }
-            Entry::Vacant(vacant) => {
-                vacant.insert(EntryUsage { refs: 1, keep_until: Moment::MIN });
-                false
-            }
-        };
+        let is_repeated = needed.contains_key(&id);
+        needed.entry(id.clone()).or_insert(EntryUsage { refs: 0, keep_until: Moment::MIN }).refs += 1;
         EntryRef { session: self.clone(), id, is_repeated }
     }
 

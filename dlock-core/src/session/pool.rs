@@ -141,11 +141,7 @@ impl<S: SessionStore> Drop for SessionPool<S> {
 
 impl<S: SessionStore> fmt::Debug for SessionPool<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut list = f.debug_list();
-        for session in self.all() {
-            list.entry(&session.handle);
-        }
-        list.finish()
+        f.debug_list().entries(self.all().iter().map(|session| &session.handle)).finish()
     }
 }
 
