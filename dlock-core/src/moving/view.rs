@@ -1,7 +1,7 @@
 //! Shows the states of a lock in two stores as one.
 
 use super::pair::SeenSwitch;
-use crate::{HolderId, HolderInfo, LockInfo, WaiterInfo};
+use crate::{HolderId, HolderInfo, LockInfo};
 
 /// An acquisition has the same id in both stores. It counts as a holder unless it still waits in one of them.
 pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -> LockInfo {
@@ -16,10 +16,7 @@ pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -
         match new.holders.iter().find(|other| other.id == holder.id) {
             Some(other) => merged.holders.push(merge_holder(holder, other, switch)),
             // After the switch, all clients use the new store, so this one is on its way there.
-            None if is_switched && new.holders.iter().any(blocks) => {
-                let HolderInfo { id, label, mode, since, .. } = holder.clone();
-                between.push(WaiterInfo { id, label, mode, since });
-            }
+            None if is_switched && new.holders.iter().any(blocks) => between.push(holder.clone().into_waiter()),
             None => merged.holders.push(holder.clone()),
         }
     }

@@ -82,7 +82,7 @@ impl Announcement {
     pub(super) fn labels(scope: ScopeId, mut key: &str, mode: Mode) -> Vec<String> {
         let mut parts = Vec::new();
         while !key.is_empty() {
-            let part = beginning(key, PART_BYTES);
+            let part = label::beginning(key, PART_BYTES);
             parts.push(part);
             key = &key[part.len()..];
         }
@@ -112,12 +112,6 @@ impl Announcement {
             })
             .collect()
     }
-}
-
-/// The longest beginning of a text that has at most `bytes` bytes.
-fn beginning(text: &str, bytes: usize) -> &str {
-    let end = (0..=bytes.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or_default()]
 }
 
 #[cfg(test)]

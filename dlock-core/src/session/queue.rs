@@ -1,9 +1,6 @@
 //! [`Queue`]: the queue of a lock. The clients get the lock in the order of their queue entries.
 
-use crate::{
-    Error, ErrorKind, FencingToken, HolderId, HolderInfo, LockInfo, LockKey, Mode, Request, Result, Standing,
-    WaiterInfo,
-};
+use crate::{Error, ErrorKind, FencingToken, HolderId, HolderInfo, LockInfo, LockKey, Mode, Request, Result, Standing};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -140,16 +137,6 @@ impl QueueEntry {
         }
         info
     }
-
-    fn waiter_info(&self) -> WaiterInfo {
-        let mut info = WaiterInfo::new(self.id.clone());
-        if let Some(metadata) = &self.metadata {
-            info.label = Some(metadata.label.clone());
-            info.since = metadata.since();
-            info.mode = Some(self.mode);
-        }
-        info
-    }
 }
 
 impl Queue {
@@ -195,7 +182,7 @@ impl Queue {
         let mut info = LockInfo::free(key.clone());
         info.holders = holders.iter().map(QueueEntry::holder_info).collect();
         info.last_token = info.holders.iter().filter_map(|holder| holder.token).max();
-        info.waiters = Some(waiters.iter().map(QueueEntry::waiter_info).collect());
+        info.waiters = Some(waiters.iter().map(|entry| entry.holder_info().into_waiter()).collect());
         info
     }
 

@@ -75,6 +75,11 @@ impl HolderInfo {
         self.is_finished_job() || self.is_ticket()
     }
 
+    /// The same acquisition, shown as a waiter.
+    pub(crate) fn into_waiter(self) -> WaiterInfo {
+        WaiterInfo { id: self.id, label: self.label, mode: self.mode, since: self.since }
+    }
+
     /// Creates a holder with this id. All other fields are empty.
     pub fn new(id: HolderId) -> Self {
         Self {
