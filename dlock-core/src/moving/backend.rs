@@ -14,7 +14,7 @@ use crate::{
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::future::join;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,9 +130,7 @@ impl LockBackend for MovingBackend {
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
-        let pair = self.0.clone();
-        let prefix = prefix.to_owned();
-        stream::once(async move { list_both(pair, prefix).await }).flatten().boxed()
+        stream::once(list_both(self.0.clone(), prefix.to_owned())).try_flatten().boxed()
     }
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
@@ -203,21 +201,16 @@ impl LockBackend for MovingBackend {
     }
 }
 
-async fn list_both(pair: Arc<Pair>, prefix: String) -> BoxStream<'static, Result<LockInfo>> {
-    if let Err(error) = pair.is_switched(pair.read_by()).await {
-        return stream::iter([Err(error)]).boxed();
-    }
+async fn list_both(pair: Arc<Pair>, prefix: String) -> Result<BoxStream<'static, Result<LockInfo>>> {
+    pair.is_switched(pair.read_by()).await?;
     let (old, new) = join(list(&pair, &pair.old, &prefix), list(&pair, &pair.new, &prefix)).await;
-    let ((mut old, old_errors), (mut new, new_errors)) = match both(old, new) {
-        Ok(listed) => listed,
-        Err(error) => return stream::iter([Err(error)]).boxed(),
-    };
+    let ((mut old, old_errors), (mut new, new_errors)) = both(old, new)?;
     let keys: BTreeSet<_> = old.keys().chain(new.keys()).cloned().collect();
     let locks = keys.into_iter().map(move |key| {
         let take = |locks: &mut Listed| locks.remove(&key).unwrap_or_else(|| LockInfo::free(key.clone()));
         Ok(merge(take(&mut old), take(&mut new), pair.seen_switch()))
     });
-    stream::iter(locks.chain(old_errors.into_iter().chain(new_errors).map(Err))).boxed()
+    Ok(stream::iter(locks.chain(old_errors.into_iter().chain(new_errors).map(Err))).boxed())
 }
 
 pub(super) type Listed = BTreeMap<LockKey, LockInfo>;
