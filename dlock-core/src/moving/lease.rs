@@ -124,13 +124,11 @@ impl Lease for DoubleLease {
     }
 
     async fn park(&self, request: &Request) -> Result<Option<Parked>> {
-        match self.parked.get() {
-            Some(parked) => Ok(parked.clone()),
-            None => {
-                // The keeper would take the parked half for a lost one. The client parks only until the lease's deadline.
-                self.keeper.iter().for_each(Keeper::stop);
-                self.park_once(request).await
-            }
+        if let Some(parked) = self.parked.get() {
+            return Ok(parked.clone());
         }
+        // The keeper would take the parked half for a lost one. The client parks only until the lease's deadline.
+        self.keeper.iter().for_each(Keeper::stop);
+        self.park_once(request).await
     }
 }

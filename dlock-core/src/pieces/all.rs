@@ -180,10 +180,8 @@ impl AllLocks {
     {
         let acquire = self.try_acquire();
         async move {
-            match acquire.await? {
-                Some(guard) => guard.run(body).await?.unless_lost().map(Some),
-                None => Ok(None),
-            }
+            let Some(guard) = acquire.await? else { return Ok(None) };
+            guard.run(body).await?.unless_lost().map(Some)
         }
     }
 
