@@ -172,11 +172,10 @@ impl<S: RecordStore> RecordUpdater<S> {
 
     pub(super) async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<S::Version>> {
         let sent = self.clock.now();
-        let snapshot = self.clock.timeout_at(answer_by, self.store.read(key, answer_by)).await;
-        if matches!(snapshot, Some(Ok(_))) {
+        let snapshot = self.clock.reply_by(answer_by, Effect::NotApplied, self.store.read(key, answer_by)).await;
+        if snapshot.is_ok() {
             self.record_round_trip(sent);
         }
-        let snapshot = snapshot.unwrap_or_else(|| Err(Error::no_answer(Effect::NotApplied)));
         // A read never changes anything, even if the store reports an unknown outcome.
         snapshot.map_err(|error| error.with_effect(Effect::NotApplied))
     }
