@@ -114,6 +114,7 @@ mod tests {
         /// Whether the store ignores keep-alives and requests to open a session.
         is_silent: bool,
         fails_to_end: bool,
+        panics_in_open: bool,
         /// The entry whose deletion is still on its way to the store.
         delays_delete_of: Option<HolderId>,
         /// The requests to open, renew and end sessions.
@@ -201,6 +202,7 @@ mod tests {
 
         async fn open(&self, ttl: Duration) -> Result<(i64, Duration)> {
             self.change(|state| state.requests.push("open"));
+            assert!(!self.0.borrow().panics_in_open, "on purpose");
             self.wait_until(|state| !state.is_silent).await;
             Ok((self.change(|state| state.revision), ttl))
         }
@@ -356,6 +358,15 @@ mod tests {
             never = pass_time => never,
         };
         assert_eq!(released.unwrap(), crate::Release::Released);
+    }
+
+    #[tokio::test]
+    async fn panic_while_a_session_is_opened_is_no_outage() {
+        let store = FakeStore::new();
+        store.change(|state| state.panics_in_open = true);
+        let backend = SessionBackend::new(store, Clock::manual(), Duration::from_secs(5));
+        let error = backend.try_acquire(&request("a")).await.unwrap_err();
+        assert!(!error.is_retryable() && error.to_string().contains("panicked"), "{error}");
     }
 
     #[tokio::test]

@@ -13,6 +13,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::task::JoinError;
 
 pub(super) struct SessionPool<S: SessionStore> {
     pub(super) store: Arc<S>,
@@ -106,11 +107,14 @@ impl<S: SessionStore> SessionPool<S> {
             tokio::spawn(keep_alive(session.clone(), stop));
             Ok(session)
         });
-        let has_no_runtime = |_| {
-            let message = "the tokio runtime of this client has shut down; create a new client";
-            Err(Error::new(ErrorKind::Unavailable, message))
+        let failed = |error: JoinError| match error.is_panic() {
+            true => Error::new(ErrorKind::Unexpected, "the backend panicked while it opened a session"),
+            false => Error::new(
+                ErrorKind::Unavailable,
+                "the tokio runtime of this client has shut down; create a new client",
+            ),
         };
-        opened.map(move |opened| opened.unwrap_or_else(has_no_runtime)).boxed()
+        opened.map(move |opened| opened.map_err(failed)?).boxed()
     }
 
     /// Ends all sessions, which releases all locks of this client. No session can be opened afterwards.
