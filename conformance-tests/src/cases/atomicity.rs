@@ -58,8 +58,8 @@ async fn until_expired(context: &CaseContext) {
     sleep(context.capabilities.expires_within(context.short_ttl())).await;
 }
 
-fn lease_of(attempt: dlock_core::Result<Attempt>) -> Option<Arc<dyn Lease>> {
-    match attempt.unwrap_or_else(|error| panic!("a competing request failed: {}", error.chain())) {
+async fn lease_of(attempt: impl Future<Output = dlock_core::Result<Attempt>>) -> Option<Arc<dyn Lease>> {
+    match attempt.or_fail("a competing request").await {
         Attempt::Acquired(lease) => Some(lease),
         Attempt::Held(_) => None,
     }
@@ -84,7 +84,9 @@ async fn one_of_many_tries_succeeds_in_every_state(context: CaseContext) {
         let tries = clients.iter().enumerate().map(|(index, client)| {
             let client = client.clone();
             let request = context.request(&part).with_mode(if index == 0 { mode } else { rival(mode) });
-            tokio::spawn(async move { lease_of(with_retries(|| client.try_acquire(&request)).await) })
+            // A loser needs several requests, and other cases may keep a small test server busy.
+            let request = request.with_op_timeout(PATIENCE / 2);
+            tokio::spawn(async move { lease_of(with_retries(|| client.try_acquire(&request))).await })
         });
         let leases: Vec<_> = join_all(tries).await.into_iter().filter_map(joined).collect();
         assert!(
@@ -123,7 +125,7 @@ async fn compete(context: &CaseContext, pasts: &[Past]) {
             let competes = async {
                 join_all(reader.iter().map(release)).await;
                 let request = context.request(round.part()).with_mode(rival(mode));
-                lease_of(with_retries(|| direct.try_acquire(&request)).await).inspect(|_| is_taken.fire())
+                lease_of(with_retries(|| direct.try_acquire(&request))).await.inspect(|_| is_taken.fire())
             };
             let delayed = async {
                 tokio::select! {
@@ -131,8 +133,8 @@ async fn compete(context: &CaseContext, pasts: &[Past]) {
                     never = give_up_if_taken(&request, &is_taken) => match never {},
                 }
             };
-            let (delayed, other) = interrupted(&round.arm(), delayed, competes).await;
-            let leases: Vec<_> = lease_of(delayed).into_iter().chain(other).collect();
+            let (delayed, other) = interrupted(&round.arm(), lease_of(delayed), competes).await;
+            let leases: Vec<_> = delayed.into_iter().chain(other).collect();
             let call = if waits { "acquire" } else { "try_acquire" };
             assert!(
                 leases.len() <= 1,

@@ -237,7 +237,7 @@ async fn lock_with_any_key_and_label_is_handed_over(context: CaseContext) {
         release(&first).await;
         let what = format!("the hand-over of {key:?}");
         let next = in_time(context.hand_over_limit() + CROWDED, &what, waiting.granted(&what)).await.lease;
-        renew(&next).await.unwrap_or_else(|error| panic!("the renewal of {key:?} failed: {}", error.chain()));
+        renew(&next).or_fail(format!("the renewal of {key:?}")).await;
         if context.capabilities.shows.label {
             assert_eq!(only_holder(&one, &key).await.label, Some(label.clone()), "wrong label (left) after hand-over");
         }

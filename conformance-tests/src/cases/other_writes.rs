@@ -78,8 +78,8 @@ async fn one_of_many_hand_overs_and_swaps_succeeds(context: CaseContext) {
             if round % 2 == 1 && number % 2 == 1 {
                 return matches!(swap_until_not_throttled(store, change).await, SwapOutcome::Written { .. });
             }
-            let stored = store.hand_over(change, &HandOver::new(front(&row.record), front(&change.next))).await;
-            stored.unwrap_or_else(|error| panic!("hand_over failed: {}", error.chain())).is_some()
+            let fronts = HandOver::new(front(&row.record), front(&change.next));
+            store.hand_over(change, &fronts).or_fail("hand_over").await.is_some()
         });
         let written = written.await;
         assert!(written.len() <= 1, "two holders: {} hand-overs and swaps of the same record succeeded", written.len());

@@ -174,8 +174,7 @@ async fn batch_writes_each_record_only_once(context: CaseContext) {
     };
     // Two renewals of the same lock can be due at the same time, for example if a client holds several permits.
     let changes = [change(&row, 1), change(&other, 1), change(&row, 2)];
-    let outcomes = row.store.swap_many(&changes).await;
-    let outcomes = outcomes.unwrap_or_else(|error| panic!("swap_many failed: {}", error.chain()));
+    let outcomes = row.store.swap_many(&changes).or_fail("swap_many").await;
     assert_eq!(outcomes.len(), changes.len(), "swap_many must return one outcome per change");
     assert!(
         !matches!(outcomes[1], SwapOutcome::Conflict(_)),
@@ -204,8 +203,7 @@ async fn full_batch_reports_the_outcome_of_each_change(context: CaseContext) {
     let store = rows[0].store.clone();
     let mut outcomes = Vec::new();
     for batch in changes.chunks(store.max_batch_size().max(1)) {
-        let written = store.swap_many(batch).await;
-        outcomes.extend(written.unwrap_or_else(|error| panic!("swap_many of a full batch failed: {}", error.chain())));
+        outcomes.extend(store.swap_many(batch).or_fail("swap_many of a full batch").await);
     }
     assert_eq!(outcomes.len(), count, "swap_many must return one outcome per change");
     for (number, (row, outcome)) in rows.iter_mut().zip(outcomes).enumerate() {
