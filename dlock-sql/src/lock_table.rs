@@ -31,7 +31,7 @@ pub struct LockTable<DB: Dialect> {
     pub(crate) origin: String,
     /// Whether the server supports `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
-    /// How many updates have succeeded since the last conflict.
+    /// How many single updates the client has begun since its last conflict.
     pub(crate) calm_writes: AtomicU64,
     prefetched: Mutex<HashMap<LockKey, Snapshot<i64>>>,
 }

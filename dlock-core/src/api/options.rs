@@ -38,6 +38,10 @@ pub(crate) struct CheckedLock {
 }
 
 impl CheckedLock {
+    pub(crate) fn ttl(&self) -> Duration {
+        self.queue.settings.ttl.get()
+    }
+
     /// Takes over a parked lock. `None` if it has ended or was adopted.
     pub(crate) async fn adopt(&self, parked: &Parked, asked: Moment) -> Result<Option<LockGuard>> {
         let Some(mut claim) = self.queue.adopt(parked, &self.terms).await? else { return Ok(None) };

@@ -46,8 +46,8 @@ pub(super) async fn max_hold(
     Ok(usual.into_iter().chain(args.max_hold).min())
 }
 
-/// Tells the user if the run is done.
-pub(super) async fn is_done(store: &StoreArgs, job: Option<&Job>, args: &RunArgs) -> Result<bool, Failure> {
+/// Returns whether the run is done.
+pub(super) async fn report_if_done(store: &StoreArgs, job: Option<&Job>, args: &RunArgs) -> Result<bool, Failure> {
     let Some(job) = job.filter(|_| !args.job.force && !args.job.history) else { return Ok(false) };
     Ok(store::retry(store, || job.done()).await?.inspect(|run| report_done(run, args)).is_some())
 }

@@ -61,7 +61,7 @@ async fn take_keys(store: &StoreArgs, args: &RunArgs, due: SystemTime) -> Result
     let max_hold = history::max_hold(store, job.as_ref(), args).await?;
     let settings = options::settings(ttl, max_hold, args)?;
     // A run that is done must not wait for the lock, which a forced run or a later one may hold for long.
-    if history::is_done(store, job.as_ref(), args).await? {
+    if history::report_if_done(store, job.as_ref(), args).await? {
         return Ok(Break(0));
     }
 
@@ -78,7 +78,7 @@ async fn take_keys(store: &StoreArgs, args: &RunArgs, due: SystemTime) -> Result
     let own = reenter(&mut wanted, args).await?;
     let guards = match acquire(&wanted, args).await? {
         Acquired::Guards(guards) => guards,
-        Acquired::HeldByOthers(_) if history::is_done(store, job.as_ref(), args).await? => return Ok(Break(0)),
+        Acquired::HeldByOthers(_) if history::report_if_done(store, job.as_ref(), args).await? => return Ok(Break(0)),
         Acquired::HeldByOthers(message) => {
             if !args.is_quiet() {
                 messages::queue(&message);

@@ -55,7 +55,7 @@ impl Locks {
             let asked = store.clock.now();
             let steps = step.key().clone();
             let step = step.into_claim();
-            let lease = Borrowed::new(store.backend.clone(), own, steps, lock.queue.settings.ttl.get());
+            let lease = Borrowed::new(store.backend.clone(), own, steps, lock.ttl());
             let lease = lease.begin(step.deadline(), asked + store.settings.op_timeout).await?.ok_or_else(used_up)?;
             let guard = lock.guard_apart(Arc::new(lease), asked)?;
             store.check_open().map(|()| [guard, LockGuard::new(step)])
