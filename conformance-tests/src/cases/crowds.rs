@@ -29,11 +29,18 @@ async fn wait_for_many(context: &CaseContext, waits: &Locks, count: usize) -> (V
         let key = format!("held/{number}");
         held.push(acquire_now(&holder, &context.request(&key)).await);
         let lock = waits.lock(context.name(&key));
-        tasks.spawn(async move { drop(lock.acquire().await) });
+        tasks.spawn(async move { drop(lock.acquire().or_fail("a waiting acquire").await) });
     }
     for number in 0..count {
         if number + 1 == count || context.capabilities.shows.waiters {
-            context.queued(&holder, &format!("held/{number}"), 1).await;
+            let key = format!("held/{number}");
+            tokio::select! {
+                () = context.queued(&holder, &key, 1) => {}
+                Some(ended) = tasks.join_next() => {
+                    joined(ended);
+                    panic!("a waiter got a lock that another client holds");
+                }
+            }
         }
     }
     (held, tasks)

@@ -3,7 +3,7 @@
 use super::inject::{Round, SOON, for_each_request, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, in_time, is_unused, now,
+    CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, in_time, is_unused, now,
     only_holder, release, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Proxy, Requests};
@@ -314,7 +314,8 @@ async fn failed_ticket_leaves_nothing(context: CaseContext) {
         let guard = retry("acquire", async || locks.lock(round.name()).ttl(ttl).acquire().await).await;
         // The outage outlasts the lease.
         match with_outage(round, &proxy, ttl + OP_TIMEOUT, guard.into_ticket(LONG)).await {
-            Ok(ticket) => drop(locks.adopt(&ticket).await.expect("adopt")),
+            // The first call of `locks` after the outage may still meet the broken connection.
+            Ok(ticket) => drop(context.locks().await.adopt(&ticket).or_fail("adopt").await),
             Err(error) => round.check_error(&error),
         }
         let is_free = async || is_unused(&direct, &round.key()).await;
