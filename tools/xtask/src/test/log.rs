@@ -14,6 +14,17 @@ pub(super) struct Failure {
     message: String,
 }
 
+impl Failure {
+    /// The place and the first line of the failure's panic, or else the first line of its message.
+    pub(super) fn cause(&self) -> String {
+        let mut panic = self.message.lines().skip_while(|line| !is_panic(line));
+        match panic.next().and_then(|line| line.split_once(" panicked at ")) {
+            Some((_, place)) => format!("{place} {}", panic.next().unwrap_or_default()),
+            None => self.message.trim_start().lines().next().unwrap_or_default().to_owned(),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Log {
     pub(super) passed: u64,
@@ -136,6 +147,8 @@ mod tests {
         assert_eq!(log.not_run, [("on_etcd".to_owned(), "etcd".to_owned())]);
         let failures: Vec<_> = log.failures.iter().map(|one| one.test.as_str()).collect();
         assert_eq!(failures, ["tokens::grow", "main"]);
+        let causes: Vec<_> = log.failures.iter().map(Failure::cause).collect();
+        assert_eq!(causes, ["3 follows 4", "a.rs:1:1: no port"]);
     }
 
     #[test]

@@ -26,12 +26,6 @@ pub(super) fn print(results: &[JobResult], stores: &[&Store], missing: &[&str], 
     let slowest: Vec<_> = slowest.iter().take(3).map(|one| format!("{} ({:.0?})", one.name, one.first.took)).collect();
     println!("The slowest: {}.", slowest.join(", "));
 
-    let describe = |result: &JobResult| {
-        let tries = std::iter::once(&result.first).chain(&result.second);
-        let failures =
-            tries.filter_map(|tried| Some(format!("{} ({})", tried.failure.as_ref()?, tried.file.display())));
-        format!("{}: {}", result.name, failures.collect::<Vec<_>>().join("; then "))
-    };
     let (failed, others): (Vec<_>, Vec<_>) = results.iter().partition(|result| result.last().failure.is_some());
     let repeated = others.into_iter().filter(|result| result.first.failure.is_some());
     section("Late at the first try, and passed alone", repeated.map(describe).collect());
@@ -52,6 +46,16 @@ pub(super) fn print(results: &[JobResult], stores: &[&Store], missing: &[&str], 
         return Err("some tests did not run, which is a failure because CI is set".to_owned());
     }
     Ok(())
+}
+
+/// Names a program's failed tests and its logs. Repeats the first causes, because a CI service may keep only the end of the output.
+fn describe(result: &JobResult) -> String {
+    let tries = || std::iter::once(&result.first).chain(&result.second);
+    let failures = tries().filter_map(|tried| Some(format!("{} ({})", tried.failure.as_ref()?, tried.file.display())));
+    let mut lines = vec![format!("{}: {}", result.name, failures.collect::<Vec<_>>().join("; then "))];
+    let first_failures = tries().flat_map(|tried| tried.log.failures.iter().take(5));
+    lines.extend(first_failures.map(|failure| format!("{}: {:.400}", failure.test, failure.cause())));
+    lines.join("\n    ")
 }
 
 fn did_not_run(results: &[JobResult], stores: &[&Store], missing: &[&str], others: &[String]) -> Vec<String> {
