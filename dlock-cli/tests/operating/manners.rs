@@ -101,3 +101,20 @@ fn slips_get_a_hint_and_pod_names_fit_the_screen() {
     expect(&store, "dlock ls 'deploy/*'", 0, "write \"deploy/\"");
     expect(&store, "dlock rnu k -- true", 64, "`dlock run`");
 }
+
+#[test]
+#[cfg(feature = "object")]
+fn deadlocks_fails_if_it_cannot_search_the_other_prefixes() {
+    use dlock_fixtures::{HttpProxy, ObjectServer, ObjectServerKind};
+    let store = TestStore::s3();
+    let proxy = HttpProxy::start(store.server.as_ref().unwrap().port());
+    let command = format!("dlock --url '{}' deadlocks", ObjectServer::url_at(ObjectServerKind::S3, &proxy.address()));
+    expect(&store, &command, 0, "no scopes wait");
+    let mut has_searched = false;
+    proxy.refuse(move |request| {
+        let refusal = has_searched.then(|| (503, String::new()));
+        has_searched |= request.contains("dlock-waits");
+        refusal
+    });
+    assert!(!expect(&store, &command, 69, "").contains("no scopes wait"));
+}

@@ -1,9 +1,11 @@
 //! Jobs that record their runs.
 
-use crate::support::{SECOND, builder, client, expect_empty, poll_once, queued};
+use crate::support::{Hooked, SECOND, Step, builder, client, expect_empty, poll_once, queued};
 use crate::with_time;
 use dlock_core::memory::Memory;
-use dlock_core::{Clock, Error, ErrorKind, Job, JobGuard, JobOutcome, LockKey, LostCause, Period, RunState, blocking};
+use dlock_core::{
+    Clock, Error, ErrorKind, Job, JobGuard, JobOutcome, LockKey, Locks, LostCause, Period, RunState, blocking,
+};
 use futures_util::{FutureExt, TryStreamExt};
 use std::time::{Duration, SystemTime};
 
@@ -125,4 +127,29 @@ fn blocking_job_that_has_lost_its_lock_is_not_done() {
     assert_eq!(job.run(|_| Ok::<_, Error>(memory.lose("a"))).unwrap_err().kind(), ErrorKind::LeaseLost);
     assert_eq!(job.run(|_| Ok::<_, Error>(7)).unwrap(), JobOutcome::Ran(7));
     assert!(matches!(job.run(|_| Ok::<_, Error>(8)).unwrap(), JobOutcome::AlreadyDone(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_was_not_polled_does_not_take_its_own_lock_for_a_run_elsewhere() {
+    let clock = Clock::manual();
+    let start = clock.now();
+    let timer = clock.clone();
+    // The first attempt gets the lock, but neither learns of it nor gives it back for three seconds.
+    let mut store = Hooked::new(move |step, _| {
+        let is_slow = matches!(step, Step::TryReply | Step::Withdraw);
+        let until = if is_slow { start + 3 * SECOND } else { start };
+        let timer = timer.clone();
+        async move { timer.sleep_until(until).await }.map(Ok).boxed()
+    });
+    store.memory = Memory::with_clock(clock.clone());
+    let locks = Locks::new(store).unwrap();
+    let job = locks.job("a").once_for("x");
+    let mut run = Box::pin(runs(&job));
+    while !locks.inspect("a").await.unwrap().is_held() {
+        assert_eq!(poll_once(&mut run).await, None);
+        tokio::task::yield_now().await;
+    }
+    with_time(&clock, clock.sleep(2 * SECOND)).await;
+    assert!(locks.inspect("a").await.unwrap().is_held());
+    assert!(with_time(&clock, run).await, "the job was skipped");
 }

@@ -2,6 +2,7 @@
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 use async_trait::async_trait;
+use dlock_core::backend::NoteStore;
 use dlock_core::memory::Memory;
 use dlock_core::{
     Attempt, Capabilities, Clock, HolderId, LockBackend, LockInfo, LockKey, Locks, LocksBuilder, Request, Result,
@@ -137,6 +138,10 @@ impl LockBackend for Hooked {
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         self.memory.break_lock(key, holder).await
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        self.memory.notes()
     }
 
     async fn close(&self) -> Result<()> {
