@@ -147,7 +147,10 @@ async fn free_lock_takes_few_round_trips() {
 async fn client_without_conflicts_sends_no_read_with_its_writes() {
     for server in Server::both() {
         let relay = Relay::recording(server.port());
-        let locks = connect(&format!("{}?create=true&tls=disable&ttl=10m", relay.url(&server.url()))).await.unwrap();
+        // PostgreSQL would get the text of a prepared statement only once.
+        let has_pooler = matches!(server, Server::Postgres(_));
+        let url = format!("{}?create=true&tls=disable&ttl=10m&pooler={has_pooler}", relay.url(&server.url()));
+        let locks = connect(&url).await.unwrap();
         let use_lock = async |locks: &Locks| {
             let guard = locks.lock("k").try_acquire().await.unwrap().expect("the lock is free");
             let token = guard.token();
