@@ -3,6 +3,9 @@
 //! A resource has one row, with the smallest token that a writer needs. A reader raises that token above its floor, but other readers
 //! must still compare with the last writer's. So the reader saves that one in a second row, and marks the first by setting `changed` a
 //! thousand years ahead. A writer of any release removes the mark, because it sets `changed` to the present.
+//!
+//! A purge may delete the second row alone. If the first is marked, nobody has used the resource since the second was written, so readers
+//! are then admitted as if both rows were gone.
 
 use dlock_core::fence::{FencingToken, StaleToken};
 use dlock_core::{Error, LockKey, Result};
@@ -149,16 +152,13 @@ impl SqlFence {
         let now = self.now();
         let lock = self.raise(&name, FencingToken(0), "");
         // The inner query has a limit, because MySQL must copy a row before it can use it in a change of the same table.
-        let first = |column: &str| {
-            format!(
-                "(SELECT found FROM (SELECT {column} AS found FROM {table} WHERE resource = {name} LIMIT 1 FOR UPDATE) f)"
-            )
-        };
-        let stored = first("token");
-        let of_writer = first(&format!("CASE WHEN {IS_MARKED} THEN NULL ELSE token END"));
+        let of_writer = format!(
+            "(SELECT found FROM (SELECT CASE WHEN {IS_MARKED} THEN NULL ELSE token END AS found FROM {table} \
+             WHERE resource = {name} LIMIT 1 FOR UPDATE) f)"
+        );
         let least = floor.as_i64().saturating_add(1);
         let script = format!(
-            "{lock}; INSERT INTO {table} (resource, token, changed) VALUES ({second}, {stored}, {now}) {conflict} changed = {now}; \
+            "{lock}; INSERT INTO {table} (resource, token, changed) VALUES ({second}, 0, {now}) {conflict} changed = {now}; \
              UPDATE {table} SET token = COALESCE({of_writer}, token) WHERE resource = {second}; \
              UPDATE {table} SET token = GREATEST(token, {least}), changed = {now} + {READERS_MARK} WHERE resource = {name}"
         );
@@ -166,20 +166,29 @@ impl SqlFence {
     }
 
     /// Deletes the rows of the resources that nobody has used for `unused_for`, which counts as at least an hour. Run the
-    /// statements outside a transaction, and don't prepare them.
+    /// statements outside a transaction, and don't prepare them. They skip a row that a transaction has locked. Before MySQL 8.0 and
+    /// MariaDB 10.6, they wait for it, and other fences may wait for them.
     ///
     /// Without its row, a resource admits any token. So choose a time above your longest TTL, and call
     /// [`Held::check`](dlock_core::Held::check) after each admission. If you have only a token, choose a time that no holder can outlive.
     pub fn purge_unused(&self, unused_for: Duration) -> String {
         let seconds = unused_for.clamp(HOUR, HOUR * 24 * 365 * 50).as_secs();
         let limit = format!("{} - INTERVAL '{seconds}' SECOND", self.now());
-        // At its default level, MySQL would lock every row that it scans, and so stop all fences.
-        let level =
-            if self.dialect == Dialect::MySql { "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; " } else { "" };
-        format!(
-            "{level}DELETE FROM {} WHERE changed < {limit} OR {IS_MARKED} AND changed < {limit} + {READERS_MARK}",
-            self.table
-        )
+        let Self { table, .. } = self;
+        let unused = format!(
+            "SELECT resource FROM {table} WHERE changed < {limit} OR {IS_MARKED} AND changed < {limit} + {READERS_MARK}"
+        );
+        // A purge that waited for one row would keep all rows that it has locked from their holders.
+        match self.dialect {
+            Dialect::Postgres => format!("DELETE FROM {table} WHERE resource IN ({unused} FOR UPDATE SKIP LOCKED)"),
+            // At its default level, MySQL would keep every row that it scans. The limit and the index prevent a second scan, which would
+            // wait. Each server runs only the comment with its own version.
+            Dialect::MySql => format!(
+                "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; DELETE {table} FROM \
+                 ({unused} LIMIT 1000000000 FOR UPDATE /*!80001 SKIP LOCKED */ /*M!100600 SKIP LOCKED */) dlock_unused \
+                 STRAIGHT_JOIN {table} FORCE INDEX (PRIMARY) ON {table}.resource = dlock_unused.resource"
+            ),
+        }
     }
 
     fn now(&self) -> &'static str {

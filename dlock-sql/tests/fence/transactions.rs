@@ -50,7 +50,8 @@ pub(crate) async fn all<DB: SqlDatabase>(server: &Server) {
     fence_decides_as_a_gate_does(server, &pool).await;
     readers_overlap_and_an_overtaken_one_is_refused(server, &pool).await;
     stale_holder_is_refused_after_a_purge(server, &pool).await;
-    purge_that_waits_for_one_row_blocks_no_other(server, &pool).await;
+    purge_beside_an_open_transaction_blocks_no_other(server, &pool).await;
+    purge_skips_locked_rows_and_refuses_no_later_reader(server, &pool).await;
     session_keeps_its_settings::<DB>(server).await;
     frozen_holder_does_not_hang_its_successor(server, &pool).await;
 }
@@ -220,7 +221,7 @@ async fn stale_holder_is_refused_after_a_purge<DB: SqlDatabase>(server: &Server,
     assert_eq!([pass(&fence, &stale).await, pass(&fence, &current).await], [Err(ErrorKind::LeaseLost), Ok(())]);
 }
 
-async fn purge_that_waits_for_one_row_blocks_no_other<DB: SqlDatabase>(server: &Server, pool: &Pool<DB>) {
+async fn purge_beside_an_open_transaction_blocks_no_other<DB: SqlDatabase>(server: &Server, pool: &Pool<DB>) {
     let fence = Fence::new(pool.clone());
     let visit = async |resource| fence.run_with_token(resource, FencingToken(1), async |_| Ok::<_, Error>(())).await;
     visit("a").await.unwrap();
@@ -235,6 +236,34 @@ async fn purge_that_waits_for_one_row_blocks_no_other<DB: SqlDatabase>(server: &
         open.commit().await.unwrap();
     };
     assert_eq!(tokio::join!(fence.purge_unused(Duration::ZERO), beside).0.unwrap(), 0);
+}
+
+async fn purge_skips_locked_rows_and_refuses_no_later_reader<DB: SqlDatabase>(server: &Server, pool: &Pool<DB>) {
+    let read = async |resource| {
+        let mut transaction = pool.begin().await.unwrap();
+        fence::admit_shared(&mut transaction, resource, FencingToken(5)).await.unwrap();
+        transaction.commit().await.unwrap();
+    };
+    let schema = server.sql(match server {
+        Server::Postgres(_) => "SELECT current_schema()",
+        Server::MariaDb(_) => "SELECT DATABASE()",
+    });
+    for table in ["dlock_fences".to_owned(), format!("{schema}.dlock_fences")] {
+        server.sql("DELETE FROM dlock_fences");
+        read("locked").await;
+        read("unused").await;
+        server.sql("UPDATE dlock_fences SET changed = changed - INTERVAL '61' MINUTE");
+        let mut open = pool.begin().await.unwrap();
+        for resource in ["locked", "new"] {
+            fence::admit(&mut open, resource, FencingToken(6)).await.unwrap();
+        }
+        let fence = Fence::new(pool.clone()).table(&table).unwrap();
+        let deleted = timeout(SOON, fence.purge_unused(Duration::ZERO)).await.expect("the purge waits for a row");
+        assert_eq!(deleted.unwrap(), 3);
+        open.rollback().await.unwrap();
+        assert_eq!(server.sql("SELECT resource FROM dlock_fences"), "locked");
+        read("locked").await;
+    }
 }
 
 async fn session_keeps_its_settings<DB: SqlDatabase>(server: &Server) {

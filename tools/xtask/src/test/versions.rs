@@ -23,13 +23,13 @@ const VERSIONS: &[Version] = &[
         name: "mysql-8.4",
         replaces: "mysqld",
         install: || conda(&["mysql-server=8.4.2", "mysql-client=8.4.2"], "mysqld"),
-        tests: &["dlock-sql/mariadb"],
+        tests: &["dlock-sql/mariadb", "dlock-sql/fence"],
     },
     Version {
         name: "postgres-18",
         replaces: "postgres",
         install: || conda(&["postgresql=18.6"], "postgres"),
-        tests: &["dlock-sql/postgres"],
+        tests: &["dlock-sql/postgres", "dlock-sql/fence"],
     },
     Version {
         name: "etcd-3.6",
