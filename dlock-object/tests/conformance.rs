@@ -81,7 +81,7 @@ impl Bucket {
         }
         kind.program()?;
         let server = ObjectServer::start(kind);
-        Ok(Self { kind, url: format!("{}&poll=50ms", server.url()), server: Mutex::new(Some(server)) })
+        Ok(Self { kind, url: format!("{}&poll={}", server.url(), poll(kind)), server: Mutex::new(Some(server)) })
     }
 
     fn store_url(&self) -> StoreUrl {
@@ -114,6 +114,11 @@ impl Bucket {
         }
         Ok(())
     }
+}
+
+/// How often waiters poll. Azure's test server has one thread, which a dozen quick waiters would take from the other cases.
+fn poll(kind: ObjectServerKind) -> &'static str {
+    if kind == ObjectServerKind::Azure { "250ms" } else { "50ms" }
 }
 
 async fn connect(url: &str) -> Result<Arc<dyn LockBackend>> {
@@ -179,7 +184,7 @@ impl Harness for Bucket {
 
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
         let url = ObjectServer::url_at(self.kind, &proxy.address().to_string());
-        connect(&format!("{url}&poll=50ms&op_timeout={}ms", op_timeout.as_millis())).await
+        connect(&format!("{url}&poll={}&op_timeout={}ms", poll(self.kind), op_timeout.as_millis())).await
     }
 
     async fn client_with_password(&self, password: &str, right: &str) -> Result<Arc<dyn LockBackend>> {
