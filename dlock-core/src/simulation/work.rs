@@ -300,7 +300,7 @@ impl Call {
         };
         let end = async {
             self.work().await;
-            let _ = self.impatiently(locks.renew_ticket_beside_steps(&ticket, Duration::from_secs(1))).await;
+            let _ = self.impatiently(locks.renew_ticket(&ticket, Duration::from_secs(1))).await;
             self.work().await;
             self.impatiently(locks.release_ticket(&ticket, None)).await
         };

@@ -6,6 +6,7 @@ mod moves;
 mod service;
 #[path = "../support/mod.rs"]
 mod support;
+mod tickets;
 
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, Locks};

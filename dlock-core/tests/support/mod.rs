@@ -2,7 +2,7 @@
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 use async_trait::async_trait;
-use dlock_core::backend::NoteStore;
+use dlock_core::backend::{NoteStore, Parked};
 use dlock_core::memory::Memory;
 use dlock_core::{
     Attempt, Capabilities, Clock, HolderId, LockBackend, LockInfo, LockKey, Locks, LocksBuilder, Request, Result,
@@ -67,6 +67,8 @@ pub(crate) enum Step {
     Wait,
     /// `withdraw` is about to contact the store.
     Withdraw,
+    /// `prolong` is about to contact the store.
+    Prolong,
 }
 
 /// A function that delays a request or makes it fail.
@@ -138,6 +140,15 @@ impl LockBackend for Hooked {
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         self.memory.break_lock(key, holder).await
+    }
+
+    fn can_park(&self) -> bool {
+        self.memory.can_park()
+    }
+
+    async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        (self.hook)(Step::Prolong, request).await?;
+        self.memory.prolong(request, parked).await
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {

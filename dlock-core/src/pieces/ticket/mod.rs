@@ -9,7 +9,7 @@ use crate::backend::parked::cannot_park;
 use crate::client::Client;
 use crate::client::store::Store;
 use crate::reading::{bare, is_wrapping};
-use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Mode, Result};
+use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Result};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
@@ -200,8 +200,8 @@ impl Locks {
         self.0.store.calls.call(adopt).await.map_err(|error| self.0.store.in_context(error, "adopt", &ticket.key))
     }
 
-    /// Keeps the lock of a ticket for `time` from now. The ticket's text stays the same. While a step of `dlock run TICKET` runs, the
-    /// time is at least 30 s.
+    /// Keeps the lock of a ticket for `time` from now. The ticket's text stays the same. While a step of `dlock run TICKET` runs, or
+    /// another call renews the ticket for less than 30 s, the time is at least 30 s.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -209,16 +209,7 @@ impl Locks {
     /// # Errors
     /// The same errors as [`adopt`](Self::adopt), but the ticket is never used up.
     pub async fn renew_ticket(&self, ticket: &Ticket, time: Duration) -> Result<()> {
-        let client = self.0.clone();
-        let own = ticket.clone();
-        let renew = async move {
-            let key = key_for(&client, &own).await?;
-            check_parking(&*client.store.backend, Mode::Exclusive, time)?;
-            let is_too_short = time < Ticket::STEP_TTL && Locks(client.clone()).has_steps(&own, &key).await?;
-            let time = if is_too_short { Ticket::STEP_TTL } else { time };
-            client.store.prolong(&own.key, &own.parked, time).await?.then_some(()).ok_or_else(used_up)
-        };
-        self.0.store.calls.call(renew).await.map_err(|error| self.0.store.in_context(error, "renew", &ticket.key))
+        self.renew_ticket_beside_steps(ticket, time).await.map(drop)
     }
 }
 

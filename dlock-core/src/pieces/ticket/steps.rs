@@ -5,6 +5,7 @@
 
 use super::borrowed::Borrowed;
 use super::{Ticket, key_for, used_up};
+use crate::api::options::check_parking;
 use crate::types::label;
 use crate::{Effect, ErrorKind, HolderInfo, Lock, LockGuard, LockInfo, LockKey, Locks, Mode, Result, backoff};
 use std::sync::Arc;
@@ -90,7 +91,7 @@ impl Locks {
         self.0.store.calls.call(release).spawn().await
     }
 
-    /// Like [`renew_ticket`](Self::renew_ticket), but no step can begin during the call. Returns the time that the ticket has got.
+    /// Like [`renew_ticket`](Self::renew_ticket), but returns the time that the ticket has got.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -99,22 +100,45 @@ impl Locks {
     /// The same errors as [`renew_ticket`](Self::renew_ticket).
     #[doc(hidden)]
     pub async fn renew_ticket_beside_steps(&self, ticket: &Ticket, time: Duration) -> Result<Duration> {
-        if time >= Ticket::STEP_TTL {
-            return self.renew_ticket(ticket, time).await.map(|()| time);
-        }
         let locks = self.clone();
         let own = ticket.clone();
         let renew = async move {
+            let store = locks.0.store.clone();
             let key = key_for(&locks.0, &own).await?;
-            let alone = unless_forbidden(locks.steps_of(&own, &key).try_acquire().await)?;
-            let time = if matches!(alone, Some(None)) { Ticket::STEP_TTL } else { time };
-            locks.renew_ticket(&own, time).await.map(|()| time)
+            check_parking(&*store.backend, Mode::Exclusive, time)?;
+            // A caller that stops polling must not keep the steps waiting.
+            store.calls.call(locks.prolong_alone(own, key, time)).spawn().await
         };
         let store = &self.0.store;
-        store.calls.call(renew).spawn().await.map_err(|error| store.in_context(error, "renew", &ticket.key))
+        store.calls.call(renew).await.map_err(|error| store.in_context(error, "renew", &ticket.key))
     }
 
-    pub(super) async fn has_steps(&self, ticket: &Ticket, key: &str) -> Result<bool> {
+    async fn prolong_alone(self, ticket: Ticket, key: String, time: Duration) -> Result<Duration> {
+        let _keeps_steps_out = self.0.store.before_close.token();
+        let (time, alone) = self.allow_time(&ticket, &key, time).await?;
+        let is_renewed = self.0.store.prolong(&ticket.key, &ticket.parked, time).await?;
+        if let Some(alone) = alone {
+            // The client repeats a failed release in the background.
+            let _ = alone.release().await;
+        }
+        is_renewed.then_some(time).ok_or_else(used_up)
+    }
+
+    /// Returns the time that a renewal may set, and the guard that keeps steps from beginning until it has done so.
+    async fn allow_time(&self, ticket: &Ticket, key: &str, time: Duration) -> Result<(Duration, Option<LockGuard>)> {
+        if time >= Ticket::STEP_TTL {
+            return Ok((time, None));
+        }
+        match unless_forbidden(self.steps_of(ticket, key).try_acquire().await) {
+            Ok(Some(Some(alone))) => Ok((time, Some(alone))),
+            Ok(None) if !self.has_steps(ticket, key).await? => Ok((time, None)),
+            // A client that is closing takes no lock, but completes the renewal.
+            Err(error) if error.kind() != ErrorKind::Closed => Err(error),
+            _ => Ok((Ticket::STEP_TTL, None)),
+        }
+    }
+
+    async fn has_steps(&self, ticket: &Ticket, key: &str) -> Result<bool> {
         // Unlike `inspect`, this works while the client is closing.
         let store = &self.0.store;
         let key = self.0.key(&self.steps_of(ticket, key).0.key)?;
