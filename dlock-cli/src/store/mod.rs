@@ -8,7 +8,7 @@ use crate::cli::StoreArgs;
 use crate::exit::{Failure, UNAVAILABLE, print_message};
 use crate::messages;
 use dlocks::backend::{PathKind, locked};
-use dlocks::{Clock, Config, Locks, StoreUrl};
+use dlocks::{Clock, Config, Locks, Moment, StoreUrl};
 use futures_util::future::join_all;
 use std::path::Path;
 use std::time::Duration;
@@ -148,18 +148,18 @@ pub(crate) async fn retry<T, F: Future<Output = dlocks::Result<T>>>(
     mut request: impl FnMut() -> F,
 ) -> Result<T, Failure> {
     let clock = Clock::system();
-    let has_time = || store.context.wait_until.is_some_and(|until| clock.now() + RETRY_PAUSE < until);
+    let until = store.context.wait_until.unwrap_or(Moment::MIN);
     let mut is_reported = false;
     loop {
         match request().await.map_err(Failure::from) {
-            Err(failure) if failure.code == UNAVAILABLE && has_time() => {
+            Err(failure) if failure.code == UNAVAILABLE && clock.now() < until => {
                 if !std::mem::replace(&mut is_reported, true) {
                     messages::queue(&format!("{}; trying again", failure.message));
                 }
             }
             answer => return answer,
         }
-        clock.sleep(RETRY_PAUSE).await;
+        clock.sleep_until(until.min(clock.now() + RETRY_PAUSE)).await;
     }
 }
 

@@ -118,3 +118,15 @@ fn deadlocks_fails_if_it_cannot_search_the_other_prefixes() {
     });
     assert!(!expect(&store, &command, 69, "").contains("no scopes wait"));
 }
+
+#[test]
+fn command_tries_a_store_that_is_down_for_its_whole_wait() {
+    let mut server = dlock_fixtures::RedisServer::start();
+    let store = TestStore { url: server.url(), ..TestStore::local() };
+    server.kill();
+    for command in ["run --wait 1s k -- true", "acquire --wait 1s k --for 1m"] {
+        let began = std::time::Instant::now();
+        expect(&store, &format!("dlock {command}"), 69, "");
+        assert!(began.elapsed().as_secs() >= 1, "{command} gave up after {:?}", began.elapsed());
+    }
+}
