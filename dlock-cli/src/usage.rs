@@ -106,7 +106,9 @@ fn argument_hint(argument: &str, is_run: bool) -> Option<String> {
             "leave it out: dlock must stay to renew the lock, and passes signals on to the command"
         }
         _ if is_run && !argument.starts_with('-') => {
-            return Some(format!("`--` is missing before the command; {RUN_FORMS}; several keys need --all or --any"));
+            return Some(format!(
+                "either `--` is missing before the command, or several keys need --all or --any; {RUN_FORMS}"
+            ));
         }
         _ if !is_run && is_option_of_run(argument) => {
             return Some(format!("{argument} is an option of `dlock run`; {RUN_FORMS}"));

@@ -28,6 +28,7 @@ pub(crate) async fn break_lock(
         ));
     }
     text::print(&match info.holders.iter().find(|holder| holder.id == id) {
+        Some(holder) if holder.is_foreign_data => format!("deleted another program's value under the key {key:?}\n"),
         Some(holder) => format!("took {key:?} from {}\n", text::holder_name(holder)),
         None => format!("removed {name} from the queue of {key:?}; this waiter may join the end of the queue again\n"),
     })?;

@@ -27,13 +27,15 @@ fn as_text(job: &JobHistory) -> String {
         None => "no success yet".to_owned(),
     };
     let overdue = if job.overdue_at.is_some_and(|at| at <= SystemTime::now()) { ", OVERDUE" } else { "" };
-    let runs: String = job.runs.iter().map(run_as_text).collect();
+    let width = job.runs.iter().map(|run| run.state.to_string().len()).fold(11, usize::max);
+    let runs: String = job.runs.iter().map(|run| run_as_text(run, width)).collect();
     format!("{}: {success}{overdue}\n{runs}", text::printable(job.key.as_str()))
 }
 
-fn run_as_text(run: &JobRun) -> String {
+fn run_as_text(run: &JobRun, state_width: usize) -> String {
     let took = run.duration.map_or_else(|| "-".to_owned(), text::rounded);
-    let first = format!("  {}  {:11}  {took:7}  {}", text::time(run.started), run.state.to_string(), run.label);
+    let first =
+        format!("  {}  {:state_width$}  {took:7}  {}", text::time(run.started), run.state.to_string(), run.label);
     let more = [run.id.as_ref().map(|id| format!("for {id}")), run.detail.clone()];
     let more = more.into_iter().flatten().map(|line| format!("      {line}"));
     std::iter::once(first).chain(more).map(|line| text::printable(&line) + "\n").collect()

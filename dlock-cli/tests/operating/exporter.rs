@@ -168,6 +168,7 @@ fn applications_data_is_reported_but_neither_shown_nor_deleted_without_force() {
         assert!(message.contains(advice) && !message.contains("hunter2"), "{command:?}: {message}");
     }
     assert_eq!(server.command(&["GET", "report"]), "hunter2");
-    assert!(!succeeds(&["--url", &url, "break", "--force", "report"]).contains("hunter2"));
+    let forced = succeeds(&["--url", &url, "break", "--force", "report"]);
+    assert!(forced.starts_with("deleted") && !forced.contains("hunter2"), "{forced}");
     assert_eq!(server.command(&["EXISTS", "report"]), "0");
 }

@@ -118,3 +118,12 @@ fn ended_job_is_no_holder_while_dlock_stays_for_at_least() {
     expect(&store, "dlock break k", 0, "took");
     assert!(finish(job).0 == Some(0) && store.journal().contains("was lost after"));
 }
+
+#[test]
+fn loss_that_only_the_release_notices_says_whether_the_job_is_done() {
+    let store = TestStore::redis();
+    let run = "dlock run --ttl 10m --once-for v1 k";
+    assert!(!expect(&store, &format!("{run} -c 'dlock break k; exit 3'"), 76, "was lost").contains("done"));
+    expect(&store, &format!("{run} -- dlock break k"), 76, "the job counts as done");
+    expect(&store, &format!("{run} -- false"), 0, "is already done");
+}

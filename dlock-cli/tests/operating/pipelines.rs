@@ -55,6 +55,19 @@ fn step_ends_at_max_hold_and_when_the_store_is_cut_off() {
 }
 
 #[test]
+fn step_that_ends_in_an_outage_warns_and_keeps_its_status() {
+    let mut server = RedisServer::start();
+    let store = TestStore { url: server.url(), ..TestStore::local() };
+    let works = "echo works >>$J; until [ -e go ]; do sleep 0.05; done; exit 3";
+    let step = start(&store, &format!("dlock run $(dlock acquire k --for 10m) -c '{works}'"));
+    store.wait_for("works", SOON);
+    server.kill();
+    std::fs::write(store.path("go"), "").unwrap();
+    let (code, text) = finish(step);
+    assert!(code == Some(3) && text.contains("has not confirmed the end of this step"), "{text}");
+}
+
+#[test]
 fn release_that_gives_up_on_a_step_says_that_the_ticket_is_valid() {
     let store = TestStore::local();
     let step =

@@ -94,6 +94,12 @@ impl Ending<'_> {
                 }
             }
         }
+        if !is_confirmed && is_ticket {
+            messages::queue(&format!(
+                "the store has not confirmed the end of this step under {}; `dlock release` may wait for the step's TTL",
+                self.taken.name()
+            ));
+        }
         if !is_confirmed {
             let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, store::close(self.store)).await;
         }

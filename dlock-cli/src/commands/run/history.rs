@@ -63,19 +63,20 @@ pub(super) fn report_done(run: &JobRun, args: &RunArgs) {
     }
 }
 
-/// Fails only if the lock turns out to be lost. The work is over, so no other error changes the exit status.
+/// Returns whether the store has recorded a success. Fails only if the lock turns out to be lost. The work is over, so no other error
+/// changes the exit status.
 pub(super) async fn record(
     job: JobGuard,
     outcome: &Result<Outcome, Failure>,
     signals: &mut Signals,
-) -> Result<(), Failure> {
+) -> Result<bool, Failure> {
     let key = job.name().to_owned();
     let outcome = match outcome {
         Ok(outcome) => outcome,
         Err(failure) => {
             // The store may be away. The run then counts as never ended.
             let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT * 4, job.fail(&failure.message)).await;
-            return Ok(());
+            return Ok(false);
         }
     };
     if outcome.was_told_to_end && outcome.status == 0 {
@@ -89,13 +90,13 @@ pub(super) async fn record(
         }
     };
     let why = match signals.finish(record).await {
-        Some(Ok(())) => return Ok(()),
+        Some(Ok(())) => return Ok(outcome.status == 0 && !outcome.was_told_to_end),
         Some(Err(error)) if error.kind() == ErrorKind::LeaseLost => return Err(error.into()),
         // The library has already warned about a success that it could not record.
-        Some(Err(_)) if outcome.status == 0 => return Ok(()),
+        Some(Err(_)) if outcome.status == 0 => return Ok(false),
         Some(Err(error)) => error.chain(),
         None => "a signal came first".to_owned(),
     };
     messages::queue(&format!("the end of the job {key:?} may not be recorded, so it may run again: {why}"));
-    Ok(())
+    Ok(false)
 }

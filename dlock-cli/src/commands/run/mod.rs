@@ -48,13 +48,18 @@ async fn run_under_lock(
     let outcome = Hold { taken: &taken, store, args }.run_command(signals).await;
     let recorded = match taken.job.take() {
         Some(job) => history::record(job, &outcome, signals).await,
-        None => Ok(()),
+        None => Ok(false),
     };
     if outcome.is_err() {
         taken.guards.iter().for_each(|guard| guard.cancel_at_least());
     }
     let outcome = outcome?;
-    recorded?;
-    Ending { store, args, taken }.carry_out(&outcome, signals).await?;
+    let is_done = recorded?;
+    if let Err(mut loss) = (Ending { store, args, taken }).carry_out(&outcome, signals).await {
+        if is_done {
+            loss.message += "; the command succeeded before another run began, so the job counts as done";
+        }
+        return Err(loss);
+    }
     Ok(outcome.status)
 }
