@@ -127,12 +127,19 @@ pub(super) async fn move_locks(world: Arc<World>) {
     locked(&world.processes)[0] = world.start_process();
 }
 
-/// Ends the sessions that have expired, checks what the store shows, and finally takes back the tickets that are left.
+/// This is a task of its own, because an adoption in [`look_after`] may wait for an expiry.
+pub(super) async fn expire_sessions(world: Arc<World>) {
+    loop {
+        world.clock.sleep(Duration::from_millis(500)).await;
+        locked(&world.server).expire(world.clock.now());
+    }
+}
+
+/// Checks what the store shows, and finally takes back the tickets that are left.
 pub(super) async fn look_after(world: Arc<World>, observer: Process) {
     let clock = &world.clock;
     loop {
         clock.sleep(Duration::from_millis(500)).await;
-        locked(&world.server).expire(clock.now());
         let asked = clock.now();
         let lock = observer.locks.inspect(pick(KEYS)).await.unwrap();
         for holder in &lock.holders {

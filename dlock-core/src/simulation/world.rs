@@ -196,6 +196,7 @@ impl World {
         let clock = &self.clock;
         *locked(&self.processes) = (0..PROCESSES).map(|_| self.start_process()).collect();
         let observer = self.start_process();
+        tokio::spawn(operator::expire_sessions(self.clone()));
         tokio::spawn(operator::look_after(self.clone(), observer.clone()));
         let mut tasks =
             vec![tokio::spawn(operator::cause_faults(self.clone())), tokio::spawn(operator::move_locks(self.clone()))];
