@@ -182,6 +182,12 @@ fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
             cluster.command.env(REDIS_ONLY, "cluster").env("DLOCK_CONFORMANCE_QUICK", "1");
             vec![single, cluster]
         }
+        // Waiting scopes search for deadlocks at intervals, so their statements would grow with the load.
+        "dlock-sql/statements" if options.full => {
+            let mut alone = job("", Pace::Alone);
+            alone.command.arg("--test-threads=1");
+            vec![alone]
+        }
         _ if built.package == ONLY_COMPUTES => vec![job("", Pace::Background)],
         name if name.rsplit('/').next().is_some_and(|program| SUITES.contains(&program)) => vec![job("", Pace::Suite)],
         _ => vec![job("", Pace::Normal)],
