@@ -185,6 +185,8 @@ impl<S: SessionStore> Lease for SessionLease<S> {
         entry.keep_for_retry();
         let parked = Mover::new(pool, request).park(&entry.session.handle, own, self.last_token()).await?;
         if parked.is_some() {
+            // The program may keep a handle of this lease for ever, and a failed adoption may bring the entry back (rule R5).
+            entry.let_go();
             // From now on, a release of this lease sends nothing.
             release.release(deadline, &pool.clock, async { Ok(true) }).await?;
         }

@@ -6,6 +6,7 @@ use crate::{Clock, Deadline, Effect, Error, ErrorKind, HolderId, LostCause, Mome
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -96,7 +97,7 @@ impl<S: SessionStore> OpenSession<S> {
         let mut needed = locked(&self.needed);
         let is_repeated = needed.contains_key(&id);
         needed.entry(id.clone()).or_insert(EntryUsage { refs: 0, keep_until: Moment::MIN }).refs += 1;
-        EntryRef { session: self.clone(), id, is_repeated }
+        EntryRef { session: self.clone(), id, is_repeated, is_counted: AtomicBool::new(true) }
     }
 
     pub(super) fn forget_entry(&self, id: &HolderId) {
@@ -130,6 +131,7 @@ pub(super) struct EntryRef<S: SessionStore> {
     pub(super) id: HolderId,
     /// Whether an earlier call may have added the entry.
     pub(super) is_repeated: bool,
+    is_counted: AtomicBool,
 }
 
 impl<S: SessionStore> EntryRef<S> {
@@ -154,12 +156,19 @@ impl<S: SessionStore> EntryRef<S> {
             need.keep_until = session.clock.now() + session.ttl + drift(session.ttl) + 2 * session.op_timeout;
         }
     }
+
+    /// Ends the protection by this value. Unlike [`forget`](Self::forget), it leaves that of an adopter in the same session.
+    pub(super) fn let_go(&self) {
+        if self.is_counted.swap(false, Ordering::Relaxed)
+            && let Some(need) = locked(&self.session.needed).get_mut(&self.id)
+        {
+            need.refs = need.refs.saturating_sub(1);
+        }
+    }
 }
 
 impl<S: SessionStore> Drop for EntryRef<S> {
     fn drop(&mut self) {
-        if let Some(need) = locked(&self.session.needed).get_mut(&self.id) {
-            need.refs = need.refs.saturating_sub(1);
-        }
+        self.let_go();
     }
 }

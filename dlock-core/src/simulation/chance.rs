@@ -10,8 +10,12 @@ thread_local! {
     static GENERATOR: RefCell<Option<SmallRng>> = const { RefCell::new(None) };
 }
 
-pub(super) fn with_seed<T>(seed: u64, run: impl FnOnce() -> T) -> T {
+pub(super) fn set_seed(seed: u64) {
     GENERATOR.set(Some(SmallRng::seed_from_u64(seed)));
+}
+
+pub(super) fn with_seed<T>(seed: u64, run: impl FnOnce() -> T) -> T {
+    set_seed(seed);
     let output = run();
     GENERATOR.set(None);
     output

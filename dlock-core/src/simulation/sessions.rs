@@ -341,3 +341,31 @@ impl SessionStore for Sessions {
         self.add(step.to, give).await
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn parked_lease_does_not_protect_the_entry_of_an_abandoned_adoption() {
+    use crate::{Attempt, Clock, LockBackend, session::SessionBackend};
+    super::chance::set_seed(0);
+    let clock = Clock::manual();
+    let link = Link::new(clock.clone(), 1);
+    let notes = Notes { link: link.clone(), texts: Arc::default() };
+    let store = Sessions { link, notes, server: Arc::default() };
+    let backend = SessionBackend::new(store, clock.clone(), Duration::from_secs(5));
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+            clock.advance(Duration::from_millis(50));
+        }
+    });
+    let key = LockKey::new("k").unwrap();
+    let request = || Request::new(key.clone());
+    let Attempt::Acquired(first) = backend.try_acquire(&request()).await.unwrap() else { panic!("held") };
+    let parked = first.park(&request()).await.unwrap().unwrap();
+    let second = backend.adopt(&request(), &parked).await.unwrap().unwrap();
+    drop(first);
+    backend.clock().sleep(second.ttl() * 4).await;
+    let parked = second.park(&request()).await.unwrap().expect("the clean-up has deleted an adopter's entry");
+    drop(backend.adopt(&request(), &parked).await.unwrap().unwrap());
+    backend.clock().sleep(second.ttl() * 4).await;
+    assert!(!backend.inspect(&key).await.unwrap().is_held());
+}
