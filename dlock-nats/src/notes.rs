@@ -6,7 +6,7 @@
 use crate::messages::{Messages, SCAN_REQUESTS};
 use crate::subjects::Subjects;
 use async_trait::async_trait;
-use dlock_core::backend::{Note, NoteStore};
+use dlock_core::backend::{Note, NoteStore, in_groups};
 use dlock_core::{Effect, Error, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -71,11 +71,11 @@ impl NoteStore for Messages {
             let (subjects, _) = this.subjects(&this.settings.subjects.all_notes()).await?;
             let mut names: Vec<_> = subjects.iter().filter_map(|subject| Subjects::note_name(subject)).collect();
             names.retain(|name| name.as_str().starts_with(&prefix));
-            let reads = stream::iter(names).map(move |name| {
+            let reads = names.into_iter().map(move |name| {
                 let this = this.clone();
                 async move { this.read_note(&name).await.map(|note| Some((name, note?.text))).transpose() }
             });
-            Ok::<_, Error>(reads.buffered(SCAN_REQUESTS).filter_map(std::future::ready))
+            Ok::<_, Error>(in_groups(reads, SCAN_REQUESTS).filter_map(std::future::ready))
         };
         stream::once(listed).try_flatten().boxed()
     }

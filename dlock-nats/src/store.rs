@@ -10,7 +10,7 @@ use crate::servers::{leave_if_sick, open_healthy};
 use crate::table::{ALIASES, TABLE};
 use async_nats::{ConnectOptions, HeaderMap, Subscriber};
 use async_trait::async_trait;
-use dlock_core::backend::{NoteStore, retry_connect};
+use dlock_core::backend::{NoteStore, in_groups, retry_connect};
 use dlock_core::record::{
     Change, ClockReading, Connect, Purge, Purger, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
     WaiterNotifier,
@@ -200,7 +200,7 @@ impl StoreInner {
             let (subjects, began) = self.messages.subjects(&self.settings.subjects.all()).await?;
             let mut keys: Vec<_> = subjects.iter().filter_map(|subject| self.settings.subjects.key(subject)).collect();
             keys.retain(|key| key.as_str().starts_with(&prefix));
-            let reads = stream::iter(keys).map(move |key| {
+            let reads = keys.into_iter().map(move |key| {
                 let this = self.clone();
                 let connection = connection.clone();
                 async move {
@@ -215,7 +215,7 @@ impl StoreInner {
                     Ok(Scanned { key, snapshot, written, began })
                 }
             });
-            Ok::<_, Error>(reads.buffered(SCAN_REQUESTS))
+            Ok::<_, Error>(in_groups(reads, SCAN_REQUESTS))
         };
         stream::once(scanned).try_flatten().boxed()
     }

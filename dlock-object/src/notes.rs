@@ -2,7 +2,7 @@
 
 use crate::config::Provider;
 use crate::object::path_of;
-use crate::store::{ObjectRecordStore, READS_AT_ONCE, put_options};
+use crate::store::{ObjectRecordStore, put_options};
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
 use dlock_core::{LockKey, Result};
@@ -54,11 +54,9 @@ impl NoteStore for ObjectRecordStore {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        let this = self.clone();
-        let notes = self.keys(prefix, MARK).map_ok(move |(name, _)| {
-            let this = this.clone();
-            async move { Ok(this.read_note(&name).await?.map(|note| (name, note.text))) }
+        let notes = self.read_each(prefix, MARK, |this, name| async move {
+            Ok(this.read_note(&name).await?.map(|note| (name, note.text)))
         });
-        notes.try_buffered(READS_AT_ONCE).try_filter_map(|note| ready(Ok(note))).boxed()
+        notes.try_filter_map(|note| ready(Ok(note))).boxed()
     }
 }

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use dlock_core::record::{Purge, Snapshot};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::UpdateVersion;
 use std::future::ready;
 use std::time::{Duration, UNIX_EPOCH};
@@ -20,7 +20,8 @@ impl Purge for ObjectRecordStore {
         unused_for: Duration,
     ) -> BoxStream<'static, Result<(LockKey, Snapshot<UpdateVersion>)>> {
         let this = self.clone();
-        let old = self.keys(prefix, "").try_filter(move |(_, age)| ready(*age > unused_for));
+        let keys = self.pages_of_keys(prefix, "").map_ok(|keys| stream::iter(keys).map(Ok)).try_flatten();
+        let old = keys.try_filter(move |(_, age)| ready(*age > unused_for));
         let unused = old.try_filter_map(move |(key, _)| {
             let this = this.clone();
             async move {

@@ -8,7 +8,7 @@ use crate::object::{content, key_of, path_of};
 use crate::probe::probe_writes;
 use crate::requester::Requester;
 use async_trait::async_trait;
-use dlock_core::backend::NoteStore;
+use dlock_core::backend::{NoteStore, in_groups};
 use dlock_core::record::{
     Change, ClockReading, MAX_QUEUE, Polling, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome,
 };
@@ -20,7 +20,6 @@ use object_store::list::{PaginatedListOptions, PaginatedListResult};
 use object_store::path::Path;
 use object_store::{Attribute, Attributes, Extensions, GetOptions, ObjectMeta, PutMode, PutOptions, UpdateVersion};
 use std::fmt;
-use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
@@ -54,7 +53,7 @@ impl fmt::Debug for StoreInner {
     }
 }
 
-pub(crate) const READS_AT_ONCE: usize = 16;
+const READS_AT_ONCE: usize = 16;
 
 /// An object as a read has found it.
 pub(crate) struct Object {
@@ -104,7 +103,11 @@ impl ObjectRecordStore {
     }
 
     /// Lists the objects whose names are a key under `prefix`, followed by `mark`. Returns each key, and the time since the last write.
-    pub(crate) fn keys(&self, prefix: &str, mark: &'static str) -> BoxStream<'static, Result<(LockKey, Duration)>> {
+    pub(crate) fn pages_of_keys(
+        &self,
+        prefix: &str,
+        mark: &'static str,
+    ) -> BoxStream<'static, Result<Vec<(LockKey, Duration)>>> {
         let this = self.clone();
         let prefix = prefix.to_owned();
         let folder = this.0.settings.folder.clone();
@@ -121,7 +124,7 @@ impl ObjectRecordStore {
             async move {
                 let Some(page_token) = next else { return Ok::<_, Error>(None) };
                 let (page, reading) = this.page(&names, page_token).await?;
-                let objects = stream::iter(page.result.objects).map(move |object| Ok((object, reading)));
+                let objects = page.result.objects.into_iter().map(move |object| (object, reading));
                 Ok(Some((objects, page.page_token.map(Some))))
             }
         });
@@ -130,7 +133,22 @@ impl ObjectRecordStore {
             let key = key_of(&folder, &path).filter(|key| key.as_str().starts_with(&prefix))?;
             Some((key, reading.map_or(Duration::ZERO, |reading| reading.age_of(object.last_modified.into()))))
         };
-        pages.try_flatten().try_filter_map(move |found| ready(Ok(key(found)))).boxed()
+        pages.map_ok(move |objects| objects.filter_map(&key).collect()).boxed()
+    }
+
+    /// Calls `read` for each key of [`Self::pages_of_keys`].
+    pub(crate) fn read_each<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        prefix: &str,
+        mark: &'static str,
+        read: fn(Self, LockKey) -> F,
+    ) -> BoxStream<'static, Result<T>> {
+        let this = self.clone();
+        let pages = self.pages_of_keys(prefix, mark).map_ok(move |keys| {
+            let this = this.clone();
+            in_groups(keys.into_iter().map(move |(key, _)| read(this.clone(), key)), READS_AT_ONCE)
+        });
+        pages.try_flatten().boxed()
     }
 
     async fn page(
@@ -223,14 +241,9 @@ impl RecordStore for ObjectRecordStore {
     }
 
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<UpdateVersion>)>> {
-        let this = self.clone();
-        let records = self.keys(prefix, "").map_ok(move |(key, _)| {
-            let this = this.clone();
-            async move {
-                let snapshot = this.read(&key, this.default_answer_by()).await;
-                snapshot.map_err(|error| error.during("list", Some(&key))).map(|snapshot| (key, snapshot))
-            }
-        });
-        records.try_buffered(READS_AT_ONCE).boxed()
+        self.read_each(prefix, "", |this, key| async move {
+            let snapshot = this.read(&key, this.default_answer_by()).await;
+            snapshot.map_err(|error| error.during("list", Some(&key))).map(|snapshot| (key, snapshot))
+        })
     }
 }

@@ -6,14 +6,14 @@ use crate::connection::Connection;
 use crate::reply::read_lock;
 use crate::scan::{Found, Kind, Scan};
 use crate::snapshot;
+use dlock_core::backend::in_groups;
 use dlock_core::{ErrorKind, LockInfo, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
-use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// The number of locks that `list` reads at the same time, so that their calls share a request.
+/// The number of locks or notes that a listing reads at the same time, so that their calls share a request.
 const READ_AT_ONCE: usize = 100;
 
 pub(crate) async fn inspect(connection: &Connection, key: &LockKey) -> Result<LockInfo> {
@@ -30,20 +30,26 @@ pub(crate) struct Lister {
 
 impl Lister {
     pub(crate) fn locks(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
-        let connection = self.connection.clone();
-        let described = self
-            .names(prefix, false)
-            .ready_chunks(READ_AT_ONCE)
-            .then(move |names| join_all(names.into_iter().map(|found| describe(connection.clone(), found))));
-        described.flat_map(|locks| stream::iter(locks.into_iter().filter_map(Result::transpose))).boxed()
+        self.read_each(prefix, false, describe)
     }
 
-    pub(crate) fn notes(&self, prefix: &str) -> BoxStream<'static, Result<LockKey>> {
-        self.names(prefix, true).map_ok(|(name, _)| name).boxed()
+    /// Calls `read` for each lock or each note, and leaves out those for which it finds nothing.
+    pub(crate) fn read_each<T: Send + 'static, F: Future<Output = Result<Option<T>>> + Send + 'static>(
+        &self,
+        prefix: &str,
+        of_notes: bool,
+        read: fn(Arc<Connection>, Found) -> F,
+    ) -> BoxStream<'static, Result<T>> {
+        let connection = self.connection.clone();
+        let pages = self.pages_of_names(prefix, of_notes).map_ok(move |names| {
+            let connection = connection.clone();
+            in_groups(names.into_iter().map(move |found| read(connection.clone(), found)), READ_AT_ONCE)
+        });
+        pages.try_flatten().filter_map(|found| std::future::ready(found.transpose())).boxed()
     }
 
     /// Returns each name once, and ends at the first error.
-    fn names(&self, prefix: &str, of_notes: bool) -> BoxStream<'static, Result<Found>> {
+    fn pages_of_names(&self, prefix: &str, of_notes: bool) -> BoxStream<'static, Result<Vec<Found>>> {
         let connection = self.connection.clone();
         let pages = if let Some(catalog) = self.catalog.clone() {
             let prefix = prefix.to_owned();
@@ -58,15 +64,14 @@ impl Lister {
         let mut known = HashSet::new();
         let pages = pages.map_ok(move |mut page| {
             page.retain(|(name, kind)| (*kind == Kind::Note) == of_notes && known.insert(name.clone()));
-            stream::iter(page).map(Ok)
+            page
         });
-        pages.try_flatten().boxed()
+        pages.boxed()
     }
 }
 
 /// Returns `None` if the lock is free, or is not a lock.
-async fn describe(connection: Arc<Connection>, found: Result<Found>) -> Result<Option<LockInfo>> {
-    let (key, kind) = found?;
+async fn describe(connection: Arc<Connection>, (key, kind): Found) -> Result<Option<LockInfo>> {
     match inspect(&connection, &key).await {
         Ok(lock) => {
             let is_waited_for = lock.waiters.as_ref().is_some_and(|waiters| !waiters.is_empty());

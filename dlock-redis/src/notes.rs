@@ -7,13 +7,11 @@ use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
 use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt};
 use redis::Value;
 use std::sync::Arc;
 
 /// Begins the value of each note. Releases 1 and 2 recognise a lock by its value alone.
 const MARK: &str = "note|";
-const READ_AT_ONCE: usize = 100;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Notes {
@@ -34,17 +32,12 @@ impl NoteStore for Notes {
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        let connection = self.connection.clone();
-        let reads = self.lister.notes(prefix).map_ok(move |name| {
-            let connection = connection.clone();
-            async move {
-                match read(&connection, &name).await {
-                    Ok(text) => Ok(text.map(|text| (name, text))),
-                    Err(error) => Err(error.during("list", Some(&name))),
-                }
+        self.lister.read_each(prefix, true, |connection, (name, _)| async move {
+            match read(&connection, &name).await {
+                Ok(text) => Ok(text.map(|text| (name, text))),
+                Err(error) => Err(error.during("list", Some(&name))),
             }
-        });
-        reads.try_buffered(READ_AT_ONCE).filter_map(|note| std::future::ready(note.transpose())).boxed()
+        })
     }
 }
 

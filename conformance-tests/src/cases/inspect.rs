@@ -28,6 +28,7 @@ declare! {
     inspect_shows_all_earlier_changes [Can(Proxy)];
     list_shows_each_held_lock_once Alone [];
     list_is_complete_while_other_locks_change Alone [];
+    list_waits_for_a_slow_caller Slow [];
     list_takes_its_prefix_literally [];
     broken_lock_is_free_and_its_holder_is_notified [];
     breaking_an_unknown_holder_changes_nothing [];
@@ -292,6 +293,30 @@ async fn list_is_complete_while_other_locks_change(context: CaseContext) {
         }
     }
     for lease in &kept {
+        release(lease).await;
+    }
+}
+
+async fn list_waits_for_a_slow_caller(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let mut leases = Vec::new();
+    for number in 0..40 {
+        leases.push(acquire_now(&one, &context.request(&format!("{number:03}"))).await);
+    }
+    // The reads that are under way differ with the place of the pause.
+    let mut paused = Vec::new();
+    for before in [1, 10, 20] {
+        let mut list = two.list(context.prefix()).fuse();
+        let listed: Vec<_> = list.by_ref().take(before).collect().await;
+        paused.push((listed, list));
+    }
+    sleep(LocksBuilder::OP_TIMEOUT + NOTICED).await;
+    for (mut listed, rest) in paused {
+        listed.extend(rest.collect::<Vec<_>>().await);
+        let listed: Vec<_> = listed.into_iter().map(|info| info.expect("list with a pause").key).collect();
+        assert_eq!(listed.len(), leases.len(), "with a pause, list shows {listed:?}");
+    }
+    for lease in &leases {
         release(lease).await;
     }
 }

@@ -152,6 +152,7 @@ pub(crate) const CAUGHT: &[(&str, &[Flaw])] = &[
     ("inspect::inspect_shows_all_earlier_changes", &[Flaw::InspectJoinsEarlierRead]),
     ("inspect::list_shows_each_held_lock_once", &[Flaw::ListStopsEarly, Flaw::ListEndsAtEmptyPage]),
     ("inspect::list_is_complete_while_other_locks_change", &[Flaw::ListPagesByOffset]),
+    ("inspect::list_waits_for_a_slow_caller", &[Flaw::ListCountsTheCallersTime]),
     ("inspect::list_takes_its_prefix_literally", &[Flaw::ListPrefixIsAPattern]),
     ("inspect::broken_lock_is_free_and_its_holder_is_notified",
         &[Flaw::RenewalIgnoresBreak, Flaw::HeldEntryNotWatched, Flaw::CancelledWaitEndsTheWatch, Flaw::BrokenLockIsReleased]),

@@ -59,7 +59,7 @@ flaws! {
     RemainingOfTheLastHolder, ListIgnoresRenewals, ListEndsAtEmptyPage, LabelWithoutQuotes, RemainingFromTheGrant,
     DroppedInspectMixesReplies, ListStopsEarly, ListPagesByOffset, ListIgnoresPrefix, ListPrefixIsAPattern, ListEndsAtGarbage,
     OverwritesGarbage, BreaksWhoeverHolds, BreakRemovesAllHolders, BreakIgnoresWaiters, ListRangeEndsEarly, ListEndsAtOneMegabyte,
-    OnlyTwentyHolders, HoldersSortedByExpiry,
+    OnlyTwentyHolders, HoldersSortedByExpiry, ListCountsTheCallersTime,
     // Record store.
     VersionsCountedPerKey, VersionIsAHash, VersionComparedByPrefix, VersionFromSecondRequest, BatchCountsByKey,
     SwapReadsThenWrites, SwapWithoutCondition, RecordLimitedTo64K, ClockInMilliseconds, IdleRecordsRemoved,

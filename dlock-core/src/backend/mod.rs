@@ -14,6 +14,7 @@ pub(crate) mod capabilities;
 pub(crate) mod fork;
 pub mod input;
 pub(crate) mod lease;
+pub(crate) mod listing;
 pub(crate) mod notes;
 pub(crate) mod notifier;
 pub(crate) mod parked;
@@ -36,6 +37,8 @@ pub use cancel::Cancel;
 pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
 pub use fork::{Process, random_id};
 pub use lease::{Deadline, Lease, Release, drift, valid_until};
+#[doc(hidden)]
+pub use listing::in_groups;
 pub use notes::NoteStore;
 pub use notifier::{Subscription, WaiterNotifier};
 pub use parked::Parked;
@@ -151,6 +154,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     ///
     /// - A lock that is held throughout the listing appears exactly once.
     /// - The prefix is matched literally, without wildcards.
+    /// - The time that the caller spends on an item counts towards no time limit.
     /// - If the data of a lock can't be decoded, the stream returns an error for this lock, and continues with the next one.
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>>;
 

@@ -6,7 +6,7 @@ use super::open_session::{EntryRef, OpenSession};
 use super::parking::Mover;
 use super::pool::SessionPool;
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
-use crate::backend::{Lease, NoteStore, Parked};
+use crate::backend::{Lease, NoteStore, Parked, in_groups};
 use crate::{
     Attempt, Capabilities, Clock, Config, Effect, Error, ErrorKind, HolderId, LockBackend, LockInfo, LockKey, Mode,
     Moment, Request, Result, Standing, StoreUrl, backoff,
@@ -298,11 +298,11 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
             let session = this.0.any();
             let keys = this.0.store.keys(session.as_ref().map(|session| &session.handle), &prefix).await?;
             let keys = BTreeSet::from_iter(keys);
-            let locks = futures_util::stream::iter(keys).map(move |key| {
+            let locks = keys.into_iter().map(move |key| {
                 let this = this.clone();
                 async move { this.inspect(&key).await.map_err(|error| error.during("list", Some(&key))) }
             });
-            Ok::<_, Error>(locks.buffered(LISTED_AT_ONCE))
+            Ok::<_, Error>(in_groups(locks, LISTED_AT_ONCE))
         };
         let is_in_use = |info: &Result<LockInfo>| {
             let is_free =

@@ -2,7 +2,7 @@
 
 use super::{Flaw, Store};
 use dlock_core::record::Snapshot;
-use dlock_core::{LockKey, Result};
+use dlock_core::{Clock, Error, ErrorKind, LockKey, LocksBuilder, Result};
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
 
@@ -22,6 +22,12 @@ impl Store {
         let found = rows.iter().filter(|(key, _)| is_listed(key) && !unlisted.contains(*key));
         let mut found: Vec<_> =
             found.map(|(key, row)| Ok((LockKey::new(key.as_str())?, self.snapshot(Some(row))?))).collect();
+        if self.has(Flaw::ListCountsTheCallersTime) {
+            let answer_by = Clock::system().now() + LocksBuilder::OP_TIMEOUT;
+            let late = || Err(Error::new(ErrorKind::Unavailable, "no answer in time"));
+            let in_time = move |row| if Clock::system().now() < answer_by { row } else { late() };
+            return futures_util::stream::iter(found).map(in_time).boxed();
+        }
         if self.has(Flaw::ListEndsAtGarbage) {
             let end = found.iter().position(Result::is_err).map_or(found.len(), |at| at + 1);
             found.truncate(end);
