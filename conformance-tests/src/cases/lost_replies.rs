@@ -4,14 +4,13 @@ use super::inject::{SOON, for_each_request, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, in_time, inspect,
-    joined, now, only_holder, release, wait_for, waiters, within,
+    now, only_holder, release, wait_for, waiters, within,
 };
 use crate::delay::mark_of_loss;
 use crate::proxy::{Action, Requests};
 use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, LockGuard, Locks, Release, Result};
+use dlock_core::{Acquire, Attempt, Effect, ErrorKind, Lifetime, Locks, Release};
 use std::time::Duration;
-use tokio::task::JoinHandle;
 
 declare! {
     lost_replies:
@@ -360,13 +359,14 @@ async fn waiter_that_gives_up_on_a_bad_connection_leaves_nothing(context: CaseCo
             let lease = acquire_now(&direct, &context.request(&part)).await;
             let stopwatch = Stopwatch::start();
             let (limit, waiting) = queued_with_limit(&context, &locks, &direct, &part).await;
+            let is_confirmed = waiting.last_seen().is_some();
             let rule = proxy.on(Requests::with(&context.name(&part)), nth, action);
-            let ended =
-                joined(in_time(limit + 2 * NOTICED, "a wait with a time limit on a faulty connection", waiting).await);
+            let ended = in_time(limit + 2 * NOTICED, "a wait with a time limit on a faulty connection", waiting).await;
             let error = ended.expect_err("a waiter got a lock that is held");
-            // `acquire` may also report the fault as `Unavailable`. So may a client whose first reply waits for a CPU.
-            let is_fault =
-                error.kind() == ErrorKind::Unavailable && (rule.is_triggered() || stopwatch.excuses_a_failure());
+            // `acquire` may also report the fault as `Unavailable`. So may a waiter that a slow store has queued, but not yet
+            // answered (rule T6).
+            let is_fault = error.kind() == ErrorKind::Unavailable
+                && (rule.is_triggered() || !is_confirmed || stopwatch.excuses_a_failure());
             assert!(error.kind() == ErrorKind::TimedOut || is_fault, "{}", error.chain());
             let gone = async || waiters(&direct, &context.key(&part)).await.is_empty();
             eventually(SOON, "a waiter that gave up is gone from the queue", gone).await;
@@ -379,14 +379,9 @@ async fn waiter_that_gives_up_on_a_bad_connection_leaves_nothing(context: CaseCo
 
 /// Starts a waiter with a time limit, and returns when the waiter is in the queue. Retries with a longer limit if the waiter times
 /// out first.
-async fn queued_with_limit(
-    context: &CaseContext,
-    locks: &Locks,
-    direct: &Client,
-    part: &str,
-) -> (Duration, JoinHandle<Result<LockGuard>>) {
+async fn queued_with_limit(context: &CaseContext, locks: &Locks, direct: &Client, part: &str) -> (Duration, Acquire) {
     for limit in [300, 1_500, 7_500].map(Duration::from_millis) {
-        let mut waiting = tokio::spawn(locks.lock(context.name(part)).wait_at_most(limit).acquire());
+        let mut waiting = locks.lock(context.name(part)).wait_at_most(limit).acquire();
         tokio::select! {
             () = context.queued(direct, part, 1) => return (limit, waiting),
             _ = &mut waiting => {}

@@ -41,7 +41,12 @@ async fn all_locks_are_held_or_none(context: CaseContext) {
     let all = locks.all([c, a.clone().shared(), b.shared(), a]);
     let lease = acquire_now(&other, &context.request("b")).await;
     assert!(all.try_acquire().await.expect("try_acquire").is_none(), "all locks were granted, although one is held");
-    let error = all.clone().wait_at_most(Duration::from_millis(300)).acquire().await.expect_err("one lock is held");
+    let wait = async |limit| all.clone().wait_at_most(limit).acquire().await.expect_err("one lock is held");
+    let mut error = wait(Duration::from_millis(300)).await;
+    // A slow store may not have answered within that time (rule T6).
+    if error.kind() == ErrorKind::Unavailable {
+        error = wait(SOON).await;
+    }
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
     for key in ["a", "c"] {
         assert!(is_unused(&other, &context.key(key)).await, "a call that failed has kept the lock {key}");
