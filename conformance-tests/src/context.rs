@@ -2,7 +2,7 @@
 
 pub(crate) use crate::delay::{OrFail, eventually, in_time, within};
 
-use crate::delay::failed;
+use crate::delay::{DELAY, failed, mark};
 use crate::proxy::Requests;
 use crate::stopwatch::Stopwatch;
 use crate::{Fault, Harness, Proxy};
@@ -108,7 +108,17 @@ impl CaseContext {
     }
 
     pub(crate) async fn client_with_timeout(&self, proxy: &Proxy, op_timeout: Duration) -> Client {
-        with_retries(|| self.harness.proxied_client(proxy, op_timeout)).or_fail("Harness::proxied_client").await
+        let connect = || with_retries(|| self.harness.proxied_client(proxy, op_timeout));
+        // The short limit is for the faults that follow. A server that is busy with other cases may need longer for a new client.
+        for _ in 0..2 {
+            let began = now();
+            match connect().await {
+                Ok(client) => return client,
+                Err(error) if mark(&error, began) == DELAY => {}
+                Err(error) => failed("Harness::proxied_client", &error, began),
+            }
+        }
+        connect().or_fail("Harness::proxied_client").await
     }
 
     /// A [`Locks`] client behind the proxy. Its locks don't expire during a test case.
