@@ -86,19 +86,68 @@ pub(super) fn end_hold(
     ticket: Option<Ttl>,
 ) -> (Option<LostCause>, Option<Ending>) {
     let store = &queue.store;
-    let (kept_until, (lost, granted)) = queue.handle(|machine, now| match hold.kept_beyond(now) {
-        None if ticket.is_none() => (None, machine.release(hold, now)),
-        kept_until => (kept_until, machine.take_out(hold, now)),
-    });
     let request =
         |mark: &str| queue.new_request(format!("{mark}{}", hold.label.get().unwrap_or(&store.settings.label)).into());
-    let ending = granted.map(|granted| {
-        let parking = match (lost, ticket, kept_until) {
-            (None, Some(time), _) => Some(Parking::Ticket(request(label::TICKET).with_ttl(time))),
-            (None, None, Some(until)) => Some(Parking::job(store, request(label::FINISHED), hold.token, until)),
-            _ => None,
-        };
-        Ending::new(granted, parking)
-    });
-    (lost, ending)
+    queue.handle(|machine, now| {
+        let kept_until = hold.kept_beyond(now);
+        let is_parking = ticket.is_some() || kept_until.is_some();
+        let (lost, granted) = if is_parking { machine.take_out(hold, now) } else { machine.release(hold, now) };
+        // The queue is still locked, so `close` finds either the hold or its ending (rule K4).
+        let ending = granted.map(|granted| {
+            let parking = match (lost, ticket, kept_until) {
+                (None, Some(time), _) => Some(Parking::Ticket(request(label::TICKET).with_ttl(time))),
+                (None, None, Some(until)) => Some(Parking::job(store, request(label::FINISHED), hold.token, until)),
+                _ => None,
+            };
+            Ending::new(store, granted, parking)
+        });
+        (lost, ending)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::memory::Memory;
+    use crate::{Clock, Locks};
+    use futures_util::FutureExt;
+    use std::pin::pin;
+    use std::sync::{Arc, OnceLock};
+    use std::task::{Context, Wake};
+    use std::time::Duration;
+
+    /// Closes the client just after a hold has ended, as another thread could.
+    struct Closer {
+        locks: Locks,
+        has_waited: OnceLock<bool>,
+    }
+
+    impl Wake for Closer {
+        fn wake(self: Arc<Self>) {
+            self.has_waited.get_or_init(|| self.locks.close().now_or_never().is_none());
+        }
+    }
+
+    #[tokio::test]
+    async fn close_waits_for_a_lease_whose_hold_has_just_ended() {
+        let minute = Duration::from_secs(60);
+        let mut overtaken = Vec::new();
+        for end in ["release", "drop", "at_least", "ticket", "expiry"] {
+            let locks = Locks::new(Memory::with_clock(Clock::manual())).unwrap();
+            let lock = if end == "at_least" { locks.lock("k").at_least(minute) } else { locks.lock("k") };
+            let claim = lock.acquire().await.unwrap().into_claim();
+            let hold = claim.shared.hold.clone();
+            let guard = crate::LockGuard::new(claim);
+            let closer = Arc::new(Closer { locks: locks.clone(), has_waited: OnceLock::new() });
+            let mut ended = pin!(hold.ended.wait());
+            assert!(ended.poll_unpin(&mut Context::from_waker(&closer.clone().into())).is_pending());
+            match end {
+                "drop" => drop(guard),
+                "ticket" => drop(guard.into_ticket(minute).await.unwrap()),
+                "expiry" => locks.clock().advance(minute),
+                _ => guard.release().await.unwrap(),
+            }
+            overtaken.extend((!closer.has_waited.get().expect(end)).then_some(end));
+        }
+        assert!(overtaken.is_empty(), "{overtaken:?}");
+    }
 }

@@ -13,6 +13,8 @@ pub(crate) struct Ending {
     deadline: Moment,
     /// Without this, the lease is released.
     parking: Option<Box<Parking>>,
+    /// `close` waits for the ending.
+    _in_flight: TaskTrackerToken,
 }
 
 pub(super) enum Parking {
@@ -50,8 +52,13 @@ impl Parking {
 }
 
 impl Ending {
-    pub(super) fn new(granted: Granted, parking: Option<Parking>) -> Self {
-        Self { deadline: granted.lease.deadline().at(), granted, parking: parking.map(Box::new) }
+    pub(super) fn new(store: &Store, granted: Granted, parking: Option<Parking>) -> Self {
+        Self {
+            deadline: granted.lease.deadline().at(),
+            granted,
+            parking: parking.map(Box::new),
+            _in_flight: store.calls.tracker.token(),
+        }
     }
 
     pub(crate) fn is_parking(&self) -> bool {

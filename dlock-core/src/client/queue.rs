@@ -21,6 +21,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::task::Wake;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Tasks share a queue if their key and these settings are the same (rule T5).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -137,16 +138,17 @@ impl Drop for Queue {
 impl Queue {
     /// Gives the machine an event, and carries out its actions.
     pub(super) fn handle<R>(self: &Arc<Self>, event: impl FnOnce(&mut Machine<Reply, Granted>, Moment) -> R) -> R {
-        let (result, actions) = self.step(event);
+        let (result, actions, _in_flight) = self.step(event);
         actions.into_iter().for_each(|action| self.carry_out(action));
         result
     }
 
     /// Gives the machine an event. The caller carries out the actions after the state is unlocked, because they can cause new events.
+    /// It keeps the token until then, so that `close` waits for a lease that the machine no longer has (rule K4).
     pub(super) fn step<R>(
         self: &Arc<Self>,
         event: impl FnOnce(&mut Machine<Reply, Granted>, Moment) -> R,
-    ) -> (R, Vec<Action<Reply, Granted>>) {
+    ) -> (R, Vec<Action<Reply, Granted>>, Option<TaskTrackerToken>) {
         let mut state = locked(&self.state);
         // Waiting for the mutex can take time, so read the clock afterwards.
         let now = self.store.clock.now();
@@ -161,7 +163,9 @@ impl Queue {
         if next_tick < state.timer.as_ref().map_or(Moment::MAX, Timer::at) {
             state.timer = Some(self.store.clock.wake_at(next_tick, Arc::new(Tick(Arc::downgrade(self))).into()));
         }
-        (result, state.machine.take_actions())
+        let actions = state.machine.take_actions();
+        let needs_store = actions.iter().any(|action| matches!(action, Action::Request(_) | Action::Release(_)));
+        (result, actions, needs_store.then(|| self.store.calls.tracker.token()))
     }
 
     pub(super) fn carry_out(self: &Arc<Self>, action: Action<Reply, Granted>) {
@@ -370,7 +374,7 @@ impl Wake for Tick {
 struct PendingEnd {
     queue: Option<Arc<Queue>>,
     /// `close` waits for the request.
-    _in_flight: tokio_util::task::task_tracker::TaskTrackerToken,
+    _in_flight: TaskTrackerToken,
 }
 
 impl Drop for PendingEnd {

@@ -16,7 +16,7 @@ impl Queue {
     pub(crate) fn enter(self: &Arc<Self>, label: Arc<str>, has_limit: bool) -> Result<Waiting<'_>> {
         let (sender, reply) = oneshot::channel();
         // Check the client while the state is locked, so that `close` finds every waiter.
-        let (entered, actions) = self.step(|machine, now| {
+        let (entered, actions, _in_flight) = self.step(|machine, now| {
             self.store.check_open()?;
             Ok::<_, Error>((machine.arrive(sender, label, has_limit, now), now, machine.waits_for_runtime()))
         });
