@@ -118,7 +118,7 @@ fn graceful_stop_gets_one_sigterm_and_all_the_time_it_needs() {
 fn workers_survive_signals_that_are_meant_for_their_service() {
     let service = r#"for s in HUP USR1 USR2 TERM; do trap "echo service $s >>$J" $s; done; bash -c "$0" & until wait $!; do :; done"#;
     let worker = r#"exec 2>&-; for s in HUP USR1 USR2 TERM; do trap "echo worker $s >>$J" $s; done; echo ready >>$J
-        until [ -e $J.go ]; do sleep 0.02; done"#;
+        until [ -e $J.go ]; do sleep 0.02; done; exit 0"#;
     for (options, workers_signals) in [(&[][..], 0), (&["--signal-all"], 4)] {
         let store = TestStore::local();
         let run = store.start(&[&["run"], options, &["k", "--", "bash", "-c", service, worker]].concat(), "ready");
