@@ -4,7 +4,8 @@ use super::{ORDER, command};
 use crate::Harness;
 use crate::context::PATIENCE;
 use dlock_core::{Clock, Error, ErrorKind, Locks, Moment};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdout, Stdio};
 use std::sync::Arc;
@@ -49,9 +50,32 @@ impl HoldingProcess {
         kill_process(Pid::from_child(&self.process), signal).expect("the process runs");
     }
 
+    /// Stops the process, but not in the middle of a write to a locked file: that would be an outage of a store in that file, for all
+    /// clients. A process that never unlocks its file is stopped anyway.
     pub(crate) fn pause(&self) -> Moment {
-        self.signal(Signal::STOP);
+        self.stop();
+        for _ in (0..20).take_while(|_| self.has_locked_a_file()) {
+            self.resume();
+            std::thread::sleep(Duration::from_millis(7));
+            self.stop();
+        }
         Clock::system().now()
+    }
+
+    /// Returns when all threads have stopped.
+    fn stop(&self) {
+        self.signal(Signal::STOP);
+        let states = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        retry_on_intr(|| waitid(WaitId::Pid(Pid::from_child(&self.process)), states)).expect("the process stops");
+    }
+
+    /// Only Linux shows this.
+    fn has_locked_a_file(&self) -> bool {
+        let descriptors = std::fs::read_dir(format!("/proc/{}/fdinfo", self.process.id())).into_iter().flatten();
+        descriptors
+            .flatten()
+            .filter_map(|entry| std::fs::read_to_string(entry.path()).ok())
+            .any(|info| info.lines().any(|line| line.starts_with("lock:") && line.contains(" WRITE ")))
     }
 
     pub(crate) fn resume(&self) {
