@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use support::{client, raw};
-use zookeeper_client::{Acls, CreateMode};
+use zookeeper_client::{Acls, Client, CreateMode};
 
 /// Returns a Python program that runs `body`. `body` can use the kazoo client `zk` and the function `lock(name)`. `lock` returns a kazoo
 /// lock that also waits for dlock's nodes.
@@ -33,11 +33,17 @@ async fn kazoo(server: &ZooKeeperServer, body: &str) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
+/// Creates a lock's folder as a persistent node. dlock would create a container, which the server may delete whenever it is empty.
+async fn create_lasting_folder(raw: &Client, name: &str) {
+    raw.mkdir(&format!("/dlock/{name}"), &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn kazoo_and_dlock_see_each_other() {
     let server = ZooKeeperServer::start();
     let locks = client(&server).await;
     // The slash in a key is escaped in the folder's name.
+    create_lasting_folder(&raw(&server).await, "jobs%2F1").await;
     let attempt = "print(lock('jobs%2F1').acquire(blocking=False))";
     for mode in [locks.lock("jobs/1"), locks.lock("jobs/1").shared(), locks.lock("jobs/1").permits(3)] {
         let guard = mode.acquire().await.unwrap();
@@ -66,8 +72,8 @@ async fn kazoo_and_dlock_never_hold_the_lock_together() {
     let server = ZooKeeperServer::start();
     let locks = client(&server).await;
     let raw = raw(&server).await;
-    // Create a persistent folder, because kazoo does not recreate a deleted folder.
-    raw.mkdir("/dlock/k", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
+    // kazoo does not recreate a deleted folder.
+    create_lasting_folder(&raw, "k").await;
     raw.create("/sum", b"0", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
     let inside = Arc::new(AtomicBool::new(false));
     let foreign = kazoo(
@@ -106,7 +112,7 @@ async fn holders_of_curators_read_write_lock_are_respected() {
     let server = ZooKeeperServer::start();
     let locks = client(&server).await;
     let raw = raw(&server).await;
-    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    create_lasting_folder(&raw, "k").await;
     let guid = "_c_0f8fad5b-d9cb-469f-a165-70867728950e";
     let options = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
     for (name, shared_too) in [("__READ__", true), ("__WRIT__", false)] {
@@ -126,7 +132,7 @@ async fn only_nodes_with_a_sequence_number_are_in_the_queue() {
     let server = ZooKeeperServer::start();
     let locks = client(&server).await;
     let raw = raw(&server).await;
-    locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    create_lasting_folder(&raw, "k").await;
     let options = CreateMode::Persistent.with_acls(Acls::anyone_all());
     for name in ["caf\u{e9}", "\u{9501}", "notes-2024"] {
         raw.create(&format!("/dlock/k/{name}"), b"", &options).await.unwrap();
