@@ -51,12 +51,22 @@ impl HoldingProcess {
     }
 
     /// Stops the process, but not in the middle of a write to a locked file: that would be an outage of a store in that file, for all
-    /// clients. A process that never unlocks its file is stopped anyway.
+    /// clients. File locks that the process keeps all the time, for example to show that it is alive, don't count.
     pub(crate) fn pause(&self) -> Moment {
+        const TRIES: usize = 20;
+        const STEP: Duration = Duration::from_millis(7);
+        let mut lasting = self.write_locks();
+        for _ in 0..TRIES {
+            if lasting == 0 {
+                break;
+            }
+            std::thread::sleep(STEP);
+            lasting = lasting.min(self.write_locks());
+        }
         self.stop();
-        for _ in (0..20).take_while(|_| self.has_locked_a_file()) {
+        for _ in (0..TRIES).take_while(|_| self.write_locks() > lasting) {
             self.resume();
-            std::thread::sleep(Duration::from_millis(7));
+            std::thread::sleep(STEP);
             self.stop();
         }
         Clock::system().now()
@@ -69,13 +79,14 @@ impl HoldingProcess {
         retry_on_intr(|| waitid(WaitId::Pid(Pid::from_child(&self.process)), states)).expect("the process stops");
     }
 
-    /// Only Linux shows this.
-    fn has_locked_a_file(&self) -> bool {
+    /// How many exclusive file locks the process has. Only Linux shows them.
+    fn write_locks(&self) -> usize {
         let descriptors = std::fs::read_dir(format!("/proc/{}/fdinfo", self.process.id())).into_iter().flatten();
         descriptors
             .flatten()
             .filter_map(|entry| std::fs::read_to_string(entry.path()).ok())
-            .any(|info| info.lines().any(|line| line.starts_with("lock:") && line.contains(" WRITE ")))
+            .map(|info| info.lines().filter(|line| line.starts_with("lock:") && line.contains(" WRITE ")).count())
+            .sum()
     }
 
     pub(crate) fn resume(&self) {
