@@ -50,7 +50,7 @@ fn stopped(store: TestStore) {
     store.wait_for_waiter("k");
     let pid = Pid::from_child(&first);
     let started = Instant::now();
-    kill_process(pid, Signal::STOP).unwrap();
+    store.pause_client(pid);
     store.wait_for("second ends", SOON);
     dlock_fixtures::wait_until("six seconds", SOON, || started.elapsed() >= Duration::from_secs(6));
     let third = store.start(&["run", "k", "--", "sh", "-c", &endless_script("third")], "third works");

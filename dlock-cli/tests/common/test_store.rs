@@ -92,6 +92,16 @@ impl TestStore {
         Self { folder: TempDir::new().unwrap(), name, url, server: Some(server), free_after_kill }
     }
 
+    /// Pauses a client's process between its writes. In the middle of one, it would block a local store for all clients.
+    pub fn pause_client(&self, process: rustix::process::Pid) {
+        let _writer = self.url.strip_prefix("local:").map(|file| {
+            let writer = rusqlite::Connection::open(file).unwrap();
+            writer.execute_batch("BEGIN IMMEDIATE").unwrap();
+            writer
+        });
+        dlock_fixtures::pause_process(process);
+    }
+
     pub fn kill_server(&mut self) {
         self.server.as_mut().expect("a store with a server").kill();
     }

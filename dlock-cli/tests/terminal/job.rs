@@ -55,7 +55,7 @@ fn no_worker_runs_beside_the_next_holder(store: &TestStore, end: End, has_termin
     match end {
         End::ToDlock(signal) => kill_process(dlock, signal).unwrap(),
         End::SupervisorKilled => kill_process(pid(store, "supervisor"), Signal::KILL).unwrap(),
-        End::Suspended => kill_process(dlock, Signal::STOP).unwrap(),
+        End::Suspended => store.pause_client(dlock),
         End::StoreCutOff => link.unwrap().0.cut(),
         End::MaxHold => {}
     }
