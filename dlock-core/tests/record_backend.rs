@@ -270,7 +270,9 @@ async fn client_of_a_slow_store_pauses_longer_after_conflicts() {
         clock.advance(Duration::from_millis(50));
         tokio::task::yield_now().await;
     }
-    assert_eq!(acquiring.await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
+    let error = acquiring.await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+    assert!(error.to_string().contains("the store took no write"), "there is no other client to blame: {error}");
     // Without pauses, the client would send 60 writes.
     let (_, writes) = store.requests();
     assert!((10..30).contains(&writes), "{writes} writes in a minute");

@@ -108,8 +108,11 @@ impl<S: RecordStore> Update<'_, S> {
                         known = present.map(|present| (present, true));
                     }
                     if update.retries.is_over(clock.now()) {
-                        let is_busy = update.retries.others_write && !update.is_repeated;
-                        return if is_busy { Ok(None) } else { Err(update.failed(crowded())) };
+                        return match update.retries.others_write {
+                            true if !update.is_repeated => Ok(None),
+                            true => Err(update.failed(crowded())),
+                            false => Err(update.failed(not_written())),
+                        };
                     }
                 }
             }
@@ -260,4 +263,11 @@ impl<S: RecordStore> RecordUpdater<S> {
 
 pub(super) fn crowded() -> Error {
     Error::new(ErrorKind::Unavailable, "too many clients change this lock at the same time")
+}
+
+fn not_written() -> Error {
+    Error::new(
+        ErrorKind::Unavailable,
+        "the store took no write to this lock in time; check its load, or raise op_timeout",
+    )
 }
