@@ -360,10 +360,12 @@ async fn broken_lock_is_free_and_its_holder_is_notified(context: CaseContext) {
     assert_eq!(error.lost_cause(), Some(LostCause::Revoked), "the cause that a renewal reports for a broken lock");
     expect_held(&one, &context.request("a")).await;
     release(&next).await;
-    // A guard must report the loss even if the application makes no further calls.
-    let guard = locks.lock(context.name("b")).ttl(context.ttl(2_000)).acquire().or_fail("acquire").await;
+    // A guard must report the loss even if the application makes no further calls. The renewal that finds the loss may need two
+    // requests, and gets less than a quarter of the TTL for them (rule K1).
+    let ttl = context.ttl(6_000);
+    let guard = locks.lock(context.name("b")).ttl(ttl).acquire().or_fail("acquire").await;
     // A second task waits for the same lock and gives up. The client must still keep watching the guard's lease.
-    let gives_up = locks.lock(context.name("b")).ttl(context.ttl(2_000)).label("another task").wait_at_most(NOTICED);
+    let gives_up = locks.lock(context.name("b")).ttl(ttl).label("another task").wait_at_most(NOTICED);
     gives_up.acquire().await.expect_err("a lock that is held was granted again");
     assert!(two.break_lock(&context.key("b"), &guard.holder()).or_fail("break_lock").await, "the holder was not found");
     let cause = in_time(guard.ttl() + NOTICED, "the holder of a broken lock is notified", guard.lost()).await;
