@@ -272,7 +272,7 @@ async fn client_of_a_slow_store_pauses_longer_after_conflicts() {
     }
     let error = acquiring.await.unwrap().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
-    assert!(error.to_string().contains("the store took no write"), "there is no other client to blame: {error}");
+    assert!(error.to_string().contains("the store confirmed no write"), "there is no other client to blame: {error}");
     // Without pauses, the client would send 60 writes.
     let (_, writes) = store.requests();
     assert!((10..30).contains(&writes), "{writes} writes in a minute");

@@ -111,7 +111,7 @@ impl<S: RecordStore> Update<'_, S> {
                         return match update.retries.others_write {
                             true if !update.is_repeated => Ok(None),
                             true => Err(update.failed(crowded())),
-                            false => Err(update.failed(not_written())),
+                            false => Err(update.failed(unconfirmed())),
                         };
                     }
                 }
@@ -265,9 +265,9 @@ pub(super) fn crowded() -> Error {
     Error::new(ErrorKind::Unavailable, "too many clients change this lock at the same time")
 }
 
-fn not_written() -> Error {
+fn unconfirmed() -> Error {
     Error::new(
         ErrorKind::Unavailable,
-        "the store took no write to this lock in time; check its load, or raise op_timeout",
+        "the store confirmed no write to this lock in time; check its load, or raise op_timeout",
     )
 }
