@@ -100,6 +100,7 @@ impl TestStore {
             writer
         });
         dlock_fixtures::pause_process(process);
+        rustix::process::test_kill_process(process).expect("the paused process exists");
     }
 
     pub fn kill_server(&mut self) {
