@@ -1,7 +1,7 @@
 //! [`RedisBackend`].
 
 use crate::bell::{Bell, Tokens};
-use crate::call::{Call, IfHeld, Operation};
+use crate::call::{Call, IfHeld, Operation, Renewer};
 use crate::catalog::Catalog;
 use crate::connection::Connection;
 use crate::lease::RedisLease;
@@ -98,6 +98,12 @@ impl RedisBackend {
     }
 
     /// Removes the queue entry or the lease of a request.
+    async fn keep_parked(&self, request: &Request, parked: &Parked, by: Renewer) -> Result<bool> {
+        let operation = Operation::Renew { ttl: request.ttl().get(), by };
+        let call = Call { key: request.key().clone(), id: parked.holder.clone(), operation };
+        Ok(self.connection.call(call, self.clock().now() + request.op_timeout()).await? != Value::Nil)
+    }
+
     async fn remove(&self, request: &Request, ignore_for: Duration) -> Result<()> {
         let now = self.clock().now();
         let until = now + request.ttl().get();
@@ -250,9 +256,11 @@ impl LockBackend for RedisBackend {
     }
 
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        let operation = Operation::Renew { ttl: request.ttl().get() };
-        let call = Call { key: request.key().clone(), id: parked.holder.clone(), operation };
-        Ok(self.connection.call(call, self.clock().now() + request.op_timeout()).await? != Value::Nil)
+        self.keep_parked(request, parked, Renewer::Request(request.holder())).await
+    }
+
+    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        self.keep_parked(request, parked, Renewer::Step).await
     }
 
     async fn close(&self) -> Result<()> {

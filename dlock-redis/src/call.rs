@@ -24,6 +24,7 @@ pub(crate) enum Operation {
     },
     Renew {
         ttl: Duration,
+        by: Renewer,
     },
     /// Removes a holder or a waiter. Until `ignore_for` has passed, the server refuses late acquire requests with the same id.
     Remove {
@@ -35,6 +36,8 @@ pub(crate) enum Operation {
         request: Request,
         from: HolderId,
         ignore_for: Duration,
+        /// The mark of the last step under the ticket `from`, as the server has reported it. Zero at first.
+        step: u64,
     },
     Inspect,
     ReadNote,
@@ -43,6 +46,16 @@ pub(crate) enum Operation {
         expected: String,
         value: String,
     },
+}
+
+/// Who gives a lease a new time.
+#[derive(Debug)]
+pub(crate) enum Renewer {
+    Holder,
+    /// A call of `prolong`. Only the first request with this id can shorten the time.
+    Request(HolderId),
+    /// A step under a ticket, which never shortens the time.
+    Step,
 }
 
 /// What an acquisition does if the lock is already held.
@@ -168,16 +181,21 @@ pub(crate) fn command<'a>(
                 let label = request.label();
                 command.write_arg_fmt(format_args!("{name}|{ttl}|{mode}|{tokens}|{channel}|{label}"));
             }
-            Operation::Renew { ttl } => {
+            Operation::Renew { ttl, by } => {
                 let name = if form.is_for_moving_slot() { "keep" } else { "renew" };
-                command.write_arg_fmt(format_args!("{name}|{}", millis(*ttl)));
+                let ttl = millis(*ttl);
+                match by {
+                    Renewer::Holder => command.write_arg_fmt(format_args!("{name}|{ttl}")),
+                    Renewer::Request(id) => command.write_arg_fmt(format_args!("{name}|{ttl}|{id}")),
+                    Renewer::Step => command.write_arg_fmt(format_args!("{name}|{ttl}|step")),
+                }
             }
             Operation::Remove { ignore_for: Duration::ZERO } => command.write_arg(b"remove|0"),
             Operation::Remove { ignore_for } => command.write_arg_fmt(format_args!("remove|{}", millis(*ignore_for))),
-            Operation::Transfer { request, from, ignore_for } => {
+            Operation::Transfer { request, from, ignore_for, step } => {
                 let ttl = request.ttl().as_millis();
                 let label = request.label();
-                command.write_arg_fmt(format_args!("transfer|{ttl}|{}|{from}|{label}", millis(*ignore_for)));
+                command.write_arg_fmt(format_args!("transfer|{ttl}|{}|{from}|{step}|{label}", millis(*ignore_for)));
             }
             Operation::Inspect => command.write_arg(b"inspect|0"),
             Operation::ReadNote | Operation::SwapNote { .. } => unreachable!("a note has a request of its own"),

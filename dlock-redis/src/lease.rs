@@ -1,10 +1,10 @@
 //! [`RedisLease`].
 
-use crate::call::{Call, Operation};
+use crate::call::{Call, Operation, Renewer};
 use crate::connection::Connection;
 use crate::error::{from_redis, no_answer};
 use crate::releases::Released;
-use crate::reply::Answer;
+use crate::reply::{Answer, read_step};
 use async_trait::async_trait;
 use dlock_core::backend::Parked;
 use dlock_core::{
@@ -72,9 +72,20 @@ impl RedisLease {
         request: &Request,
     ) -> Result<Option<Arc<Self>>> {
         let sent = connection.clock().now();
-        let operation = Operation::Transfer { request: request.clone(), from: from.clone(), ignore_for };
-        let call = Call { key: request.key().clone(), id: request.holder(), operation };
-        let answer = Answer::read(request.key(), &connection.call(call, sent + request.op_timeout()).await?)?;
+        let mut step = 0;
+        let answer = loop {
+            let operation = Operation::Transfer { request: request.clone(), from: from.clone(), ignore_for, step };
+            let call = Call { key: request.key().clone(), id: request.holder(), operation };
+            let reply = connection.call(call, sent + request.op_timeout()).await?;
+            match read_step(&reply) {
+                // A reply that has come too late may show a step that still runs (rule P6).
+                Some(_) if connection.clock().now() >= sent + request.op_timeout() => {
+                    return Err(from_redis(no_answer()));
+                }
+                Some(last) => step = last,
+                None => break Answer::read(request.key(), &reply)?,
+            }
+        };
         let Answer::Granted { token, last_token } = answer else { return Ok(None) };
         Ok(Some(Self::new(connection.clone(), request, sent, token, last_token)))
     }
@@ -119,7 +130,7 @@ impl Lease for RedisLease {
             let connection = self.connection.clone();
             let deadline = self.deadline.clone();
             let ttl = self.ttl;
-            let call = self.call(Operation::Renew { ttl });
+            let call = self.call(Operation::Renew { ttl, by: Renewer::Holder });
             async move {
                 let sent = connection.clock().now();
                 let is_held = connection.call(call, deadline.at().max(answer_by)).await? != Value::Nil;

@@ -56,6 +56,11 @@ impl Answer {
     }
 }
 
+/// Reads the mark of the last step, if the server has refused a transfer because of it.
+pub(crate) fn read_step(reply: &Value) -> Option<u64> {
+    parse::<(String, u64)>(reply).filter(|(name, _)| name == "step").map(|(_, mark)| mark)
+}
+
 /// Reads the reply to `inspect`.
 pub(crate) fn read_lock(key: &LockKey, reply: &Value) -> Result<LockInfo> {
     let parse = || {

@@ -76,7 +76,10 @@ pub(crate) async fn renew(store: &StoreArgs, ticket: &str, time: Duration) -> Re
     let locks = connect(store, None, None).await?;
     let granted = store::retry(store, || locks.renew_ticket_beside_steps(&ticket, time)).await?;
     if granted != time {
-        messages::queue(&format!("a step runs under this ticket, so it stays for {}", text::duration(granted)));
+        messages::queue(&format!(
+            "the ticket stays for {}, which is the shortest time of a renewal",
+            text::duration(granted)
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -42,9 +42,10 @@ impl CheckedLock {
         self.queue.settings.ttl.get()
     }
 
-    /// Takes over a parked lock. `None` if it has ended or was adopted.
-    pub(crate) async fn adopt(&self, parked: &Parked, asked: Moment) -> Result<Option<LockGuard>> {
-        let Some(mut claim) = self.queue.adopt(parked, &self.terms).await? else { return Ok(None) };
+    /// Takes over a parked lock, and gives up at `latest`. `None` if the lock has ended or was adopted.
+    pub(crate) async fn adopt(&self, parked: &Parked, latest: Moment) -> Result<Option<LockGuard>> {
+        let asked = self.queue.store.clock.now();
+        let Some(mut claim) = self.queue.adopt(parked, &self.terms, latest).await? else { return Ok(None) };
         claim.start(asked, &self.terms).map_err(Error::lost)?;
         Ok(Some(LockGuard::new(claim)))
     }

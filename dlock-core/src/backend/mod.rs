@@ -47,7 +47,7 @@ pub use request::Request;
 pub use shared_attempt::SharedAttempt;
 pub use standing::Standing;
 
-use crate::{Clock, Diagnosis, HolderId, LockInfo, LockKey, Result};
+use crate::{Clock, Diagnosis, Effect, HolderId, LockInfo, LockKey, Result};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use std::fmt;
@@ -62,7 +62,7 @@ use std::time::Duration;
 /// The conformance suite tests every requirement of this trait. `docs/RULES.md` explains the numbered rules, such as rule E6.
 ///
 /// **These rules apply to calls that may change the store** (`try_acquire`, `acquire`, `withdraw`, `break_lock`, `adopt`, `prolong`,
-/// and a lease's `renew`, `release` and `park`):
+/// `prolong_at_least`, and a lease's `renew`, `release` and `park`):
 ///
 /// - `dlock-core` never drops the futures of these calls before they complete.
 /// - Each call has a time limit, even if the connection hangs. For `renew` and `release`, the limit is `answer_by`. For `break_lock`,
@@ -208,6 +208,27 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Fails if the store could not be reached.
     async fn prolong(&self, _request: &Request, _parked: &Parked) -> Result<bool> {
         Err(parked::cannot_park())
+    }
+
+    /// Like [`prolong`](LockBackend::prolong), but a lock that has more time than the TTL of `request` keeps that time. A step under a
+    /// ticket calls this method, and then treats the lock as held for that TTL (rule P6).
+    ///
+    /// - The call does not undo a `prolong` that runs at the same time.
+    /// - If a request of `park`, `prolong` or `adopt` was sent before this call and arrives after it, the lock still lasts for that TTL.
+    ///
+    /// The default calls `inspect` and then `prolong`. That is two steps, so replace it if your store can do both in one.
+    ///
+    /// # Cancel safety
+    /// Not cancel-safe.
+    ///
+    /// # Errors
+    /// Fails if the store could not be reached.
+    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        let clock = self.clock();
+        let answer_by = clock.now() + request.op_timeout();
+        let lock = clock.reply_by(answer_by, Effect::NotApplied, self.inspect(request.key())).await?;
+        let Some(time) = parked.at_least(request.ttl(), lock, &self.capabilities())? else { return Ok(false) };
+        self.prolong(&request.clone().with_ttl(time).with_op_timeout(answer_by.since(clock.now())), parked).await
     }
 
     /// The store's notes, which jobs need. `None` if it keeps none.

@@ -116,6 +116,10 @@ impl LockBackend for LazyBackend {
         self.connected().await?.prolong(request, parked).await
     }
 
+    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        self.connected().await?.prolong_at_least(request, parked).await
+    }
+
     async fn diagnose(&self) -> Result<Diagnosis> {
         self.connected().await?.diagnose().await
     }

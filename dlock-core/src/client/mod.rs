@@ -185,7 +185,7 @@ impl Client {
         calls.call(async move {
             store.mark_closed();
             let store = &store;
-            // A job keeps its lock until its outcome is recorded, and an adopter until the ticket's steps have stopped (rules N2 and P6).
+            // A job keeps its lock until its outcome is recorded, and an adopter keeps the steps out until the store has answered (rules N2 and P6).
             store.before_close.close();
             if store.runtime().check().is_ok() {
                 store.before_close.wait().await;

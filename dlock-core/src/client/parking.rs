@@ -2,7 +2,7 @@
 
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::{ErrorKind, Lease, LockKey, Request, Result, Ttl, backoff};
+use crate::{Effect, Error, ErrorKind, Lease, LockKey, Moment, Request, Result, Ttl, backoff};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,22 +13,38 @@ impl Store {
         Ttl::new(time.max(range.min).max(Ttl::MIN.get())).unwrap_or(Ttl::MAX).rounded_up_to(range.step)
     }
 
-    /// Repeats the request until the store replies.
-    pub(super) async fn adopt(self: &Arc<Self>, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
-        let adopt =
-            || async { self.backend.adopt(request, parked).await.inspect_err(|error| request.record_effect(error)) };
-        let adopted = self.retry_until(self.clock.now() + request.op_timeout(), adopt).await;
+    /// Repeats the request until the store replies. No attempt goes on beyond `latest`.
+    pub(super) async fn adopt(
+        self: &Arc<Self>,
+        request: &Request,
+        parked: &Parked,
+        latest: Moment,
+    ) -> Result<Option<Arc<dyn Lease>>> {
+        let adopt = || async {
+            let limit = request.op_timeout().min(latest.since(self.clock.now()));
+            if limit.is_zero() {
+                return Err(Error::no_answer(Effect::NotApplied));
+            }
+            let adopted = self.backend.adopt(&request.clone().with_op_timeout(limit), parked).await;
+            adopted.inspect_err(|error| request.record_effect(error))
+        };
+        let adopted = self.retry_until(latest.min(self.clock.now() + request.op_timeout()), adopt).await;
         if request.is_in_doubt() && !matches!(adopted, Ok(Some(_))) {
             self.withdraw(request);
         }
         adopted
     }
 
-    pub(crate) async fn prolong(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
-        let request = Request::new(key.clone())
-            .with_ttl(self.parking_time(time))
+    /// The request that gives a parked lock this time.
+    pub(crate) fn request_to_keep(&self, key: &LockKey, time: Duration) -> Request {
+        Request::new(key.clone())
+            .with_ttl(self.parking_time(time.min(self.backend.capabilities().ttl.max)))
             .with_label(self.settings.label.clone())
-            .with_op_timeout(self.settings.op_timeout);
+            .with_op_timeout(self.settings.op_timeout)
+    }
+
+    pub(crate) async fn prolong(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
+        let request = self.request_to_keep(key, time);
         self.retry_until(self.clock.now() + request.op_timeout(), || self.backend.prolong(&request, parked)).await
     }
 

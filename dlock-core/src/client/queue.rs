@@ -287,9 +287,14 @@ impl Queue {
     }
 
     /// Takes over a parked lock. `None` if it has ended or was adopted.
-    pub(crate) async fn adopt(self: &Arc<Self>, parked: &Parked, terms: &Terms) -> Result<Option<Claim>> {
+    pub(crate) async fn adopt(
+        self: &Arc<Self>,
+        parked: &Parked,
+        terms: &Terms,
+        latest: Moment,
+    ) -> Result<Option<Claim>> {
         let request = self.new_request(terms.label.clone());
-        let lease = self.store.adopt(&request, parked).await?;
+        let lease = self.store.adopt(&request, parked, latest).await?;
         lease.map(|lease| self.claim(Granted::new(lease, &request), terms)).transpose()
     }
 

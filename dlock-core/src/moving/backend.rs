@@ -166,6 +166,11 @@ impl LockBackend for MovingBackend {
         side.call(side.backend.prolong(&self.request_for(parked, request), parked)).await
     }
 
+    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        let side = self.side_of(parked);
+        side.call(side.backend.prolong_at_least(&self.request_for(parked, request), parked)).await
+    }
+
     async fn diagnose(&self) -> Result<Diagnosis> {
         let pair = &self.0;
         let by = pair.read_by();

@@ -136,6 +136,11 @@ impl LockBackend for OffsetBackend {
         self.inner.prolong(request, &parked).await
     }
 
+    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        let Some(parked) = self.offset.in_store(parked) else { return Ok(false) };
+        self.inner.prolong_at_least(request, &parked).await
+    }
+
     async fn diagnose(&self) -> Result<Diagnosis> {
         self.inner.diagnose().await
     }

@@ -31,6 +31,10 @@ pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -
 }
 
 fn merge_holder(old: &HolderInfo, new: &HolderInfo, switch: Option<&SeenSwitch>) -> HolderInfo {
+    // A lock is parked in one store only (rule M4). The other half is a lease whose release has not arrived yet.
+    if let Some(parked) = [new, old].into_iter().find(|holder| holder.is_parked()) {
+        return parked.clone();
+    }
     HolderInfo {
         token: if switch.is_none_or(|switch| switch.is_after(new)) { old.token } else { new.token },
         remaining: old.remaining.zip(new.remaining).map(|(old, new)| old.min(new)),

@@ -189,6 +189,20 @@ impl<S: RecordStore> RecordBackend<S> {
         snapshot.record.remove_expired(&view);
         Ok(lock_info(key, &snapshot, &view))
     }
+
+    /// Gives a parked lock a new time. `change` returns whether the record has that lock.
+    async fn change_parked(
+        &self,
+        request: &Request,
+        parked: &Parked,
+        change: impl Fn(&mut super::Record, &ExpiryView) -> bool + Send + Sync,
+    ) -> Result<bool> {
+        let answer_by = self.0.clock.now() + request.op_timeout();
+        let change = |record: &mut super::Record, view: &ExpiryView| {
+            !(request.refuses_late_ticket && record.is_late(&parked.holder, view)) && change(record, view)
+        };
+        Ok(self.0.update(request.key(), Purpose::Renew(request.ttl().get()), answer_by, change).await?.answer)
+    }
 }
 
 #[async_trait]
@@ -319,13 +333,17 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        let answer_by = self.0.clock.now() + request.op_timeout();
-        let ttl = request.ttl();
-        let prolong = |record: &mut super::Record, view: &ExpiryView| {
-            !(request.refuses_late_ticket && record.is_late(&parked.holder, view))
-                && record.prolong(&parked.holder, ttl.as_millis(), self.0.store.parked_origin(), view).is_some()
-        };
-        Ok(self.0.update(request.key(), Purpose::Renew(ttl.get()), answer_by, prolong).await?.answer)
+        self.change_parked(request, parked, |record, view| {
+            record.prolong(&parked.holder, request.ttl().as_millis(), self.0.store.parked_origin(), view).is_some()
+        })
+        .await
+    }
+
+    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        self.change_parked(request, parked, |record, view| {
+            record.prolong_at_least(&parked.holder, request.ttl().as_millis(), self.0.store.parked_origin(), view)
+        })
+        .await
     }
 
     async fn diagnose(&self) -> Result<crate::Diagnosis> {

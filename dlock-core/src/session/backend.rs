@@ -3,7 +3,7 @@
 use super::finished_job;
 use super::lease::SessionLease;
 use super::open_session::{EntryRef, OpenSession};
-use super::parking::Mover;
+use super::parking::{Mover, NewTime};
 use super::pool::SessionPool;
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
 use crate::backend::{Lease, NoteStore, Parked, in_groups};
@@ -342,7 +342,11 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     }
 
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        Mover::new(&self.0, request).prolong(parked).await
+        Mover::new(&self.0, request).prolong(parked, NewTime::Exactly).await
+    }
+
+    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        Mover::new(&self.0, request).prolong(parked, NewTime::AtLeast).await
     }
 
     async fn diagnose(&self) -> Result<crate::Diagnosis> {

@@ -8,7 +8,7 @@ use super::pool::SessionPool;
 use super::queue::Moved;
 use super::{EntryMetadata, QueueEntry, SessionStore};
 use crate::backend::Parked;
-use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Mode, Moment, Request, Result};
+use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Mode, Moment, Request, Result, Ttl};
 use std::time::UNIX_EPOCH;
 
 /// How many tokens at the end of a revision's range are kept for adoptions.
@@ -37,6 +37,13 @@ impl<T> EntryMove<'_, T> {
     }
 }
 
+/// What the TTL of a request means for a parked lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NewTime {
+    Exactly,
+    AtLeast,
+}
+
 /// One call that moves an entry.
 pub(super) struct Mover<'a, S: SessionStore> {
     pool: &'a SessionPool<S>,
@@ -57,13 +64,47 @@ impl<'a, S: SessionStore> Mover<'a, S> {
         token: FencingToken,
     ) -> Result<Option<Parked>> {
         let parked = Parked::new(own.id.clone(), token);
-        let is_own = |entry: &QueueEntry| entry.revision == own.revision && entry.moved() == own.moved();
-        let is_parked = self.move_to_new_session(Some(from), &parked, is_own, Some(self.request.label())).await?;
-        Ok(is_parked.then_some(parked))
+        loop {
+            let Some(entry) = self.find(from, &parked.holder).await? else { return Ok(None) };
+            if self.has_moved(&entry) {
+                return Ok(Some(parked));
+            }
+            if entry.revision != own.revision || entry.moved() != own.moved() {
+                return Ok(None);
+            }
+            let metadata = EntryMetadata::new(self.request.label(), None);
+            if self.move_to_new_session(&entry, Some(from), metadata, token, self.request.ttl()).await? {
+                return Ok(Some(parked));
+            }
+        }
     }
 
-    pub(super) async fn prolong(&self, parked: &Parked) -> Result<bool> {
-        self.move_to_new_session(None, parked, |entry| is_parked_as(entry, parked), None).await
+    pub(super) async fn prolong(&self, parked: &Parked, new_time: NewTime) -> Result<bool> {
+        let store = &self.pool.store;
+        let capabilities = store.capabilities();
+        let reader = match self.pool.any() {
+            Some(session) => session,
+            None => self.pool.get(Ttl::new(Ttl::DEFAULT.get().min(capabilities.ttl.max))?, self.answer_by).await?,
+        };
+        loop {
+            let entry = self.find(&reader.handle, &parked.holder).await?.filter(|entry| is_parked_as(entry, parked));
+            let Some((entry, metadata)) = entry.and_then(|entry| Some((entry.clone(), entry.metadata?))) else {
+                return Ok(false);
+            };
+            if self.has_moved(&entry) {
+                return Ok(true);
+            }
+            let mut time = Some(self.request.ttl());
+            if new_time == NewTime::AtLeast {
+                // If another client changes the time after this read, it also changes the entry, and the move fails.
+                let lock = self.call(store.inspect(Some(&reader.handle), self.request.key())).await?;
+                time = parked.at_least(self.request.ttl(), lock, &capabilities)?;
+            }
+            let Some(time) = time else { return Ok(false) };
+            if self.move_to_new_session(&entry, None, metadata, parked.token, time).await? {
+                return Ok(true);
+            }
+        }
     }
 
     /// Returns the entry as it is after the adoption.
@@ -109,36 +150,34 @@ impl<'a, S: SessionStore> Mover<'a, S> {
         Ok(())
     }
 
-    /// Returns `false` if there is no entry that `may_move`. Without a `label`, the entry keeps its label and its time.
+    /// Whether an earlier call with this request has moved the entry.
+    fn has_moved(&self, entry: &QueueEntry) -> bool {
+        entry.moved().is_some_and(|last| last.by == self.request.holder())
+    }
+
+    /// Returns `false` if the entry has changed since it was read. The session is opened after that read, so its time begins after each
+    /// earlier move (rule P6).
     async fn move_to_new_session(
         &self,
+        entry: &QueueEntry,
         from: Option<&S::Session>,
-        parked: &Parked,
-        may_move: impl Fn(&QueueEntry) -> bool + Send + Sync,
-        label: Option<&str>,
+        mut metadata: EntryMetadata,
+        token: FencingToken,
+        time: Ttl,
     ) -> Result<bool> {
         let store = &self.pool.store;
         let clock = &self.pool.clock;
         let job_ends = self.request.job_ends.map(|end| clock.wall() + end.since(clock.now()));
         let until = job_ends.and_then(|end| u64::try_from(end.duration_since(UNIX_EPOCH).ok()?.as_millis() + 1).ok());
-        let moved = Moved { by: self.request.holder(), token: parked.token, parked: true, until };
-        let opened = self.call(store.open(self.request.ttl().get())).await;
+        metadata.moved = Some(Moved { by: self.request.holder(), token, parked: true, until });
+        let opened = self.call(store.open(time.get())).await;
         let (to, _) = opened.map_err(|error| error.with_effect(Effect::NotApplied))?;
-        let is_moved = loop {
-            let Some(entry) = self.find(from.unwrap_or(&to), &parked.holder).await? else { break false };
-            if entry.moved().is_some_and(|last| last.by == moved.by) {
-                break true;
-            }
-            let Some(old) = entry.metadata.clone().filter(|_| may_move(&entry)) else { break false };
-            let mut metadata = label.map_or(old, |label| EntryMetadata::new(label, None));
-            metadata.moved = Some(moved.clone());
-            let step = EntryMove { key: self.request.key(), entry: &entry, from, to: &to, value: metadata.encode() };
-            if self.call(store.move_entry(&step)).await? {
-                return Ok(true);
-            }
-        };
-        // The unused session would otherwise stay until its TTL has expired.
-        let _ = self.call(store.end(&to)).await;
+        let step = EntryMove { key: self.request.key(), entry, from, to: &to, value: metadata.encode() };
+        let is_moved = self.call(store.move_entry(&step)).await?;
+        if !is_moved {
+            // The unused session would otherwise stay until its TTL has expired.
+            let _ = self.call(store.end(&to)).await;
+        }
         Ok(is_moved)
     }
 

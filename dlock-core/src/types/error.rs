@@ -162,6 +162,12 @@ impl Error {
         self
     }
 
+    /// Replaces the key, for a caller that has used another lock on the way.
+    pub(crate) fn with_key(mut self, key: &LockKey) -> Self {
+        self.0.key = Some(key.clone());
+        self
+    }
+
     /// Records that the table or bucket for the locks does not exist yet.
     #[must_use]
     pub fn not_set_up(mut self) -> Self {

@@ -7,11 +7,13 @@
 -- ARGV contains two arguments for each call: an id, and one of these operations:
 --   acquire|TTL|options    Takes the lock, or enters the queue if the options contain a channel.
 --   stay|TTL|options       Renews a waiter's queue entry, but does not create a new one.
---   renew|TTL              Extends a lease.
---   keep|TTL               Extends a lease, and uses only the lock's own key.
+--   renew|TTL|options      Extends a lease. For a parked lock, the options are the id of the request, or "step". Neither a step nor a
+--                          repeated request shortens the time (rule P6).
+--   keep|TTL|options       The same, but uses only the lock's own key.
 --   remove|duration        Removes a holder or a waiter. Ignores late `acquire` calls with this id for that long.
---   transfer|TTL|options   Gives an exclusive lock to this id, with a new token. The options are "duration|holder|label". Ignores late
---                          `acquire` calls of that holder for the duration.
+--   transfer|TTL|options   Gives an exclusive lock to this id, with a new token. The options are "duration|holder|mark|label". Ignores
+--                          late `acquire` calls of that holder for the duration. If the holder's last step has another mark, the reply
+--                          is {'step', that mark}, so that a late request can't take a ticket from a later step.
 --   inspect|0              Returns the holders and the waiters.
 --
 -- Each id identifies one acquisition. Its options are "mode|tokens|channel|label". The mode is "exclusive", "shared", or a permit mode
@@ -25,7 +27,8 @@
 --   {a}<tab>fence       The last token, followed by "|" if a queue or withdrawn ids may exist.
 --   {a}<tab>queue       A list of the waiters' ids.
 --   {a}<tab>waiters     A hash that maps each waiter's id to its data as JSON.
---   {a}<tab>withdrawn   A sorted set of the ids whose late `acquire` must be ignored.
+--   {a}<tab>withdrawn   A sorted set of the ids whose late requests must be ignored, each with its end. The end of "step:ID" is the
+--                       mark of the last step under the ticket ID.
 --   {a}<tab>bell        A list that gets an element at a hand-over, for a waiter that blocks on it.
 --
 -- The script runs under Lua 5.1 (Redis, Valkey) and 5.4 (Dragonfly). In 5.4, `math.max` and `math.min` don't take text, and the numbers in
@@ -50,6 +53,8 @@ local TOO_LARGE = 9007199254740992
 local LONGEST_QUEUE_TTL = 15000
 local QUEUE_DURATION = '20000'
 local LONGEST_QUEUE = 512
+-- The longest TTL of a step under a ticket, in milliseconds.
+local LONGEST_STEP = 30000
 
 -- Lua finds local variables faster than global ones.
 local try, find, match, sub, type = redis.pcall, string.find, string.match, string.sub, type
@@ -265,8 +270,21 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     call('PEXPIRE', withdrawn, fence_duration)
   end
 
+  -- The longer of the call's TTL and the time that a lease has left.
+  local function at_least(lease)
+    return lease.expiry < math.huge and max(ttl, math.floor(lease.expiry - now)) or ttl
+  end
+
   local function change()
-    if name == 'renew' or name == 'keep' then return leases[id] ~= nil and extend(leases[id], ttl) end
+    if name == 'renew' or name == 'keep' then
+      if not leases[id] then return false end
+      local may_shorten = options ~= 'step'
+      if name == 'renew' and options ~= '' then
+        may_shorten = may_shorten and not call('ZSCORE', withdrawn, options)
+        ignore(options == 'step' and 'step:' .. id or options, LONGEST_STEP)
+      end
+      return extend(leases[id], may_shorten and ttl or at_least(leases[id]))
+    end
 
     if name == 'remove' then
       ignore(id, ttl)
@@ -304,9 +322,12 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     end
 
     if name == 'transfer' then
-      local duration, from, label = match(options, '^(%d+)|([^|]*)|(.*)$')
-      if leases[id] then return extend(leases[id], ttl) end
+      local duration, from, mark, label = match(options, '^(%d+)|([^|]*)|(%d+)|(.*)$')
+      -- This may be a late copy of the request that has made a ticket, whose time has been raised since.
+      if leases[id] then return extend(leases[id], at_least(leases[id])) end
       if held_as ~= 'exclusive' or not leases[from] then return {'gone'} end
+      local step = math.floor(tonumber(call('ZSCORE', withdrawn, 'step:' .. from) or 0))
+      if step > now and step ~= tonumber(mark) then return {'step', step} end
       ignore(from, tonumber(duration))
       leases[from], count = nil, 0
       return grant(id, ttl, 'exclusive', 1, label)
@@ -410,7 +431,7 @@ local function run_other(at, id, operation)
   local key, fence_key, queue, waiters, withdrawn = keys[at], keys[at + 1], keys[at + 2], keys[at + 3], keys[at + 4]
   if may_hand_over and hand_over_usual(key, fence_key, queue, waiters, withdrawn) then return true end
   local name, ttl, options = match(operation, '^(%a+)|(%d+)|?(.*)$')
-  local tokens = (name == 'renew' or name == 'stay') and renew_usual(key, fence_key, id, ttl)
+  local tokens = (name == 'renew' and options == '' or name == 'stay') and renew_usual(key, fence_key, id, ttl)
   if tokens then return tokens end
   local is_done, result = pcall(run, key, fence_key, queue, waiters, withdrawn, id, name, tonumber(ttl), options)
   if is_done then return result end

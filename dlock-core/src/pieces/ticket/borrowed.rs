@@ -2,76 +2,65 @@
 
 use super::Ticket;
 use crate::backend::{Parked, valid_until};
-use crate::types::mutex::locked;
+use crate::client::store::Store;
 use crate::{
-    Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend, LockInfo, LockKey, Moment, Release,
-    Request, Result, Ttl,
+    Deadline, Effect, Error, FencingToken, HolderId, Lease, LockInfo, LockKey, Moment, Release, Request, Result,
 };
 use async_trait::async_trait;
-use futures_util::future::try_join;
-use std::sync::{Arc, Mutex};
+use futures_util::future::join;
+use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// The time that `inspect` shows may be too long, so only this lease's own `prolong` proves how long the store keeps the lock.
-#[derive(Debug)]
 pub(super) struct Borrowed {
-    backend: Arc<dyn LockBackend>,
+    store: Arc<Store>,
     ticket: Ticket,
     /// The lock that each step of the ticket holds.
     steps: LockKey,
     ttl: Duration,
-    /// What the last `prolong` has proved.
-    kept_until: Mutex<Moment>,
     deadline: Deadline,
 }
 
 impl Borrowed {
     /// The lease is not valid before [`begin`](Self::begin).
-    pub(super) fn new(backend: Arc<dyn LockBackend>, ticket: Ticket, steps: LockKey, ttl: Duration) -> Self {
-        Self { backend, ticket, steps, ttl, kept_until: Mutex::new(Moment::MIN), deadline: Deadline::new(Moment::MIN) }
+    pub(super) fn new(store: Arc<Store>, ticket: Ticket, steps: LockKey, ttl: Duration) -> Self {
+        Self { store, ticket, steps, ttl, deadline: Deadline::new(Moment::MIN) }
     }
 
     /// `step` is the deadline of this step's share of [`Self::steps`]. `None` if the ticket is used up.
     pub(super) async fn begin(self, step: &Deadline, answer_by: Moment) -> Result<Option<Self>> {
+        // Some stores find a parked lock by its id alone, but the step must not use a wrong token.
+        if !self.is_in_store(answer_by).await? {
+            return Ok(None);
+        }
         let until = self.keep(answer_by).await?;
         Ok(until.map(|until| Self { deadline: Deadline::joint(until, step, step), ..self }))
     }
 
     async fn inspect(&self, key: &LockKey, answer_by: Moment) -> Result<LockInfo> {
-        self.backend.clock().reply_by(answer_by, Effect::NotApplied, self.backend.inspect(key)).await
+        self.store.clock.reply_by(answer_by, Effect::NotApplied, self.store.backend.inspect(key)).await
     }
 
-    /// Makes the store keep the lock for at least one more TTL, and returns the new deadline. `None` if the ticket is used up.
+    async fn is_in_store(&self, answer_by: Moment) -> Result<bool> {
+        Ok(self.ticket.parked.holder_in(self.inspect(&self.ticket.key, answer_by).await?).is_some())
+    }
+
+    /// Makes the store keep the lock for at least one more TTL, and returns the new deadline. `None` if the step must stop.
     async fn keep(&self, answer_by: Moment) -> Result<Option<Moment>> {
-        let clock = self.backend.clock();
-        let capabilities = self.backend.capabilities();
-        let deadline = valid_until(clock.now(), self.ttl);
-        let (lock, steps) =
-            try_join(self.inspect(&self.ticket.key, answer_by), self.inspect(&self.steps, answer_by)).await?;
-        let release = Some(self.ticket.label_of_release());
-        let must_stop = steps.waiters.iter().flatten().any(|waiter| waiter.label == release);
-        let Some(holder) = self.ticket.holder_in(lock).filter(|_| !must_stop) else { return Ok(None) };
-        let Some(remaining) = holder.remaining else {
-            let kind = if capabilities.shows.remaining { ErrorKind::Unavailable } else { ErrorKind::Unsupported };
-            return Err(Error::new(kind, "the store has not said how long the ticket lasts"));
-        };
-        // A store may round the time down.
-        let remaining = remaining + capabilities.ttl.step;
-        let sent = clock.now();
-        let kept_until = *locked(&self.kept_until);
-        let was_shortened = sent + remaining < kept_until;
-        // The margin covers a shortening that is too small to show.
-        if deadline + Ticket::STEP_TTL <= kept_until && !was_shortened {
-            return Ok(Some(deadline));
-        }
-        let time = Ttl::new(remaining.max(self.ttl).max(Ticket::STEP_TTL).min(capabilities.ttl.max))?
-            .rounded_up_to(capabilities.ttl.step);
-        let request = Request::new(self.ticket.key.clone()).with_ttl(time).with_op_timeout(answer_by.since(sent));
-        if !self.backend.prolong(&request, &self.ticket.parked).await? {
-            return Ok(None);
-        }
-        *locked(&self.kept_until) = valid_until(sent, time.get());
-        Ok(Some(deadline))
+        let Self { store, ticket, .. } = self;
+        let sent = store.clock.now();
+        let request = store.request_to_keep(&ticket.key, Ticket::STEP_TTL).with_op_timeout(answer_by.since(sent));
+        let keep = store.backend.prolong_at_least(&request, &ticket.parked);
+        let (is_kept, steps) = join(keep, self.inspect(&self.steps, answer_by)).await;
+        let release = Some(ticket.label_of_release());
+        let must_stop = steps?.waiters.iter().flatten().any(|waiter| waiter.label == release);
+        Ok((!must_stop && is_kept?).then(|| valid_until(sent, self.ttl)))
+    }
+}
+
+impl fmt::Debug for Borrowed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Borrowed").field("ticket", &self.ticket).finish_non_exhaustive()
     }
 }
 
@@ -99,15 +88,14 @@ impl Lease for Borrowed {
 
     async fn renew(&self, answer_by: Moment) -> Result<()> {
         match self.keep(answer_by).await? {
-            Some(until) if self.deadline.extend(self.backend.clock().now(), until) => Ok(()),
+            Some(until) if self.deadline.extend(self.store.clock.now(), until) => Ok(()),
             _ => Err(self.deadline.error()),
         }
     }
 
     /// Only looks whether the ticket has lasted.
     async fn release(&self, answer_by: Moment) -> Result<Release> {
-        let lock = self.inspect(&self.ticket.key, answer_by).await?;
-        Ok(if self.ticket.holder_in(lock).is_some() { Release::Released } else { Release::AlreadyLost })
+        Ok(if self.is_in_store(answer_by).await? { Release::Released } else { Release::AlreadyLost })
     }
 
     async fn park(&self, _: &Request) -> Result<Option<Parked>> {
@@ -168,22 +156,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn adopter_that_closes_keeps_the_lock_until_the_step_has_stopped() {
+    async fn adopter_that_closes_while_a_step_runs_leaves_the_ticket_valid() {
         let memory = Memory::with_clock(Clock::manual());
         let [locks, other] = [(); 2].map(|()| Locks::new(memory.clone()).unwrap());
         let ticket = locks.lock("k").acquire().await.unwrap().into_ticket(Duration::from_secs(600)).await.unwrap();
-        let [_guard, step] = locks.borrow_ticket(&ticket, None).await.unwrap();
+        let [guard, _step] = locks.borrow_ticket(&ticket, None).await.unwrap();
         let adopter = other.clone();
         let adopt = tokio::spawn(async move { adopter.adopt(&ticket).await });
         pass(&locks, 1).await;
-        let close = tokio::spawn(async move { other.close().await });
-        pass(&locks, 3).await;
-        assert!(locks.inspect("k").await.unwrap().is_held());
-        drop(step);
-        pass(&locks, 3).await;
+        other.close().await.unwrap();
         assert_eq!(adopt.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
-        close.await.unwrap().unwrap();
-        assert!(!locks.inspect("k").await.unwrap().is_held());
+        pass(&locks, 60).await;
+        assert!(guard.is_valid());
     }
 
     #[tokio::test]

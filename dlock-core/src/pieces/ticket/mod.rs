@@ -3,13 +3,13 @@
 mod borrowed;
 mod steps;
 
-use crate::api::options::{LockOptions, check_parking};
+use crate::api::options::check_parking;
 use crate::backend::Parked;
 use crate::backend::parked::cannot_park;
 use crate::client::Client;
 use crate::client::store::Store;
 use crate::reading::{bare, is_wrapping};
-use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Result};
+use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Mode, Result};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
@@ -175,33 +175,22 @@ impl LockGuard {
 
 impl Locks {
     /// Takes over the lock of a ticket, with the client's TTL and label, and with a larger token. Of all calls with one ticket, only one
-    /// succeeds. To give up a ticket, adopt it and release the guard. A step of `dlock run TICKET` that still runs loses the lock, and
-    /// the call returns only when that step has stopped.
+    /// succeeds. To give up a ticket, adopt it and release the guard. A step of `dlock run TICKET` that still runs is told to stop,
+    /// and the call takes the lock only after that.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the ticket may be used up. The lock is then released in the background.
+    /// If the future is dropped, the steps may have stopped, and the ticket may be used up. The lock is then released in the background.
     ///
     /// # Errors
     /// - [`LeaseLost`](ErrorKind::LeaseLost): the ticket was already adopted, its time is over, or its lock was broken.
     /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`. The ticket may be used up.
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the ticket's key lacks this client's prefix.
     pub async fn adopt(&self, ticket: &Ticket) -> Result<LockGuard> {
-        let client = self.0.clone();
-        let own = ticket.clone();
-        let adopt = async move {
-            let key = key_for(&client, &own).await?;
-            let lock = LockOptions::new(client.clone(), key.clone()).check()?;
-            let _steps_may_run = client.store.before_close.token();
-            client.store.check_open()?;
-            let guard = lock.adopt(&own.parked, client.store.clock.now()).await?.ok_or_else(used_up)?;
-            Locks(client.clone()).outlast_steps(&own, &key, &guard).await?;
-            client.store.check_open().map(|()| guard)
-        };
-        self.0.store.calls.call(adopt).await.map_err(|error| self.0.store.in_context(error, "adopt", &ticket.key))
+        self.take_over(ticket, None, "adopt").await
     }
 
-    /// Keeps the lock of a ticket for `time` from now. The ticket's text stays the same. While a step of `dlock run TICKET` runs, or
-    /// another call renews the ticket for less than 30 s, the time is at least 30 s.
+    /// Keeps the lock of a ticket for `time` from now, but for at least 30 s, because a step of `dlock run TICKET` may count on that time.
+    /// The ticket's text stays the same.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -209,7 +198,33 @@ impl Locks {
     /// # Errors
     /// The same errors as [`adopt`](Self::adopt), but the ticket is never used up.
     pub async fn renew_ticket(&self, ticket: &Ticket, time: Duration) -> Result<()> {
-        self.renew_ticket_beside_steps(ticket, time).await.map(drop)
+        let granted = self.renew_ticket_beside_steps(ticket, time).await?;
+        if granted != time {
+            tracing::warn!(key = %ticket.key, ?granted, "the ticket stays longer than requested; renew it for at least 30 s");
+        }
+        Ok(())
+    }
+
+    /// Like [`renew_ticket`](Self::renew_ticket), but returns the time that the ticket has got.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a call that has started is completed in the background.
+    ///
+    /// # Errors
+    /// The same errors as [`renew_ticket`](Self::renew_ticket).
+    #[doc(hidden)]
+    pub async fn renew_ticket_beside_steps(&self, ticket: &Ticket, time: Duration) -> Result<Duration> {
+        let client = self.0.clone();
+        let own = ticket.clone();
+        let renew = async move {
+            key_for(&client, &own).await?;
+            check_parking(&*client.store.backend, Mode::Exclusive, time)?;
+            // The request may arrive late, when a step has begun (rule P6).
+            let time = time.max(Ticket::STEP_TTL);
+            client.store.prolong(&own.key, &own.parked, time).await?.then_some(time).ok_or_else(used_up)
+        };
+        let store = &self.0.store;
+        store.calls.call(renew).await.map_err(|error| store.in_context(error, "renew", &ticket.key))
     }
 }
 

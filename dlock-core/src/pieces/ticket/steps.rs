@@ -1,27 +1,23 @@
 //! Steps that work under a ticket without using it up, as `dlock run TICKET` does (rule P6).
 //!
-//! Each step holds the shared lock `KEY/dlock-steps`. Whoever releases the ticket, or gives it less than [`Ticket::STEP_TTL`], first takes
-//! that lock exclusively. A release waits for it with the label `release of TOKEN`, which tells the steps to stop.
+//! Each step holds the shared lock `KEY/dlock-steps`. Whoever adopts or releases the ticket first takes that lock exclusively, and waits
+//! for it with the label `release of TOKEN`, which tells the steps to stop.
 
 use super::borrowed::Borrowed;
 use super::{Ticket, key_for, used_up};
-use crate::api::options::check_parking;
 use crate::types::label;
-use crate::{Effect, ErrorKind, HolderInfo, Lock, LockGuard, LockInfo, LockKey, Locks, Mode, Result, backoff};
+use crate::{Effect, Error, ErrorKind, Lock, LockGuard, LockKey, Locks, Moment, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
 const ENDING: &str = "/dlock-steps";
+/// An adopter that has waited for this long begins to keep the ticket alive.
+const SHORT_WAIT: Duration = Duration::from_millis(250);
 
 impl Ticket {
-    /// The longest TTL of a step. While steps run, every client keeps the ticket at least this long, so none cuts another's lease short.
+    /// The longest TTL of a step. No renewal gives a ticket less time, so none cuts a step's lease short.
     #[doc(hidden)]
     pub const STEP_TTL: Duration = Duration::from_secs(30);
-
-    /// In a store with sessions, an adopter keeps the id, and only the token changes (rule P2).
-    pub(super) fn holder_in(&self, lock: LockInfo) -> Option<HolderInfo> {
-        lock.holders.into_iter().find(|holder| holder.id == self.parked.holder && holder.token == Some(self.token()))
-    }
 
     pub(super) fn label_of_release(&self) -> String {
         format!("release of {}", self.token())
@@ -33,7 +29,7 @@ impl Locks {
     /// work has stopped, even if the first one is lost.
     ///
     /// The first guard has the ticket's token. It keeps the ticket alive, never shortens its time, and leaves it parked at the end. Steps
-    /// don't exclude each other. While somebody releases the ticket, the call waits for at most `limit`.
+    /// don't exclude each other. While somebody adopts or releases the ticket, the call waits for at most `limit`.
     ///
     /// # Cancel safety
     /// Cancel-safe: the ticket stays valid.
@@ -56,12 +52,16 @@ impl Locks {
             let asked = store.clock.now();
             let steps = step.key().clone();
             let step = step.into_claim();
-            let lease = Borrowed::new(store.backend.clone(), own, steps, lock.ttl());
+            let lease = Borrowed::new(store.clone(), own, steps, lock.ttl());
             let lease = lease.begin(step.deadline(), asked + store.settings.op_timeout).await?.ok_or_else(used_up)?;
             let guard = lock.guard_apart(Arc::new(lease), asked)?;
-            store.check_open().map(|()| [guard, LockGuard::new(step)])
+            Ok([guard, LockGuard::new(step)])
         };
-        self.0.store.calls.call(borrow).spawn().await.map_err(in_context)
+        let guards = self.0.store.calls.call(borrow).spawn().await.map_err(in_context)?;
+        self.0.store.check_open().map_err(in_context)?;
+        let too_late =
+            || Error::new(ErrorKind::Unavailable, "the lock of the step was lost before the step could begin");
+        guards[0].is_valid().then_some(guards).ok_or_else(|| in_context(too_late()))
     }
 
     /// Tells the steps of a ticket to stop, waits for their end for at most `limit`, and frees the lock.
@@ -73,88 +73,85 @@ impl Locks {
     /// The same errors as [`adopt`](Self::adopt), and [`TimedOut`](ErrorKind::TimedOut).
     #[doc(hidden)]
     pub async fn release_ticket(&self, ticket: &Ticket, limit: Option<Duration>) -> Result<()> {
-        let in_context = |error| self.0.store.in_context(error, "release", &ticket.key);
-        let key = key_for(&self.0, ticket).await.map_err(in_context)?;
-        // The steps may be those of the next ticket.
-        ticket.holder_in(self.inspect(&key).await?).ok_or_else(|| in_context(used_up()))?;
-        let mut steps = self.steps_of(ticket, &key).label(ticket.label_of_release());
+        let guard = self.take_over(ticket, limit, "release").await?;
+        guard.release().await.map_err(|error| error.with_effect(Effect::Unknown))
+    }
+
+    /// Waits for at most `limit` until the steps have stopped, and then adopts the ticket. `operation` is for the errors.
+    pub(super) async fn take_over(
+        &self,
+        ticket: &Ticket,
+        limit: Option<Duration>,
+        operation: &'static str,
+    ) -> Result<LockGuard> {
+        let store = &self.0.store;
+        let take_over = async {
+            let key = key_for(&self.0, ticket).await?;
+            let lock = self.lock(&key).0.check()?;
+            let alone = self.stop_steps(ticket, &key, limit).await?;
+            let own_store = store.clone();
+            let parked = ticket.parked.clone();
+            let adopt = async move {
+                let store = own_store;
+                let _keeps_steps_out = store.before_close.token();
+                store.check_open()?;
+                // A step that begins after this moment stops the requests that are still in flight.
+                let latest = alone.as_ref().map_or(Moment::MAX, |alone| alone.valid_until());
+                let adopted = lock.adopt(&parked, latest).await?;
+                let Some(alone) = alone else { return Ok(adopted) };
+                if let Some(guard) = adopted.as_ref().filter(|_| !alone.is_valid()) {
+                    // The process may have been paused just before its request, and a step may have begun.
+                    store.clock.timeout_at(store.clock.now() + Ticket::STEP_TTL, guard.lost()).await;
+                }
+                // The client repeats a failed release in the background.
+                let _ = alone.release().await;
+                Ok(adopted)
+            };
+            // A caller that stops polling must not keep the steps lock.
+            let guard = store.calls.call(adopt).spawn().await?.ok_or_else(used_up)?;
+            store.check_open().and(guard.check()).map(|()| guard).map_err(|error| error.with_effect(Effect::Unknown))
+        };
+        let in_context = |error: Error| {
+            store.in_context(error.with_operation(operation).with_key(&ticket.key), operation, &ticket.key)
+        };
+        Box::pin(take_over).await.map_err(in_context)
+    }
+
+    /// Returns the guard that keeps new steps out. A user whose rights cover only the ticket's key gets none: such a user can run no
+    /// step, but must still be able to end the ticket.
+    async fn stop_steps(&self, ticket: &Ticket, key: &str, limit: Option<Duration>) -> Result<Option<LockGuard>> {
+        let mut steps = self.steps_of(ticket, key).label(ticket.label_of_release());
         steps.0.wait_at_most = limit;
-        let alone = unless_forbidden(steps.acquire().await)?;
-        let locks = self.clone();
-        let ticket = ticket.clone();
-        let release = async move {
-            let guard = locks.adopt(&ticket).await.map_err(|error| error.with_operation("release"))?;
-            guard.release().await.map_err(|error| error.with_effect(Effect::Unknown))?;
-            drop(alone);
-            Ok(())
+        let taken = tokio::select! {
+            biased;
+            taken = steps.acquire() => taken,
+            () = self.keep_until_used_up(ticket) => Err(used_up()),
         };
-        self.0.store.calls.call(release).spawn().await
-    }
-
-    /// Like [`renew_ticket`](Self::renew_ticket), but returns the time that the ticket has got.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background.
-    ///
-    /// # Errors
-    /// The same errors as [`renew_ticket`](Self::renew_ticket).
-    #[doc(hidden)]
-    pub async fn renew_ticket_beside_steps(&self, ticket: &Ticket, time: Duration) -> Result<Duration> {
-        let locks = self.clone();
-        let own = ticket.clone();
-        let renew = async move {
-            let store = locks.0.store.clone();
-            let key = key_for(&locks.0, &own).await?;
-            check_parking(&*store.backend, Mode::Exclusive, time)?;
-            // A caller that stops polling must not keep the steps waiting.
-            store.calls.call(locks.prolong_alone(own, key, time)).spawn().await
-        };
-        let store = &self.0.store;
-        store.calls.call(renew).await.map_err(|error| store.in_context(error, "renew", &ticket.key))
-    }
-
-    async fn prolong_alone(self, ticket: Ticket, key: String, time: Duration) -> Result<Duration> {
-        let _keeps_steps_out = self.0.store.before_close.token();
-        let (time, alone) = self.allow_time(&ticket, &key, time).await?;
-        let is_renewed = self.0.store.prolong(&ticket.key, &ticket.parked, time).await?;
-        if let Some(alone) = alone {
-            // The client repeats a failed release in the background.
-            let _ = alone.release().await;
-        }
-        is_renewed.then_some(time).ok_or_else(used_up)
-    }
-
-    /// Returns the time that a renewal may set, and the guard that keeps steps from beginning until it has done so.
-    async fn allow_time(&self, ticket: &Ticket, key: &str, time: Duration) -> Result<(Duration, Option<LockGuard>)> {
-        if time >= Ticket::STEP_TTL {
-            return Ok((time, None));
-        }
-        match unless_forbidden(self.steps_of(ticket, key).try_acquire().await) {
-            Ok(Some(Some(alone))) => Ok((time, Some(alone))),
-            Ok(None) if !self.has_steps(ticket, key).await? => Ok((time, None)),
-            // A client that is closing takes no lock, but completes the renewal.
-            Err(error) if error.kind() != ErrorKind::Closed => Err(error),
-            _ => Ok((Ticket::STEP_TTL, None)),
+        match taken {
+            Ok(alone) => Ok(Some(alone)),
+            Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(None),
+            // The steps may be those of the next ticket.
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                Err(ticket.parked.holder_in(self.inspect(key).await?).map_or_else(used_up, |_| error))
+            }
+            Err(error) => Err(error.with_effect(Effect::NotApplied)),
         }
     }
 
-    async fn has_steps(&self, ticket: &Ticket, key: &str) -> Result<bool> {
-        // Unlike `inspect`, this works while the client is closing.
-        let store = &self.0.store;
-        let key = self.0.key(&self.steps_of(ticket, key).0.key)?;
-        let steps = unless_forbidden(store.read("inspect", Some(&key), store.backend.inspect(&key)).await)?;
-        Ok(steps.is_some_and(|steps| steps.holders.iter().any(|holder| holder.mode == Some(Mode::Shared))))
-    }
-
-    /// Waits until the steps of an adopted ticket have stopped. No step can begin or renew any more, so reading is enough.
-    pub(super) async fn outlast_steps(&self, ticket: &Ticket, key: &str, adopted: &LockGuard) -> Result<()> {
-        let all_expired = self.clock().now() + Ticket::STEP_TTL;
-        let mut pauses = backoff();
-        while self.has_steps(ticket, key).await.unwrap_or_else(|_| self.clock().now() < all_expired) {
-            adopted.check()?;
-            self.clock().sleep(pauses.next().unwrap_or_default()).await;
+    /// Steps that were told to stop, or were killed, no longer keep the ticket, so it could end while its adopter waits for them.
+    async fn keep_until_used_up(&self, ticket: &Ticket) {
+        let mut pause = SHORT_WAIT;
+        loop {
+            self.clock().sleep(pause).await;
+            pause = (pause * 2).min(Ticket::STEP_TTL / 6);
+            let store = self.0.store.clone();
+            let request = store.request_to_keep(&ticket.key, Ticket::STEP_TTL);
+            let parked = ticket.parked.clone();
+            let keep = async move { store.backend.prolong_at_least(&request, &parked).await };
+            if self.0.store.calls.call(keep).await.is_ok_and(|is_kept| !is_kept) {
+                return;
+            }
         }
-        Ok(())
     }
 
     /// This is the same lock for a client with the ticket's prefix and for one without. `key` is the ticket's key for this client.
@@ -165,13 +162,5 @@ impl Locks {
         // The store must show the label of each call.
         lock.0.owner = crate::backend::random_id().max(1);
         lock
-    }
-}
-
-/// A user whose rights cover only the ticket's key can run no step, but must still be able to end the ticket.
-fn unless_forbidden<T>(taken: Result<T>) -> Result<Option<T>> {
-    match taken {
-        Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(None),
-        taken => taken.map(Some).map_err(|error| error.with_effect(Effect::NotApplied)),
     }
 }
