@@ -59,7 +59,7 @@ impl LockGuard {
 
     pub(crate) fn start_at_least(&self, at_least: Option<Duration>) {
         if let Some(least) = at_least {
-            self.held.0.hold.keep_until(self.clock().now() + least);
+            self.held.0.hold.keep_at_least_until(self.clock().now() + least);
         }
     }
 
@@ -271,7 +271,7 @@ impl Held {
     /// Lets the release free the lock at once, despite [`at_least`](crate::Lock::at_least). Call it if the job has failed, so that
     /// another machine tries.
     pub fn cancel_at_least(&self) {
-        self.0.hold.keep_until(Moment::MIN);
+        self.0.hold.cancel_at_least();
     }
 
     /// How much longer the lock stays held if no further renewal succeeds. Zero once the lock is lost.

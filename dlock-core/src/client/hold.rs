@@ -94,9 +94,13 @@ impl Hold {
         Self { lease, token, deadline, margin, state, ended, kept_until, label }
     }
 
-    /// Sets the end of `at_least`.
-    pub(crate) fn keep_until(&self, end: Moment) {
-        self.kept_until.store(end.as_nanos(), Ordering::Release);
+    /// Moves the end of `at_least`, but never to an earlier time.
+    pub(crate) fn keep_at_least_until(&self, end: Moment) {
+        self.kept_until.fetch_max(end.as_nanos(), Ordering::AcqRel);
+    }
+
+    pub(crate) fn cancel_at_least(&self) {
+        self.kept_until.store(Moment::MIN.as_nanos(), Ordering::Release);
     }
 
     /// The end of `at_least`, unless it has passed.

@@ -1,7 +1,7 @@
 //! [`AllLocks`]: several locks at once.
 
 use super::all_guard::release;
-use super::into_lock::{IntoLock, check_client};
+use super::into_lock::{IntoLock, add_settings, check_client};
 use super::scope_wait::wait_inside;
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
 use crate::client::watchdog::while_polled;
@@ -9,13 +9,16 @@ use crate::{AllGuard, AllHeld, Error, ErrorKind, HolderId, Lock, LockGuard, Lock
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 impl Locks {
     /// Returns several locks that are acquired together: all or none. Each is a key, or a [`Lock`] with its mode and other settings.
     ///
     /// Two such calls never deadlock, because a call waits for a lock only while it holds locks with smaller keys. Free locks are
-    /// requested together, which takes only a few requests on Redis and in SQL databases. A key that is named twice counts once.
+    /// requested together, which takes only a few requests on Redis and in SQL databases.
+    ///
+    /// A key that is named twice counts once, with the longer `at_least`, `margin` and TTL, and the shorter `max_hold`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -255,16 +258,23 @@ impl AllLocks {
             check_client(lock, &self.locks)?;
             let mode = lock.0.queue_settings()?.mode;
             let key = lock.0.key.as_str();
-            let (_, chosen) = *by_key.entry(key).or_insert((lock, mode));
-            if !mode.agrees_with(chosen) {
-                let message = format!("the lock {key:?} is named as {chosen} and as {mode}; use one mode");
+            let (chosen, chosen_mode) = match by_key.entry(key) {
+                Entry::Vacant(first) => {
+                    first.insert((lock.clone(), mode));
+                    continue;
+                }
+                Entry::Occupied(chosen) => chosen.into_mut(),
+            };
+            if !mode.agrees_with(*chosen_mode) {
+                let message = format!("the lock {key:?} is named as {chosen_mode} and as {mode}; use one mode");
                 return Err(Error::invalid_config(message));
             }
+            add_settings(chosen, lock);
             if mode == Mode::Exclusive {
-                by_key.insert(key, (lock, mode));
+                (chosen.0.mode, *chosen_mode) = (Some(mode), mode);
             }
         }
-        let wanted = by_key.into_values().map(|(lock, _)| lock.clone()).collect();
+        let wanted = by_key.into_values().map(|(lock, _)| lock).collect();
         Ok(Attempt { wanted, guards: Vec::new(), outer: self.outer.clone() })
     }
 }

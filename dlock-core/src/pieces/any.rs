@@ -1,6 +1,6 @@
 //! [`AnyLock`]: the first free one of several locks.
 
-use super::into_lock::{IntoLock, check_client};
+use super::into_lock::{IntoLock, add_settings, check_client};
 use crate::client::machine::FIRST_ANSWER;
 use crate::client::watchdog::while_polled;
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, Locks, Moment, Result};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 impl Locks {
     /// Returns a choice of locks, of which a call takes the first free one. Each is a key, or a [`Lock`] with its settings.
-    /// [`Held::name`] says which one the call got.
+    /// [`Held::name`] says which one the call got. A lock that is named twice has the stricter settings, as in [`all`](Self::all).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -24,7 +24,15 @@ impl Locks {
     /// # }
     /// ```
     pub fn any(&self, locks: impl IntoIterator<Item: IntoLock>) -> AnyLock {
-        AnyLock { locks: self.clone(), choices: locks.into_iter().map(|lock| lock.into_lock(self)).collect() }
+        let named: Vec<_> = locks.into_iter().map(|lock| lock.into_lock(self)).collect();
+        let mut choices = named.clone();
+        // A call with more locks is refused.
+        for choice in choices.iter_mut().take(AnyLock::MAX_LOCKS) {
+            let (key, mode) = (choice.0.key.clone(), choice.0.mode);
+            let same = named.iter().filter(|other| other.0.key == key && other.0.mode == mode);
+            same.for_each(|other| add_settings(choice, other));
+        }
+        AnyLock { locks: self.clone(), choices }
     }
 }
 

@@ -43,3 +43,16 @@ pub(crate) fn check_client(lock: &Lock, locks: &Locks) -> Result<()> {
         lock.0.key
     )))
 }
+
+/// Gives `lock` the stricter of its own settings and those of `other`, because one call has named their key twice.
+pub(super) fn add_settings(lock: &mut Lock, other: &Lock) {
+    let default_ttl = lock.0.client.store.settings.ttl;
+    let (own, other) = (&mut lock.0, &other.0);
+    own.at_least = own.at_least.max(other.at_least);
+    own.max_hold = own.max_hold.into_iter().chain(other.max_hold).min();
+    own.margin = own.margin.max(other.margin);
+    // Each margin suits its own TTL, and so also the longer one.
+    own.ttl = Some(own.ttl.unwrap_or(default_ttl).max(other.ttl.unwrap_or(default_ttl)));
+    own.label = own.label.take().or_else(|| other.label.clone());
+    own.group = own.group.or(other.group);
+}

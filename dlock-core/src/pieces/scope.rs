@@ -5,6 +5,7 @@ use super::into_lock::{IntoLock, check_client};
 use super::scope_wait::Wait;
 use crate::api::body::{Fallible, until_lost};
 use crate::client::machine::timed_out;
+use crate::client::watchdog::while_polled;
 use crate::types::mutex::locked;
 use crate::{Error, ErrorKind, Finished, Held, HolderId, Lock, LockGuard, LockKey, Locks, Mode, Moment, Result};
 use std::collections::HashMap;
@@ -36,8 +37,8 @@ impl Locks {
 /// One unit of work: see [`Locks::scope`]. Clones refer to the same scope.
 ///
 /// **Its locks are reentrant.** If the scope already holds a lock, it gets that lock again at once, in the same mode or as a reader inside
-/// a writer. The second guard has the token and the settings of the first, and the lock is released with the last guard. So the tasks of
-/// one scope don't exclude each other.
+/// a writer. The second guard has the token and the settings of the first, but its own `at_least` counts too. The lock is released with
+/// the last guard. So the tasks of one scope don't exclude each other.
 ///
 /// **Its deadlocks are found.** If scopes wait for each other in a cycle, also across processes, one of them gets
 /// [`ErrorKind::Deadlock`] after about two seconds, usually the youngest. It must then drop its guards, so that the others can go on. This covers exclusive
@@ -65,7 +66,8 @@ struct OfKey {
 }
 
 impl Scope {
-    /// Waits for a lock, unless the scope already holds it.
+    /// Waits for a lock, unless the scope already holds it. If the future is kept but not polled for a second, the call leaves the
+    /// queue, and joins it again at the next poll.
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock and no queue entry behind.
@@ -80,23 +82,8 @@ impl Scope {
         let scope = self.0.clone();
         let lock = lock.into_lock(&scope.locks);
         async move {
-            let clock = scope.locks.clock();
-            let limit = lock.0.wait_at_most;
-            let time_up = limit.map(|limit| clock.now() + limit);
-            let (mut lock, mode, turn) = scope.prepare(lock, limit).await?;
-            let no_turn = || timed_out(None).during("acquire", scope.locks.0.key(&lock.0.key).ok().as_ref());
-            let _turn = match turn.try_lock() {
-                Ok(turn) => turn,
-                Err(_) => clock.timeout_at(time_up.unwrap_or(Moment::MAX), turn.lock()).await.ok_or_else(no_turn)?,
-            };
-            if let Some(guard) = scope.reenter(&lock.0.key, mode)? {
-                return Ok(guard);
-            }
-            lock.0.wait_at_most = time_up.map(|time_up| time_up.since(clock.now()));
-            let holds_a_lock = || scope.holds_a_lock();
-            let wait = Wait { locks: &scope.locks, scope: scope.id, lock: &lock, mode, holds_a_lock, is_nested: false };
-            let guard = wait.run().await?;
-            Ok(scope.add(lock.0.key, guard))
+            let time_up = lock.0.wait_at_most.map(|limit| scope.locks.clock().now() + limit);
+            scope.attempt(|| scope.clone().wait(lock.clone(), time_up)).await
         }
     }
 
@@ -113,15 +100,7 @@ impl Scope {
     ) -> impl Future<Output = Result<Option<ScopedGuard>>> + Send + use<L> {
         let scope = self.0.clone();
         let lock = lock.into_lock(&scope.locks);
-        async move {
-            let (lock, mode, turn) = scope.prepare(lock, None).await?;
-            let turn = turn.try_lock();
-            let own = scope.reenter(&lock.0.key, mode)?;
-            if own.is_some() || turn.is_err() {
-                return Ok(own);
-            }
-            Ok(lock.try_acquire().await?.map(|guard| scope.add(lock.0.key, guard)))
-        }
+        async move { scope.attempt(|| scope.clone().try_once(lock.clone())).await }
     }
 
     /// Acquires a lock, runs `body`, and gives the lock back: see [`Lock::run`].
@@ -169,6 +148,48 @@ impl Scope {
 }
 
 impl Inner {
+    /// An attempt has the turn for its key, so one that is no longer polled must not keep the scope's other calls waiting (rule T4).
+    async fn attempt<T: 'static, F>(&self, make: impl Fn() -> F + Send + Sync) -> Result<T>
+    where
+        F: Future<Output = Result<T>> + Send + 'static,
+    {
+        loop {
+            if let Some(ended) = while_polled(&self.locks.0.store, make()).await {
+                return ended;
+            }
+            tracing::warn!("a call of a scope starts again, because its future was not polled for a second");
+        }
+    }
+
+    async fn wait(self: Arc<Self>, lock: Lock, time_up: Option<Moment>) -> Result<ScopedGuard> {
+        let clock = self.locks.clock();
+        let left = || time_up.map(|time_up| time_up.since(clock.now()));
+        let (mut lock, mode, turn) = self.prepare(lock, left()).await?;
+        let no_turn = || timed_out(None).during("acquire", self.locks.0.key(&lock.0.key).ok().as_ref());
+        let _turn = match turn.try_lock() {
+            Ok(turn) => turn,
+            Err(_) => clock.timeout_at(time_up.unwrap_or(Moment::MAX), turn.lock()).await.ok_or_else(no_turn)?,
+        };
+        if let Some(guard) = self.reenter(&lock, mode)? {
+            return Ok(guard);
+        }
+        lock.0.wait_at_most = left();
+        let holds_a_lock = || self.holds_a_lock();
+        let wait = Wait { locks: &self.locks, scope: self.id, lock: &lock, mode, holds_a_lock, is_nested: false };
+        let guard = wait.run().await?;
+        Ok(self.add(lock.0.key, guard))
+    }
+
+    async fn try_once(self: Arc<Self>, lock: Lock) -> Result<Option<ScopedGuard>> {
+        let (lock, mode, turn) = self.prepare(lock, None).await?;
+        let turn = turn.try_lock();
+        let own = self.reenter(&lock, mode)?;
+        if own.is_some() || turn.is_err() {
+            return Ok(own);
+        }
+        Ok(lock.try_acquire().await?.map(|guard| self.add(lock.0.key, guard)))
+    }
+
     /// Checks a lock, and marks it as a lock of this scope.
     async fn prepare(
         &self,
@@ -194,12 +215,13 @@ impl Inner {
         Ok((lock, mode, turn))
     }
 
-    fn reenter(&self, key: &str, mode: Mode) -> Result<Option<ScopedGuard>> {
-        let Some(guard) = locked(&self.keys).get(key).and_then(|of_key| of_key.guard.upgrade()) else {
+    fn reenter(&self, lock: &Lock, mode: Mode) -> Result<Option<ScopedGuard>> {
+        let Some(guard) = locked(&self.keys).get(&lock.0.key).and_then(|of_key| of_key.guard.upgrade()) else {
             return Ok(None);
         };
         guard.check()?;
         check_reentry(guard.key(), guard.mode(), mode)?;
+        guard.start_at_least(lock.0.at_least);
         Ok(Some(ScopedGuard(guard)))
     }
 

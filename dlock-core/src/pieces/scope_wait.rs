@@ -3,7 +3,6 @@
 use super::announcement::{Announcement, ScopeId};
 use super::deadlock::Search;
 use crate::client::waits::OLDEST_READ;
-use crate::client::watchdog::while_polled;
 use crate::types::mutex::locked;
 use crate::{Error, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
 use futures_util::future::{join_all, select_all, try_join_all};
@@ -84,8 +83,9 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         let began = clock.now();
         let time_up = self.lock.0.wait_at_most.map(|limit| began + limit);
         let mut plain = self.lock.clone();
-        // It must not start while this call can still be dropped.
+        // These times start only when the caller gets its guard.
         let at_least = plain.0.at_least.take();
+        let max_hold = plain.0.max_hold.take();
         let finds_cycles = !matches!(self.mode, Mode::Permit { .. });
         let has_time = |now| time_up.is_none_or(|time_up| now + PATIENCE < time_up);
         let settled = locked(&self.locks.0.waits.settling).get(&self.lock.0.key).copied();
@@ -107,7 +107,10 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
                 false => Some(acquired),
             };
             if let Some(acquired) = acquired {
-                return acquired.inspect(|guard| guard.start_at_least(at_least));
+                let guard = acquired?;
+                guard.start_at_least(at_least);
+                guard.start_max_hold(max_hold);
+                return Ok(guard);
             }
             // The older scope needs time to take the lock, and the read that has shown its wait must not be used again.
             clock.sleep(FIRST_PAUSE).await;
@@ -115,29 +118,21 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         }
     }
 
-    /// Ends the announcement. Returns `None` if the scope has given the lock back, and must wait again.
+    /// Ends the announcement. Returns `None` if the scope has given the lock back or has lost it meanwhile, and must wait again.
     async fn finish(
         &self,
         acquired: Result<LockGuard>,
         announced: Option<Announced>,
         may_give_way: bool,
     ) -> Option<Result<LockGuard>> {
-        let locks = self.locks.clone();
-        let key = self.lock.0.key.clone();
-        let scope = self.scope;
-        let finish = async move {
-            withdraw(announced).await;
-            match acquired {
-                Ok(guard)
-                    if may_give_way && is_wanted_by_an_older_scope(&locks, &key, scope).await.unwrap_or(false) =>
-                {
-                    let _ = guard.release().await;
-                    None
-                }
-                acquired => Some(acquired),
-            }
-        };
-        while_polled(&self.locks.0.store, finish).await.flatten()
+        withdraw(announced).await;
+        let Ok(guard) = acquired else { return Some(acquired) };
+        if may_give_way && is_wanted_by_an_older_scope(self.locks, &self.lock.0.key, self.scope).await.unwrap_or(false)
+        {
+            let _ = guard.release().await;
+            return None;
+        }
+        guard.is_valid().then_some(Ok(guard))
     }
 
     /// Resolves if this scope must end a cycle.
