@@ -138,7 +138,7 @@ impl Ending {
                     lease.deadline().mark_gone(store.clock.now());
                 }
                 let error = refused.err().unwrap_or_else(|| lease.deadline().error());
-                if error.is_retryable() {
+                if error.may_pass() {
                     // During an outage, waiting for the release would only delay the error.
                     store.release_in_background(self.granted.clone());
                 } else {

@@ -128,7 +128,7 @@ impl Store {
         answer.map_err(|error| error.with_backend(self.backend.name()).during(operation, key))
     }
 
-    /// Repeats a request until the store replies or `until` has passed.
+    /// Repeats a request until it succeeds, its error is final, or `until` has passed.
     pub(crate) async fn retry_until<T, F: Future<Output = Result<T>>>(
         &self,
         until: Moment,
@@ -146,7 +146,7 @@ impl Store {
                 effect = Effect::Unknown;
             }
             let next_try = self.clock.now() + pauses.next().unwrap_or_default();
-            if !error.is_retryable() || next_try >= until {
+            if !error.may_pass() || next_try >= until {
                 return Err(error.with_effect(effect));
             }
             self.clock.sleep_until(next_try).await;
@@ -195,7 +195,7 @@ impl Store {
                 self.retry_until(until, || lease.release(until)).await.inspect(|_| slot.answered())
             }
         };
-        if released.as_ref().is_err_and(Error::is_retryable) {
+        if released.as_ref().is_err_and(Error::may_pass) {
             let store = self.clone();
             let lease = lease.clone();
             self.calls.in_background(async move {

@@ -216,6 +216,11 @@ impl Error {
         self.0.kind == ErrorKind::Unavailable
     }
 
+    /// Whether the client keeps trying. Gateways report their own outages with codes that no backend knows, so only a known error is final.
+    pub(crate) fn may_pass(&self) -> bool {
+        matches!(self.0.kind, ErrorKind::Unavailable | ErrorKind::Unexpected)
+    }
+
     /// The backend's name. During a move, this is the backend of the store that has failed.
     pub fn backend(&self) -> Option<&'static str> {
         self.0.backend
