@@ -89,7 +89,7 @@ fn ticket_of_the_longest_key_has_steps_and_can_be_shortened() {
         0,
         "stays for",
     );
-    assert_eq!(expect(&store, "dlock renew $(cat t) --for 29s", 0, ""), "");
+    assert_eq!(expect(&store, "dlock renew $(cat t) --for 30s", 0, ""), "");
     expect(&store, "dlock release $(cat t) && dlock ls", 0, "no lock has");
 }
 

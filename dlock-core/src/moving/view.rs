@@ -42,3 +42,26 @@ fn merge_holder(old: &HolderInfo, new: &HolderInfo, switch: Option<&SeenSwitch>)
         ..old.clone()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::LockKey;
+    use std::time::Duration;
+
+    #[test]
+    fn ticket_is_shown_with_its_own_time_while_the_other_store_still_has_its_lease() {
+        let id = HolderId::random();
+        let half = |label: &str, seconds| {
+            let mut info = LockInfo::free(LockKey::new("k").unwrap());
+            let remaining = Some(Duration::from_secs(seconds));
+            info.holders.push(HolderInfo { label: Some(label.to_owned()), remaining, ..HolderInfo::new(id.clone()) });
+            info
+        };
+        let ticket = || half("[ticket] deploy", 7_200);
+        let lease = || half("deploy", 30);
+        for merged in [merge(lease(), ticket(), None), merge(ticket(), lease(), None)] {
+            assert_eq!(merged.holders, ticket().holders);
+        }
+    }
+}

@@ -7,6 +7,7 @@ mod service;
 #[path = "../support/mod.rs"]
 mod support;
 mod tickets;
+mod twice;
 
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, Locks};
