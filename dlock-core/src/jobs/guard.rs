@@ -65,6 +65,11 @@ impl JobGuard {
             return Ok(JobOutcome::AlreadyDone(done));
         }
         let guard = Self { held, open: Some(open) };
+        // The reply may have come late, after another holder has done the work.
+        if let Err(loss) = guard.check() {
+            let _only_history = guard.cancel().await;
+            return Err(loss);
+        }
         Ok(match decided? {
             Err(done) => JobOutcome::AlreadyDone(done),
             Ok(max_hold) => {

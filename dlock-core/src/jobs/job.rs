@@ -1,6 +1,7 @@
 //! [`Job`]: the settings of a job, and the decision whether to run it.
 
 use super::book::Book;
+use crate::api::acquire::MAX_EXPIRED;
 use crate::api::body::until_lost;
 use crate::backend::Note;
 use crate::client::watchdog::while_polled;
@@ -175,7 +176,8 @@ impl Job {
         }
     }
 
-    /// Like [`run`](Self::run), but returns a guard with which the caller ends the run.
+    /// Like [`run`](Self::run), but returns a guard with which the caller ends the run. If the lock is lost before the
+    /// caller has the guard, the call starts again.
     ///
     /// # Cancel safety
     /// Cancel-safe: a dropped future leaves no lock behind. The history may show a cancelled run.
@@ -188,15 +190,21 @@ impl Job {
             let turn = this.turn()?;
             let limit = if this.waits { this.lock.0.wait_at_most } else { Some(Duration::ZERO) };
             let mut time_up = limit.map(|limit| this.locks.clock().now() + limit);
-            // Most callers find the work done. Under the lock, they would take each other for a running job.
-            match this.look(&turn).await {
-                Ok(Some(done)) => return Ok(JobOutcome::AlreadyDone(done)),
-                Err(error) if !(this.waits && error.is_retryable()) => return Err(error),
-                _ => {}
-            }
+            let mut losses = 0;
             loop {
-                if let Some(begun) = while_polled(&turn.book.store, this.clone().take(turn.clone(), time_up)).await {
-                    return begun;
+                // Most callers find the work done. Under the lock, they would take each other for a running job.
+                match this.look(&turn).await {
+                    Ok(Some(done)) => return Ok(JobOutcome::AlreadyDone(done)),
+                    Err(error) if !(this.waits && error.is_retryable()) => return Err(error),
+                    _ => {}
+                }
+                match while_polled(&turn.book.store, this.clone().take(turn.clone(), time_up)).await {
+                    Some(Err(error)) if error.kind() == ErrorKind::LeaseLost && losses + 1 < MAX_EXPIRED => {
+                        losses += 1;
+                        continue;
+                    }
+                    Some(begun) => return begun,
+                    None => {}
                 }
                 tracing::warn!(key = %turn.book.name, "the lock was released, because the job's future was not polled for a second");
                 if !this.waits {

@@ -1,6 +1,7 @@
 //! Jobs that record their runs.
 
 use crate::support::{Hooked, SECOND, Step, builder, client, expect_empty, poll_once, queued};
+use crate::watched::Watched;
 use crate::with_time;
 use dlock_core::memory::Memory;
 use dlock_core::{
@@ -152,4 +153,28 @@ async fn job_that_was_not_polled_does_not_take_its_own_lock_for_a_run_elsewhere(
     with_time(&clock, clock.sleep(2 * SECOND)).await;
     assert!(locks.inspect("a").await.unwrap().is_held());
     assert!(with_time(&clock, run).await, "the job was skipped");
+}
+
+#[test]
+fn job_whose_lock_is_lost_while_its_beginning_is_confirmed_starts_again() {
+    for is_taken_over in [true, false] {
+        let clock = Clock::manual();
+        let memory = Memory::with_clock(clock.clone());
+        let other = blocking::Locks::new(memory.another_client()).unwrap().job("a").once_for("v1");
+        let store = Watched::new(&memory).after_first_note(move || {
+            // The process is paused for longer than its TTL.
+            clock.advance(31 * SECOND);
+            if is_taken_over {
+                assert_eq!(other.run(|_| Ok::<_, Error>(())).unwrap(), JobOutcome::Ran(()));
+            }
+        });
+        let job = blocking::Locks::new(store).unwrap().job("a").once_for("v1");
+        let mut calls = Vec::new();
+        let outcome = job.run(|held| {
+            calls.push(held.is_valid());
+            Ok::<_, Error>(())
+        });
+        assert_eq!(matches!(outcome.unwrap(), JobOutcome::AlreadyDone(_)), is_taken_over);
+        assert_eq!(calls, if is_taken_over { vec![] } else { vec![true] });
+    }
 }

@@ -8,6 +8,7 @@ mod service;
 mod support;
 mod tickets;
 mod twice;
+mod watched;
 
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, Locks};

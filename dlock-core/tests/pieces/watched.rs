@@ -1,0 +1,101 @@
+//! [`Watched`]: a store in memory that lets a test act between a request and its reply.
+
+use async_trait::async_trait;
+use dlock_core::backend::{Note, NoteStore};
+use dlock_core::memory::Memory;
+use dlock_core::{Attempt, Capabilities, Clock, HolderId, LockBackend, LockInfo, LockKey, Request, Result};
+use futures_core::stream::BoxStream;
+use std::fmt;
+use std::sync::Mutex;
+
+pub(crate) struct Watched {
+    memory: Memory,
+    after_first_note: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+}
+
+impl Watched {
+    pub(crate) fn new(memory: &Memory) -> Self {
+        Self { memory: memory.another_client(), after_first_note: Mutex::default() }
+    }
+
+    /// Calls `act` when the store has written the first note, before the client gets the reply.
+    pub(crate) fn after_first_note(self, act: impl FnOnce() + Send + 'static) -> Self {
+        *self.after_first_note.lock().unwrap() = Some(Box::new(act));
+        self
+    }
+
+    fn reach(&self) -> &Memory {
+        &self.memory
+    }
+}
+
+impl fmt::Debug for Watched {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watched").finish_non_exhaustive()
+    }
+}
+
+#[async_trait]
+impl LockBackend for Watched {
+    fn name(&self) -> &'static str {
+        "watched"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.memory.capabilities()
+    }
+
+    fn clock(&self) -> Clock {
+        self.memory.clock()
+    }
+
+    async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
+        self.reach().try_acquire(request).await
+    }
+
+    async fn acquire(&self, request: &Request) -> Result<Attempt> {
+        self.reach().acquire(request).await
+    }
+
+    async fn withdraw(&self, request: &Request) -> Result<()> {
+        self.reach().withdraw(request).await
+    }
+
+    async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
+        self.reach().inspect(key).await
+    }
+
+    fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
+        self.reach().list(prefix)
+    }
+
+    async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
+        self.reach().break_lock(key, holder).await
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.memory.close().await
+    }
+}
+
+#[async_trait]
+impl NoteStore for Watched {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        self.reach().store().read_note(name).await
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        let is_written = self.reach().store().swap_note(name, expected, text).await;
+        let act = self.after_first_note.lock().unwrap().take();
+        act.into_iter().for_each(|act| act());
+        is_written
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        self.reach().store().list_notes(prefix)
+    }
+}
