@@ -291,11 +291,15 @@ impl Held {
 
     /// The reason why the lock is no longer held. `None` while the lock is held.
     pub fn lost_cause(&self) -> Option<LostCause> {
+        self.peek_lost_cause().inspect(|_| self.0.was_loss_seen.store(true, Ordering::Relaxed))
+    }
+
+    /// Like [`lost_cause`](Self::lost_cause), but the loss does not count as seen.
+    pub(crate) fn peek_lost_cause(&self) -> Option<LostCause> {
         if !self.runtime().is_in_this_process() {
             return Some(LostCause::Forked);
         }
-        let cause = self.0.hold.state(self.clock().now()).lost_cause();
-        cause.inspect(|_| self.0.was_loss_seen.store(true, Ordering::Relaxed))
+        self.0.hold.state(self.clock().now()).lost_cause()
     }
 
     pub(crate) fn was_loss_seen(&self) -> bool {

@@ -1,7 +1,7 @@
 //! [`Call`]: a call to the store that is completed even if its caller drops it.
 
-use super::runtime::{ClientRuntime, runtime_is_stalled};
-use crate::{BoxFuture, Clock, Effect, Result};
+use super::runtime::{ClientRuntime, runtime_is_stalled, sleep_in_real_time};
+use crate::{BoxFuture, Effect, Result};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -38,9 +38,9 @@ impl Calls {
         let Self { runtime, op_timeout, .. } = self.clone();
         Box::pin(async move {
             // Decide before `op_timeout`, after which the call would blame the store.
-            Clock::system().sleep(op_timeout / 2).await;
+            sleep_in_real_time(op_timeout / 2).await;
             while runtime.is_running(op_timeout * 2 / 5).await {
-                Clock::system().sleep(op_timeout).await;
+                sleep_in_real_time(op_timeout).await;
             }
         })
     }

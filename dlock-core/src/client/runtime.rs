@@ -129,6 +129,16 @@ impl Drop for Inner {
     }
 }
 
+/// Waits before a look whether a runtime is stalled. That takes real time, even if the client's clock is a manual one.
+pub(super) async fn sleep_in_real_time(duration: Duration) {
+    #[cfg(test)]
+    if crate::simulation::is_running() {
+        // A paused process would look stalled, and the machine's load would decide what a seed does.
+        return std::future::pending().await;
+    }
+    Clock::system().sleep(duration).await;
+}
+
 pub(crate) fn runtime_is_gone() -> Error {
     Error::new(ErrorKind::Closed, "the tokio runtime of this client has shut down; create a new client")
 }

@@ -3,9 +3,9 @@
 use super::claim::Claim;
 use super::machine::{Action, TaskId};
 use super::queue::Queue;
-use super::runtime::{runtime_is_gone, runtime_is_stalled};
+use super::runtime::{runtime_is_gone, runtime_is_stalled, sleep_in_real_time};
 use super::young::{Runner, YOUTH, YoungRequest};
-use crate::{Clock, Error, Moment, Result};
+use crate::{Error, Moment, Result};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -38,7 +38,7 @@ impl Queue {
         let queue = self.clone();
         Box::pin(async move {
             let op_timeout = queue.store.settings.op_timeout;
-            Clock::system().sleep(op_timeout).await;
+            sleep_in_real_time(op_timeout).await;
             if !queue.waits_for_runtime() || queue.store.runtime().is_running(op_timeout / 10).await {
                 std::future::pending::<()>().await;
             }

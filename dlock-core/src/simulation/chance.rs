@@ -21,6 +21,11 @@ pub(super) fn with_seed<T>(seed: u64, run: impl FnOnce() -> T) -> T {
     output
 }
 
+/// Whether this thread runs a simulation.
+pub(crate) fn is_running() -> bool {
+    GENERATOR.with_borrow(Option::is_some)
+}
+
 /// `None` unless this thread runs a simulation.
 pub(crate) fn seeded<T>() -> Option<T>
 where

@@ -1,12 +1,17 @@
 //! Jobs that record their runs, and what the model knows of them.
 
+use super::call::Call;
 use super::chance::{below, one_in, pick, up_to};
 use super::model::{Model, Rule};
-use super::work::{Call, KEYS};
-use crate::{Error, ErrorKind, Held, JobOutcome, Result};
+use super::work::KEYS;
+use super::world::{Process, Url, World};
+use crate::{Error, ErrorKind, Held, Job, JobGuard, JobOutcome, JobRun, Lock, Moment, Result};
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 const PERIOD_SECONDS: u64 = 5;
+/// How long a healthy link needs at most to record a run.
+const RECORDING: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Occasion {
@@ -14,11 +19,28 @@ enum Occasion {
     Period(u64),
 }
 
+impl Occasion {
+    fn select(self, job: Job) -> Job {
+        match self {
+            Self::Id(id) => job.once_for(id.to_string()),
+            Self::Period(number) => {
+                let period = Duration::from_secs(PERIOD_SECONDS);
+                job.once_per(period).due_at(SystemTime::UNIX_EPOCH + period * u32::try_from(number).unwrap())
+            }
+        }
+    }
+}
+
 /// A body that has succeeded while its lock was valid.
 pub(super) struct Success {
-    process: usize,
+    call: usize,
+    process: Process,
     held: Held,
     occasion: Occasion,
+    /// The time in which the client must keep trying to record the success.
+    rest_of_lease: Range<Moment>,
+    /// Whether the call has returned, without an error or a warning.
+    is_confirmed: bool,
     /// The calls that have begun the same work later.
     repeated_by: Vec<usize>,
 }
@@ -31,64 +53,130 @@ impl Success {
     }
 }
 
+/// What one call wants to have done.
+struct Task {
+    lock: Lock,
+    occasion: Occasion,
+    is_forced: bool,
+}
+
 impl Call {
     pub(super) async fn once(&self) -> Result<()> {
-        let key = pick(KEYS);
-        let lock = self.lock(key);
-        let job = self.process.locks.job(&lock);
-        let job = if one_in(2) { job.wait() } else { job };
-        let (job, occasion) = if one_in(2) {
-            let id = below(3);
-            (job.once_for(id.to_string()), Occasion::Id(id))
-        } else {
-            // Some callers are late.
-            let due = self.world.clock.wall() - up_to(pick(&[1, 8_000]));
-            let period = due.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() / PERIOD_SECONDS;
-            (job.once_per(Duration::from_secs(PERIOD_SECONDS)).due_at(due), Occasion::Period(period))
-        };
-        self.note(format_args!("wants {key} for {occasion:?}"));
-        if one_in(6) {
-            return self.wait(job.begin()).await.map(drop);
-        }
-        let body = async |held: Held| {
-            self.acquired(&lock, &held);
-            self.world.model().job_begins(self, &held, occasion);
-            self.work().await;
-            if one_in(3) {
-                return Err(Error::new(ErrorKind::Unexpected, "the work has failed"));
-            }
-            self.note("has succeeded");
-            self.world.model().successes.push(Success {
-                process: self.process.id,
-                held,
-                occasion,
-                repeated_by: Vec::new(),
-            });
-            Ok(())
-        };
-        if let JobOutcome::AlreadyDone(run) = self.impatiently(job.run(body)).await? {
-            let mut model = self.world.model();
-            if !model.successes.iter().any(|success| success.covers(key, occasion) && success.held.token() == run.token)
-            {
-                model.violation(Rule::OnlyDoneWorkIsSkipped, format_args!("call {} got {run:?}", self.number));
-            }
+        // Some callers are late.
+        let due = (self.clock().wall() - up_to(pick(&[1, 8_000]))).duration_since(SystemTime::UNIX_EPOCH).unwrap();
+        let occasion = pick(&[Occasion::Id(below(3)), Occasion::Period(due.as_secs() / PERIOD_SECONDS)]);
+        let task = Task { lock: self.lock(pick(KEYS)), occasion, is_forced: one_in(10) };
+        let mut job = occasion.select(self.process.locks.job(&task.lock));
+        let waits = task.lock.0.wait_at_most.is_some() || one_in(2);
+        job = if waits { job.wait() } else { job };
+        job = if task.is_forced { job.force() } else { job };
+        self.note(format_args!("wants {} for {occasion:?}; forced: {}", task.lock.0.key, task.is_forced));
+        let outcome = if one_in(2) { self.run_job(&task, &job).await? } else { self.begin_job(&task, &job).await? };
+        match outcome {
+            JobOutcome::Ran(()) => self.world.model().confirm_success(self.number),
+            JobOutcome::AlreadyDone(run) => self.check_skip(&task, &run),
+            JobOutcome::RunningElsewhere(_) if waits => self.violation(Rule::OnlyDoneWorkIsSkipped, "has not waited"),
+            JobOutcome::RunningElsewhere(_) => {}
         }
         Ok(())
+    }
+
+    async fn run_job(&self, task: &Task, job: &Job) -> Result<JobOutcome<()>> {
+        let body = async |held: Held| {
+            self.job_begins(task, &held);
+            self.work_under(std::slice::from_ref(&held)).await;
+            self.job_ends(task, held)
+        };
+        self.impatiently(job.run(body)).await
+    }
+
+    /// Does what a blocking program does, whose work can't be dropped.
+    async fn begin_job(&self, task: &Task, job: &Job) -> Result<JobOutcome<()>> {
+        let limit = task.lock.0.wait_at_most.map_or(Duration::MAX, |limit| limit + self.requests(8));
+        let guard: JobGuard = match self.wait(self.within(limit, job.begin())).await?.ran() {
+            Ok(guard) => guard,
+            Err(skipped) => return Ok(skipped),
+        };
+        self.job_begins(task, &guard);
+        self.work().await;
+        match self.job_ends(task, guard.held()) {
+            Ok(()) => self.impatiently(guard.succeed()).await.map(JobOutcome::Ran),
+            Err(error) if one_in(2) => guard.fail("by chance").await.and(Err(error)),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn job_begins(&self, task: &Task, held: &Held) {
+        self.acquired(&task.lock, held);
+        let mut model = self.world.model();
+        if !task.is_forced && !model.dead.contains(&self.process.id) && !model.broken.contains(&held.holder()) {
+            let earlier = model.successes.iter_mut().filter(|success| success.covers(held.name(), task.occasion));
+            earlier.for_each(|success| success.repeated_by.push(self.number));
+        }
+    }
+
+    fn job_ends(&self, task: &Task, held: Held) -> Result<()> {
+        if one_in(3) {
+            return Err(Error::new(ErrorKind::Unexpected, "the work has failed"));
+        }
+        self.note("has succeeded");
+        self.world.model().successes.push(Success {
+            call: self.number,
+            process: self.process.clone(),
+            occasion: task.occasion,
+            rest_of_lease: self.clock().now()..held.valid_until(),
+            held,
+            is_confirmed: false,
+            repeated_by: Vec::new(),
+        });
+        Ok(())
+    }
+
+    fn check_skip(&self, task: &Task, run: &JobRun) {
+        let is_it =
+            |success: &Success| success.covers(&task.lock.0.key, task.occasion) && success.held.token() == run.token;
+        if task.is_forced || !self.world.model().successes.iter().any(is_it) {
+            self.violation(Rule::OnlyDoneWorkIsSkipped, format_args!("got {run:?}"));
+        }
+    }
+}
+
+impl World {
+    /// A new client with this URL must find each confirmed success.
+    pub(super) async fn check_that_jobs_stay_done(&self, url: Url) {
+        let locks = self.client(self.operator.clone(), url).locks;
+        let confirmed: Vec<_> = {
+            let model = self.model();
+            let confirmed = model.successes.iter().filter(|success| success.is_confirmed);
+            confirmed.map(|success| (success.call, success.occasion.select(locks.job(success.held.name())))).collect()
+        };
+        for (call, job) in confirmed {
+            if job.done().await.unwrap().is_none() {
+                self.model()
+                    .violation(Rule::JobStaysDone, format_args!("the URL {url:?} lacks the run of call {call}"));
+            }
+        }
     }
 }
 
 impl Model {
-    fn job_begins(&mut self, call: &Call, held: &Held, occasion: Occasion) {
-        if self.is_intact(call.process.id, held) {
-            let earlier = self.successes.iter_mut().filter(|success| success.covers(held.name(), occasion));
-            earlier.for_each(|success| success.repeated_by.push(call.number));
+    fn confirm_success(&mut self, call: usize) {
+        if let Some(index) = self.successes.iter().position(|success| success.call == call) {
+            let held = self.successes[index].held.clone();
+            self.successes[index].is_confirmed = !self.was_warned(&held, "not recorded");
         }
     }
 
-    /// Work may be repeated only after a crash, or with a warning.
-    pub(super) fn judge_jobs(&mut self) {
-        for Success { process, held, occasion, repeated_by } in std::mem::take(&mut self.successes) {
-            if !repeated_by.is_empty() && !self.dead.contains(&process) && !self.was_warned(&held, "not recorded") {
+    /// The manual allows a repeat after a crash. With a warning, it allows one after a lost lock, and after an outage that outlasts the lease.
+    pub(super) fn judge_jobs(&mut self, op_timeout: Duration) {
+        for success in std::mem::take(&mut self.successes) {
+            let Success { process, held, occasion, rest_of_lease, is_confirmed, repeated_by, .. } = success;
+            // A request that a fault has swallowed takes its whole time limit, and a pause of up to a second follows.
+            let outage = process.host.trouble_within(rest_of_lease.clone(), op_timeout + Duration::from_secs(1));
+            let has_outlasted = outage + RECORDING >= rest_of_lease.end.since(rest_of_lease.start);
+            let was_lost = has_outlasted || self.broken.contains(&held.holder());
+            let is_allowed = self.dead.contains(&process.id) || was_lost && self.was_warned(&held, "not recorded");
+            if !repeated_by.is_empty() && (is_confirmed || !is_allowed) {
                 let what = format!("{occasion:?} of {} was repeated by the calls {repeated_by:?}", held.key());
                 self.violation(Rule::BodyRunsOnce, what);
             }

@@ -1,31 +1,42 @@
-//! A seeded simulation of whole clients. Real [`Locks`](crate::Locks) use the public API, on a manual clock and on one thread.
+//! A seeded simulation of whole clients. Real [`Locks`](crate::Locks) use the public API, on manual clocks and on one thread.
 //!
 //! | module | job |
 //! |---|---|
 //! | `world` | one run: its settings, its processes, and how it ends |
-//! | `work`, `scopes`, `jobs` | what the programs do |
-//! | `operator` | causes faults, moves the locks to another store, and looks at them |
+//! | `hosts` | gives each process a runtime and a clock, so that it can be paused |
+//! | `call` | one use of the API: how patient its caller is, and how long it may take |
+//! | `work`, `scopes`, `jobs`, `tickets`, `elections` | what the programs do |
+//! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
 //! | `model` | judges what the programs have seen |
+//! | `audit` | compares that with what the stores contain, at every moment |
 //! | `network`, `records`, `sessions`, `notes` | the two stores, and the requests to them |
 //! | `chance`, `warnings` | the seeded random numbers, and what the library logs |
 //!
 //! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to try, and
 //! `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`.
 
+mod audit;
+mod call;
 mod chance;
+mod elections;
+mod faults;
+mod hosts;
 mod jobs;
 mod model;
 mod network;
 mod notes;
-mod operator;
+mod observer;
+mod purging;
 mod records;
+mod rollout;
 mod scopes;
 mod sessions;
+mod tickets;
 mod warnings;
 mod work;
 mod world;
 
-pub(crate) use chance::seeded;
+pub(crate) use chance::{is_running, seeded};
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

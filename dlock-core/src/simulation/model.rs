@@ -1,8 +1,12 @@
 //! [`Model`]: judges what the programs have seen. It knows nothing of the stores.
 
+use super::audit::Wait;
+use super::call::Call;
 use super::jobs::Success;
+use super::tickets::{Issued, Step};
 use super::warnings;
-use crate::{Clock, FencingToken, Held, HolderId, LostCause, Mode, Moment, Ticket};
+use super::world::{Process, Url};
+use crate::{Clock, FencingToken, Held, HolderId, Lock, LostCause, Mode, Moment};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
@@ -12,16 +16,26 @@ use std::time::Duration;
 pub(super) enum Rule {
     OneHolder,
     TokensGrow,
+    StoreKeepsValidLease,
+    NewGuardIsValid,
+    LossStopsTheBody,
+    LeaseOutlastsShortOutages,
+    HoldEndsAtItsLimit,
+    CallEndsAtItsLimit,
+    HealthyCallSucceeds,
+    FreeLockIsGranted,
     OneAdoption,
     CallerGetsOutput,
     BodyRunsOnce,
     OnlyDoneWorkIsSkipped,
+    JobStaysDone,
     JobStaysForItsTime,
     JobEndsAtItsTime,
     TicketStaysForItsTime,
     ElectionOutlastsOutages,
     HolderIsShownAsItIs,
     NothingIsLeftBehind,
+    OnlyUnusedRecordsArePurged,
     WaitersAreServed,
     DeadlockIsReal,
     DeadlockIsFound,
@@ -38,23 +52,23 @@ pub(super) struct History {
 pub(super) struct Hold {
     /// The number of the call, which is also the end of its label.
     pub(super) call: usize,
-    pub(super) process: usize,
+    pub(super) process: Process,
     pub(super) mode: Mode,
     pub(super) held: Held,
     pub(super) since: Moment,
+    pub(super) margin: Duration,
+    /// Whether both stores of a move must have the lease.
+    pub(super) is_in_both: bool,
 }
 
-/// A lock that must stay taken although its guard has ended.
+/// A lock that must stay taken for its `at_least`, although its guard has ended.
 pub(super) struct Promise {
     pub(super) call: usize,
     pub(super) process: usize,
     pub(super) held: Held,
     pub(super) until: Moment,
-    /// `None` for `at_least`.
-    pub(super) ticket: Option<Ticket>,
     /// Whether the program has been told that the promise does not hold, or has ended it.
     pub(super) is_void: bool,
-    pub(super) adoptions: usize,
     /// A client may learn only later that parking has failed, so the end of the run decides on these.
     pub(super) doubts: Vec<(Rule, String)>,
 }
@@ -67,8 +81,10 @@ pub(super) struct Model {
     began: Moment,
     history: History,
     pub(super) holds: Vec<Hold>,
-    /// The steps under tickets, each with its process.
-    pub(super) steps: Vec<(usize, Held)>,
+    pub(super) tickets: Vec<Issued>,
+    pub(super) steps: Vec<Step>,
+    /// The calls that want a lock now, by their number.
+    pub(super) waits: BTreeMap<usize, Wait>,
     pub(super) promises: Vec<Promise>,
     pub(super) successes: Vec<Success>,
     /// The largest token of each key, and the largest exclusive one.
@@ -82,8 +98,28 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(clock: Clock) -> Self {
-        let (history, holds, steps, promises, successes, tokens, broken, dead, warnings) = Default::default();
-        Self { began: clock.now(), clock, history, holds, steps, promises, successes, tokens, broken, dead, warnings }
+        let (history, holds, tickets, steps, waits, promises, successes, tokens, broken, dead, warnings) =
+            Default::default();
+        let began = clock.now();
+        Self {
+            clock,
+            began,
+            history,
+            holds,
+            tickets,
+            steps,
+            waits,
+            promises,
+            successes,
+            tokens,
+            broken,
+            dead,
+            warnings,
+        }
+    }
+
+    pub(super) fn now(&self) -> Moment {
+        self.clock.now()
     }
 
     pub(super) fn note(&mut self, step: impl Display) {
@@ -98,53 +134,74 @@ impl Model {
         }
     }
 
+    /// Keeps only the first violation of each rule, because the audit finds a wrong state at each moment.
     pub(super) fn violation(&mut self, rule: Rule, what: impl Display) {
+        if self.history.violations.iter().any(|(known, _)| *known == rule) {
+            return;
+        }
         self.note(format_args!("VIOLATION of {rule:?}: {what}"));
         self.history.violations.push((rule, what.to_string()));
     }
 
-    /// Whether the store must still have this lease.
+    /// Whether the store must still have this lease. Unlike `is_valid`, this does not tell the library that its caller has seen a loss.
     pub(super) fn is_intact(&self, process: usize, held: &Held) -> bool {
-        held.is_valid() && !self.dead.contains(&process) && !self.broken.contains(&held.holder())
+        self.clock.now() < held.valid_until() && !self.dead.contains(&process) && !self.broken.contains(&held.holder())
     }
 
-    pub(super) fn acquired(&mut self, call: usize, process: usize, mode: Mode, held: &Held) {
+    /// A call has just returned `held`, which it has requested with the settings of `lock`.
+    pub(super) fn acquired(&mut self, call: &Call, lock: &Lock, held: &Held) {
+        let Call { number, process, .. } = call;
         let key = held.key();
-        self.note(format_args!("call {call} holds {key} as {mode}: {} with token {}", held.holder(), held.token()));
-        if !self.is_intact(process, held) {
+        let mode = lock.0.mode.unwrap();
+        let now = self.clock.now();
+        self.note(format_args!("call {number} holds {key} as {mode}: {} with token {}", held.holder(), held.token()));
+        self.check_new_guard(call, held);
+        if !self.is_intact(process.id, held) {
             return;
         }
-        self.holds.retain(|hold| hold.held.is_valid());
+        if lock.0.max_hold.is_some_and(|limit| held.valid_until() > now + limit) {
+            self.violation(Rule::HoldEndsAtItsLimit, format_args!("call {number}"));
+        }
         let others =
-            self.holds.iter().filter(|hold| hold.held.key() == key && self.is_intact(hold.process, &hold.held));
+            self.holds.iter().filter(|hold| hold.held.key() == key && self.is_intact(hold.process.id, &hold.held));
         let others: Vec<_> = others.map(|hold| (hold.call, hold.mode)).collect();
         let room = if let Mode::Permit { limit } = mode { limit.get() as usize } else { usize::MAX };
         if others.len() >= room || others.iter().any(|(_, other)| !mode.is_compatible_with(*other)) {
-            self.violation(Rule::OneHolder, format_args!("call {call} holds {key} together with {others:?}"));
+            self.violation(Rule::OneHolder, format_args!("call {number} holds {key} together with {others:?}"));
         }
-        if self.steps.iter().any(|(process, step)| step.key() == key && self.is_intact(*process, step)) {
-            self.violation(Rule::OneHolder, format_args!("call {call} holds {key} during a step under a ticket"));
+        if self.steps.iter().any(|step| step.held.key() == key && self.is_running(step)) {
+            self.violation(Rule::OneHolder, format_args!("call {number} holds {key} during a step under a ticket"));
         }
-        self.check_token(call, mode, held);
-        let now = self.clock.now();
+        self.check_token(*number, mode, held);
         for promise in &mut self.promises {
             if promise.held.key() == key && !promise.is_void && now + CLOCK_STEPS < promise.until {
-                let rule =
-                    if promise.ticket.is_some() { Rule::TicketStaysForItsTime } else { Rule::JobStaysForItsTime };
-                promise.doubts.push((rule, format!("call {call} got {key} {:?} early", promise.until.since(now))));
+                let what = format!("call {number} got {key} {:?} early", promise.until.since(now));
+                promise.doubts.push((Rule::JobStaysForItsTime, what));
             }
         }
-        self.holds.push(Hold { call, process, mode, held: held.clone(), since: now });
+        self.promises.extend(lock.0.at_least.map(|least| Promise {
+            call: *number,
+            process: process.id,
+            held: held.clone(),
+            until: now + least,
+            is_void: false,
+            doubts: Vec::new(),
+        }));
+        self.holds.push(Hold {
+            call: *number,
+            process: process.clone(),
+            mode,
+            held: held.clone(),
+            since: now,
+            margin: lock.0.margin,
+            is_in_both: process.url == Url::Both,
+        });
     }
 
-    pub(super) fn borrowed(&mut self, call: usize, process: usize, step: &Held) {
-        let key = step.key();
-        self.note(format_args!("call {call} runs a step on {key} under {}", step.holder()));
-        let is_held = self.holds.iter().any(|hold| hold.held.key() == key && self.is_intact(hold.process, &hold.held));
-        if is_held && self.is_intact(process, step) {
-            self.violation(Rule::OneHolder, format_args!("call {call} runs a step while another holds {key}"));
+    pub(super) fn check_new_guard(&mut self, call: &Call, held: &Held) {
+        if self.clock.now() >= held.valid_until() {
+            self.violation(Rule::NewGuardIsValid, format_args!("call {} got {held:?}", call.number));
         }
-        self.steps.push((process, step.clone()));
     }
 
     /// Holders that share a lock may receive their guards in any order.
@@ -159,33 +216,28 @@ impl Model {
         }
     }
 
-    pub(super) fn promise(&mut self, call: usize, process: usize, held: Held, until: Moment, ticket: Option<Ticket>) {
-        let promise = Promise { call, process, held, until, ticket, is_void: false, adoptions: 0, doubts: Vec::new() };
-        self.promises.push(promise);
-    }
-
     /// The program has been told that the lock of this call does not stay for its `at_least`.
     pub(super) fn told(&mut self, which: impl Fn(&Promise) -> bool) {
-        for promise in self.promises.iter_mut().filter(|promise| promise.ticket.is_none() && which(promise)) {
+        for promise in self.promises.iter_mut().filter(|promise| which(promise)) {
             promise.is_void = true;
             promise.doubts.clear();
         }
     }
 
-    pub(super) fn was_warned(&self, held: &Held, words: &str) -> bool {
+    pub(super) fn was_warned(&mut self, held: &Held, words: &str) -> bool {
+        self.read_warnings();
         let token = format!(" token={} ", held.token());
         self.warnings.iter().any(|line| line.contains(&token) && line.contains(words))
     }
 
-    pub(super) fn finish(&mut self) -> History {
-        self.read_warnings();
-        self.judge_jobs();
+    pub(super) fn finish(&mut self, op_timeout: Duration) -> History {
+        self.judge_jobs(op_timeout);
         for promise in std::mem::take(&mut self.promises) {
-            let Promise { call, process, held, ticket, doubts, .. } = promise;
+            let Promise { call, process, held, doubts, .. } = promise;
             let is_warned = self.was_warned(&held, "at_least");
             let has_failed =
                 is_warned || self.dead.contains(&process) || held.lost_cause() != Some(LostCause::Released);
-            if !(self.broken.contains(&held.holder()) || ticket.is_none() && has_failed) {
+            if !(self.broken.contains(&held.holder()) || has_failed) {
                 doubts
                     .into_iter()
                     .for_each(|(rule, what)| self.violation(rule, format_args!("of call {call}: {what}")));
@@ -193,6 +245,8 @@ impl Model {
         }
         self.holds.clear();
         self.steps.clear();
+        self.waits.clear();
+        self.read_warnings();
         std::mem::take(&mut self.history)
     }
 }

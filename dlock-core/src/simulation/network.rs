@@ -1,13 +1,14 @@
 //! [`Link`]: carries the requests of one process to one store, and loses or delays some.
 
-use super::chance::{one_in, up_to};
+use super::chance::{one_in, pick, up_to};
+use super::hosts::Host;
 use crate::{Clock, Effect, Error, ErrorKind, Moment, Result, locked};
 use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// No request arrives later than this.
-pub(super) const LATEST_REQUEST_MILLIS: u64 = 4_000;
+/// How much trouble one lost request counts as.
+pub(super) const ONE_LOSS: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Condition {
@@ -15,27 +16,46 @@ pub(super) enum Condition {
     Healthy,
     /// One request in five loses its reply, or arrives late.
     Lossy,
+    /// The next request is lost without a trace.
+    LosesOne,
+    /// Requests and replies take up to some seconds.
+    Slow,
     Refusing,
     Silent,
     /// The store answers with an error that does not look temporary.
     Maintenance,
-    /// The next write arrives, but the link is silent from then on.
+    /// One of the next writes is sent, but the link is silent from then on.
     AboutToBreak,
+    /// The process is paused just before or after one of its next writes.
+    AboutToPause,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Delays {
+    /// The longest time that a healthy link needs in one direction.
+    pub(super) latency_millis: u64,
+    /// No request arrives later than this.
+    pub(super) latest_millis: u64,
 }
 
 /// Clones refer to the same link.
 #[derive(Clone, Debug)]
 pub(super) struct Link {
-    pub(super) clock: Clock,
-    /// The longest time that a healthy link needs in one direction.
-    latency_millis: u64,
+    process: Arc<Host>,
+    /// Delivers the late requests, even if their process is paused or gone.
+    network: Arc<Host>,
+    delays: Delays,
     /// The link is healthy again from this moment on.
     condition: Arc<Mutex<(Condition, Moment)>>,
 }
 
 impl Link {
-    pub(super) fn new(clock: Clock, latency_millis: u64) -> Self {
-        Self { clock, latency_millis, condition: Arc::new(Mutex::new((Condition::Healthy, Moment::MIN))) }
+    pub(super) fn new(process: Arc<Host>, network: Arc<Host>, delays: Delays) -> Self {
+        Self { process, network, delays, condition: Arc::new(Mutex::new((Condition::Healthy, Moment::MIN))) }
+    }
+
+    pub(super) fn clock(&self) -> &Clock {
+        &self.process.clock
     }
 
     /// Has no effect on the link of a dead process, whose condition lasts for ever.
@@ -43,6 +63,9 @@ impl Link {
         let mut present = locked(&self.condition);
         if present.1 != Moment::MAX {
             *present = (condition, until);
+            if ![Condition::LosesOne, Condition::AboutToBreak, Condition::AboutToPause].contains(&condition) {
+                self.process.add_trouble(self.clock().now()..until);
+            }
         }
     }
 
@@ -56,38 +79,63 @@ impl Link {
     }
 
     async fn send<T: Send + 'static>(&self, is_write: bool, request: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-        let clock = &self.clock;
-        let latency = || up_to(self.latency_millis) + Duration::from_micros(50);
+        let clock = self.clock();
+        let latency = || up_to(self.delays.latency_millis) + Duration::from_micros(50);
         if one_in(4) {
             clock.sleep(latency()).await;
         }
         let (condition, until) = *locked(&self.condition);
         let answer = match if clock.now() < until { condition } else { Condition::Healthy } {
             Condition::Silent => pending().await,
-            Condition::Refusing => Err(Error::new(ErrorKind::Unavailable, "the connection was refused")),
-            Condition::Maintenance => Err(Error::new(ErrorKind::Unexpected, "the store is closed for maintenance")),
-            Condition::AboutToBreak if is_write => {
-                self.set(Condition::Silent, until);
-                request();
+            Condition::LosesOne => {
+                self.process.add_trouble(clock.now()..clock.now() + ONE_LOSS);
+                *locked(&self.condition) = (Condition::Healthy, Moment::MIN);
                 pending().await
             }
+            Condition::Refusing => Err(Error::new(ErrorKind::Unavailable, "the connection was refused")),
+            Condition::Maintenance => Err(Error::new(ErrorKind::Unexpected, "the store is closed for maintenance")),
+            Condition::AboutToBreak if is_write && one_in(2) => {
+                self.set(Condition::Silent, until);
+                self.deliver(self.lateness(), request);
+                pending().await
+            }
+            Condition::AboutToPause if is_write && one_in(2) => {
+                self.process.pause(clock.now()..until);
+                if one_in(3) {
+                    clock.sleep(latency()).await;
+                }
+                Ok(request())
+            }
             Condition::Lossy if one_in(5) => {
-                self.deliver_without_reply(request);
+                self.deliver(self.lateness(), request);
                 if one_in(2) {
                     pending::<()>().await;
                 }
                 Err(Error::new(ErrorKind::Unavailable, "the connection was reset").with_effect(Effect::Unknown))
             }
-            Condition::Healthy | Condition::Lossy | Condition::AboutToBreak => Ok(request()),
+            Condition::Slow => {
+                let slowness = || up_to(pick(&[1, 400, 1_000, 3_000]));
+                let (sender, reply) = tokio::sync::oneshot::channel();
+                self.deliver(slowness() / 2, move || drop(sender.send(request())));
+                let Ok(answer) = reply.await else { pending().await };
+                clock.sleep(slowness()).await;
+                Ok(answer)
+            }
+            Condition::Healthy | Condition::Lossy | Condition::AboutToBreak | Condition::AboutToPause => Ok(request()),
         };
         clock.sleep(latency()).await;
         answer
     }
 
-    fn deliver_without_reply<T: Send + 'static>(&self, request: impl FnOnce() -> T + Send + 'static) {
-        let clock = self.clock.clone();
-        let arrival = clock.now() + if one_in(2) { up_to(LATEST_REQUEST_MILLIS) } else { Duration::ZERO };
-        tokio::spawn(async move {
+    fn lateness(&self) -> Duration {
+        if one_in(2) { up_to(self.delays.latest_millis) } else { Duration::ZERO }
+    }
+
+    /// The request arrives whether or not its sender still waits.
+    fn deliver<T: Send + 'static>(&self, after: Duration, request: impl FnOnce() -> T + Send + 'static) {
+        let clock = self.network.clock.clone();
+        let arrival = clock.now() + after;
+        self.network.runtime.spawn(async move {
             clock.sleep_until(arrival).await;
             request();
         });

@@ -5,9 +5,10 @@ use super::notes::Notes;
 use crate::backend::NoteStore;
 use crate::memory::Memory;
 use crate::record::{
-    Change, ClockReading, HandOver, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, HandOver, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome,
+    WaiterNotifier,
 };
-use crate::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Moment, Result, locked};
+use crate::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Moment, Result, Ttl, locked};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -16,10 +17,19 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub(super) const CLOCK_MARGIN_MILLIS: u64 = 200;
+/// The time limit of the requests that get none from their caller.
+const SCAN_LIMIT: Duration = Duration::from_secs(5);
+
+type Rows = BoxStream<'static, Result<(LockKey, Snapshot<u64>)>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Table {
     rows: BTreeMap<LockKey, (u64, Record)>,
+    written: BTreeMap<LockKey, StoreTime>,
+    /// The time of the present statement.
+    now: StoreTime,
+    /// The records that a purge has deleted although they were still needed.
+    pub(super) purged_early: Vec<LockKey>,
     last_version: u64,
     /// How far the store's clock is ahead.
     pub(super) clock_step: Duration,
@@ -27,8 +37,49 @@ pub(super) struct Table {
 }
 
 impl Table {
+    /// The lock `ahead` was last used before the store's clock was set back by a day, so its tokens are ahead of that clock.
+    pub(super) fn new(ahead: Option<&str>) -> Self {
+        let mut table = Self::default();
+        table.now = table.time_at(Moment::MIN);
+        if let Some(key) = ahead {
+            let last_token = (table.now + Ttl::MAX_DURATION).0;
+            table.put(&LockKey::new(key).unwrap(), Record { last_token, ..Record::default() });
+        }
+        table
+    }
+
+    fn time_at(&self, moment: Moment) -> StoreTime {
+        StoreTime(1_800_000_000_000_000) + moment.since(Moment::MIN) + self.clock_step
+    }
+
+    /// When other clients may take over from each holder.
+    pub(super) fn holders<'a>(&'a self, key: &LockKey) -> impl Iterator<Item = (&'a HolderId, Moment)> + use<'a> {
+        let origin = self.time_at(Moment::MIN);
+        let margin = Duration::from_millis(CLOCK_MARGIN_MILLIS);
+        let holders = self.rows.get(key).into_iter().flat_map(|(_, record)| &record.holders);
+        holders.map(move |holder| (&holder.entry.id, Moment::MIN + holder.expires.since(origin) + margin))
+    }
+
+    pub(super) fn has_entries(&self, key: &LockKey) -> bool {
+        self.rows.get(key).is_some_and(|(_, record)| !record.is_idle())
+    }
+
+    /// If the client has seen a wrong time, it can't tell how long a record has been unused, so the record stays.
+    fn delete(&mut self, key: &LockKey, version: u64, is_misled: bool) -> bool {
+        let Some((_, record)) = self.rows.get(key).filter(|(present, _)| *present == version) else { return false };
+        let last_end = record.entries().map(|(_, end)| end).max().unwrap_or_default();
+        let unused_for = self.now.since(last_end.max(self.written[key])) + Duration::from_millis(CLOCK_MARGIN_MILLIS);
+        let is_needed = match is_misled {
+            true => self.now < last_end,
+            false => unused_for < Purger::MIN_UNUSED || self.now.0 <= record.last_token,
+        };
+        self.purged_early.extend(is_needed.then(|| key.clone()));
+        !is_misled && self.rows.remove(key).is_some()
+    }
+
     fn put(&mut self, key: &LockKey, record: Record) -> u64 {
         self.last_version += 1;
+        self.written.insert(key.clone(), self.now);
         self.rows.insert(key.clone(), (self.last_version, record));
         self.last_version
     }
@@ -46,6 +97,8 @@ pub(super) struct Records {
     pub(super) link: Link,
     pub(super) notes: Notes,
     pub(super) table: Arc<Mutex<Table>>,
+    /// How far the clock of this connection's server is ahead.
+    pub(super) clock_error: Duration,
 }
 
 impl Records {
@@ -56,13 +109,13 @@ impl Records {
         answer_by: Moment,
         statement: impl FnOnce(&mut Table) -> T + Send + 'static,
     ) -> Result<(T, Option<ClockReading>)> {
-        let Self { link, table, .. } = self.clone();
-        let clock = &self.link.clock;
+        let Self { link, table, clock_error, .. } = self.clone();
+        let clock = self.link.clock();
         let sent = clock.now();
         let request = move || {
             let mut table = locked(&table);
-            let time = StoreTime(1_800_000_000_000_000) + link.clock.now().since(Moment::MIN) + table.clock_step;
-            (statement(&mut table), time)
+            table.now = table.time_at(link.clock().now());
+            (statement(&mut table), table.now + clock_error)
         };
         let answer = match effect {
             Effect::Unknown => clock.timeout_at(answer_by, self.link.write(request)).await,
@@ -71,6 +124,23 @@ impl Records {
         let (output, at) = answer.unwrap_or_else(|| Err(Error::no_answer(effect)))?;
         let granularity = Duration::from_micros(1);
         Ok((output, Some(ClockReading { at, granularity, unix_micros: at.0, sent, received: clock.now() })))
+    }
+
+    fn select(&self, prefix: &str, unused_for: Duration) -> Rows {
+        let this = self.clone();
+        let prefix = prefix.to_owned();
+        let unused_for = unused_for.saturating_sub(self.clock_error);
+        let select = move |table: &mut Table| {
+            let is_wanted =
+                |key: &LockKey| key.as_str().starts_with(&prefix) && table.now.since(table.written[key]) >= unused_for;
+            table.rows.iter().filter(|(key, _)| is_wanted(key)).map(|(key, row)| (key.clone(), row.clone())).collect()
+        };
+        let scan = async move {
+            let answer_by = this.link.clock().now() + SCAN_LIMIT;
+            let (rows, reading): (Vec<_>, _) = this.run(Effect::NotApplied, answer_by, select).await?;
+            Ok::<_, Error>(stream::iter(rows).map(move |(key, row)| Ok((key, Snapshot::new(Some(row), reading)))))
+        };
+        stream::once(scan).try_flatten().boxed()
     }
 
     async fn rows(&self, keys: Vec<LockKey>, answer_by: Moment) -> Result<Vec<Snapshot<u64>>> {
@@ -93,7 +163,7 @@ impl RecordStore for Records {
     }
 
     fn clock(&self) -> Clock {
-        self.link.clock.clone()
+        self.link.clock().clone()
     }
 
     fn clock_margin(&self) -> Duration {
@@ -168,18 +238,26 @@ impl RecordStore for Records {
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, at_most: Duration) -> Result<()> {
-        self.link.clock.sleep(at_most).await;
+        self.link.clock().sleep(at_most).await;
         Ok(())
     }
 
-    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
-        let this = self.clone();
-        let prefix = prefix.to_owned();
-        let scan = async move {
-            let (mut rows, reading) = this.run(Effect::NotApplied, Moment::MAX, |table| table.rows.clone()).await?;
-            rows.retain(|key, _| key.as_str().starts_with(&prefix));
-            Ok::<_, Error>(stream::iter(rows).map(move |(key, row)| Ok((key, Snapshot::new(Some(row), reading)))))
-        };
-        stream::once(scan).try_flatten().boxed()
+    fn scan(&self, prefix: &str) -> Rows {
+        self.select(prefix, Duration::ZERO)
+    }
+}
+
+#[async_trait]
+impl Purge for Records {
+    fn scan_unused(&self, prefix: &str, unused_for: Duration) -> Rows {
+        self.select(prefix, unused_for)
+    }
+
+    async fn delete(&self, key: &LockKey, version: &u64) -> Result<bool> {
+        let key = key.clone();
+        let version = *version;
+        let is_misled = !self.clock_error.is_zero();
+        let delete = move |table: &mut Table| table.delete(&key, version, is_misled);
+        Ok(self.run(Effect::Unknown, self.link.clock().now() + SCAN_LIMIT, delete).await?.0)
     }
 }

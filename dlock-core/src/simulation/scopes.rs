@@ -1,9 +1,10 @@
 //! Programs that use scopes, and [`WaitGraph`], which knows their real deadlocks.
 
+use super::call::Call;
 use super::chance::{one_in, pick};
 use super::model::Rule;
-use super::work::{Call, KEYS};
-use crate::{ErrorKind, Held, Lock, LockGuard, Mode, Moment, Result, ScopedGuard, locked};
+use super::work::KEYS;
+use crate::{ErrorKind, Held, Lock, LockGuard, LostCause, Mode, Moment, Result, ScopedGuard, locked};
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::time::Duration;
@@ -43,7 +44,10 @@ impl WaitGraph {
     fn reaches(&self, from: usize, to: usize, through_readers: bool, steps: usize) -> bool {
         let Some((key, wanted)) = self.0[&from].wants.as_ref().filter(|_| steps > 0) else { return false };
         let blocks = |(held, mode): &(Held, Mode)| {
-            held.key().as_str() == key && held.is_valid() && (through_readers || !wanted.is_compatible_with(*mode))
+            // The store may still have a lock that its holder has lost.
+            let may_block = held.lost_cause() != Some(LostCause::Released);
+            let must_block = held.is_valid() && !wanted.is_compatible_with(*mode);
+            held.key().as_str() == key && if through_readers { may_block } else { must_block }
         };
         let mut blocking = self.0.iter().filter(|(other, node)| **other != from && node.holds.iter().any(blocks));
         blocking.any(|(other, _)| *other == to || self.reaches(*other, to, through_readers, steps - 1))
@@ -82,6 +86,10 @@ impl Call {
                 self.lock(key)
             };
             let lock = lock.wait_at_most(LONGEST_WAIT);
+            // An earlier call of the scope that is no longer polled must not be in the way.
+            if guards.is_empty() && one_in(8) {
+                drop(self.keep(scope.acquire(self.process.locks.lock(key))).await);
+            }
             guards.push(self.wait_in_graph(&lock, scope.acquire(&lock)).await?);
             self.work().await;
             if guards.len() > 1 && one_in(2) {
@@ -123,14 +131,10 @@ impl Call {
         let wants = Some((lock.0.key.clone(), mode));
         locked(&world.waits)
             .change(self.number, asked, |node| *node = Node { wants, holds: node.holds.clone(), ..Node::default() });
-        let acquired = self.impatiently(acquire).await;
+        let acquired = self.impatiently(self.waiting([lock], self.requests(2), acquire)).await;
         let now = world.clock.now();
         locked(&world.waits).change(self.number, now, |node| {
-            let kind = acquired
-                .as_ref()
-                .err()
-                .map(crate::Error::kind)
-                .filter(|_| asked > world.calm_from() || *locked(&world.healthy_from) == Moment::MIN);
+            let kind = acquired.as_ref().err().map(crate::Error::kind).filter(|_| world.is_calm_since(asked));
             if kind == Some(ErrorKind::Deadlock) && !node.was_in_cycle {
                 world.model().violation(Rule::DeadlockIsReal, format_args!("call {}: {acquired:?}", self.number));
             }

@@ -1,9 +1,8 @@
-//! [`Sessions`]: a remote session store in memory, which behaves like etcd.
+//! [`Sessions`]: a remote session store in memory, which behaves like etcd or like Consul.
 
-use super::chance::pick;
 use super::network::Link;
 use super::notes::Notes;
-use crate::backend::NoteStore;
+use crate::backend::{InspectFields, NoteStore};
 use crate::memory::Memory;
 use crate::session::{EntryMetadata, EntryMove, Queue, QueueEntry, SessionStore, TryEnqueue};
 use crate::{
@@ -21,6 +20,8 @@ use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(super) struct Server {
+    /// Consul knows only the whole time of a session, and keeps none for years.
+    is_like_consul: bool,
     revision: i64,
     sessions: BTreeMap<i64, StoredSession>,
     entries: Vec<StoredEntry>,
@@ -45,6 +46,16 @@ struct StoredEntry {
 }
 
 impl Server {
+    pub(super) fn new(is_like_consul: bool) -> Self {
+        Self { is_like_consul, ..Self::default() }
+    }
+
+    /// When the session of each holder and each waiter ends.
+    pub(super) fn entries<'a>(&'a self, key: &'a LockKey) -> impl Iterator<Item = (&'a HolderId, Moment)> {
+        let entries = self.entries.iter().filter(move |stored| stored.key == *key);
+        entries.map(|stored| (&stored.entry.id, self.sessions[&stored.session].ends))
+    }
+
     pub(super) fn expire(&mut self, now: Moment) {
         self.sessions.retain(|_, session| now < session.ends);
         let open: Vec<_> = self.sessions.keys().copied().collect();
@@ -156,7 +167,7 @@ impl Session {
 
 fn entry_of(request: &Request, link: &Link) -> QueueEntry {
     // `EntryMetadata::write` would read the real wall clock.
-    let since = humantime::format_rfc3339_millis(link.clock.wall()).to_string();
+    let since = humantime::format_rfc3339_millis(link.clock().wall()).to_string();
     let value = serde_json::json!({ "label": request.label(), "since": since }).to_string();
     QueueEntry {
         name: request.holder().to_string(),
@@ -180,12 +191,17 @@ impl SessionStore for Sessions {
         ..Memory::CAPABILITIES
     };
 
+    fn capabilities(&self) -> Capabilities {
+        let shows = InspectFields { remaining: !locked(&self.server).is_like_consul, ..Self::CAPABILITIES.shows };
+        Capabilities { shows, ..Self::CAPABILITIES }
+    }
+
     async fn connect(_: &StoreUrl) -> Result<Self> {
         Err(Error::invalid_config("the simulated store has no URL"))
     }
 
     async fn open(&self, ttl: Duration) -> Result<(Session, Duration)> {
-        let clock = self.link.clock.clone();
+        let clock = self.link.clock().clone();
         let open = move |server: &mut Server| {
             server.sessions.insert(server.revision, StoredSession { ttl, ends: clock.now() + ttl, withdrawn_at: 0 });
             server.revision
@@ -195,7 +211,7 @@ impl SessionStore for Sessions {
     }
 
     async fn keep_alive(&self, session: &Session) -> Result<()> {
-        let clock = self.link.clock.clone();
+        let clock = self.link.clock().clone();
         let server = self.server.clone();
         let id = session.id;
         let keep =
@@ -284,12 +300,16 @@ impl SessionStore for Sessions {
 
     async fn inspect(&self, _: Option<&Session>, key: &LockKey) -> Result<LockInfo> {
         let key = key.clone();
+        let clock = self.link.clock().clone();
         let inspect = move |server: &Server| {
             let mut info = server.queue(&key).info(&key);
-            // Like Consul, this store knows only the whole time of a ticket.
+            let remaining = |session: &StoredSession| match server.is_like_consul {
+                true => session.ttl,
+                false => Duration::from_secs(session.ends.since(clock.now()).as_secs()),
+            };
             for holder in info.holders.iter_mut().filter(|holder| holder.is_ticket()) {
                 let stored = server.entries.iter().find(|stored| stored.entry.id == holder.id);
-                holder.remaining = stored.and_then(|stored| Some(server.sessions.get(&stored.session)?.ttl));
+                holder.remaining = stored.and_then(|stored| server.sessions.get(&stored.session)).map(remaining);
             }
             info
         };
@@ -315,9 +335,8 @@ impl SessionStore for Sessions {
         Some(&self.notes)
     }
 
-    /// Only the switch of a move asks, and meets a store like etcd or one like Consul.
     fn longest_parking(&self) -> Duration {
-        pick(&[Duration::MAX, Ttl::MAX_DURATION])
+        if locked(&self.server).is_like_consul { Ttl::MAX_DURATION } else { Duration::MAX }
     }
 
     fn can_move_entries(&self) -> bool {
@@ -347,7 +366,8 @@ async fn parked_lease_does_not_protect_the_entry_of_an_abandoned_adoption() {
     use crate::{Attempt, Clock, LockBackend, session::SessionBackend};
     super::chance::set_seed(0);
     let clock = Clock::manual();
-    let link = Link::new(clock.clone(), 1);
+    let host = super::hosts::Host::new(clock.clone(), tokio::runtime::Handle::current());
+    let link = Link::new(host.clone(), host, super::network::Delays { latency_millis: 1, latest_millis: 1 });
     let notes = Notes { link: link.clone(), texts: Arc::default() };
     let store = Sessions { link, notes, server: Arc::default() };
     let backend = SessionBackend::new(store, clock.clone(), Duration::from_secs(5));

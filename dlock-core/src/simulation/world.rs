@@ -1,32 +1,35 @@
 //! [`World`]: one run of the simulation.
 
-use super::chance::{below, one_in, pick, with_seed};
+use super::chance::{below, one_in, pick, up_to, with_seed};
+use super::hosts::{Host, Hosts};
 use super::model::{History, Model, Rule};
-use super::network::{Condition, LATEST_REQUEST_MILLIS, Link};
+use super::network::{Condition, Delays, Link};
 use super::notes::{Notes, Texts};
 use super::records::{Records, Table};
 use super::scopes::WaitGraph;
 use super::sessions::{Server, Sessions};
-use super::{operator, warnings, work};
+use super::{faults, observer, purging, rollout, warnings, work};
 use crate::moving::offset::OffsetBackend;
-use crate::record::RecordBackend;
+use crate::record::{Purger, RecordBackend};
 use crate::session::SessionBackend;
 use crate::{BoxFuture, Cancel, Clock, LockBackend, Locks, Moment, StoreMove, locked};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 
-pub(super) const OP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Above all tokens of both stores.
 pub(super) const TOKEN_OFFSET: u64 = 4_000_000_000_000_000;
-const PROCESSES: usize = 3;
+pub(super) const PROCESSES: usize = 3;
 const TASKS_PER_PROCESS: usize = 2;
-/// For this long, tasks begin calls and the operator causes faults.
+/// For this long, tasks begin calls and faults happen. A night does not count.
 const BUSY: Duration = Duration::from_secs(20);
 /// All calls must end within this time after that.
-const PATIENCE: Duration = Duration::from_secs(240);
+const PATIENCE: Duration = Duration::from_secs(400);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stores {
@@ -36,19 +39,34 @@ pub(super) enum Stores {
     SessionsToRecords,
 }
 
+/// The stores that a client uses. Without a move, each client has the old store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Url {
+    Old,
+    Both,
+    New,
+}
+
 /// Each run has only some kinds of calls and faults, so that those meet often.
 #[derive(Debug)]
 pub(super) struct Settings {
     pub(super) stores: Stores,
     pub(super) ttl: Duration,
-    latency_millis: u64,
+    pub(super) op_timeout: Duration,
+    delays: Delays,
     pub(super) calls: Vec<work::Kind>,
-    pub(super) faults: Vec<operator::Fault>,
+    pub(super) faults: Vec<faults::Fault>,
+    /// One in this many calls meets a fault that begins with it.
+    pub(super) aim: u64,
+    /// All processes are paused for this time, which is long enough for a purge.
+    pub(super) night: Option<Range<Moment>>,
 }
 
 #[derive(Clone)]
 pub(super) struct Process {
     pub(super) id: usize,
+    pub(super) url: Url,
+    pub(super) host: Arc<Host>,
     pub(super) locks: Locks,
     /// To the record store, and to the session store.
     pub(super) links: [Link; 2],
@@ -56,22 +74,32 @@ pub(super) struct Process {
 }
 
 pub(super) struct World {
+    hosts: Hosts,
+    /// The host of all that is no program. It is never paused.
+    pub(super) operator: Arc<Host>,
     pub(super) clock: Clock,
     pub(super) settings: Settings,
     pub(super) busy_until: Moment,
     pub(super) table: Arc<Mutex<Table>>,
     pub(super) server: Arc<Mutex<Server>>,
     notes: [Texts; 2],
+    /// The processes in which tasks begin their calls.
     pub(super) processes: Mutex<Vec<Process>>,
+    /// Also those that have been replaced.
+    pub(super) all_processes: Mutex<Vec<Process>>,
+    /// The URL of new processes.
+    pub(super) url: Mutex<Url>,
+    /// The calls that no task waits for.
+    pub(super) rivals: Mutex<Vec<JoinHandle<()>>>,
     /// The futures that their tasks neither poll nor drop.
     pub(super) kept: Mutex<Vec<BoxFuture<()>>>,
     pub(super) waits: Mutex<WaitGraph>,
     /// When the last fault ends.
-    pub(super) healthy_from: Mutex<Moment>,
+    healthy_from: Mutex<Moment>,
     /// From when until when the operator has made the switch of a move.
     pub(super) switching: Mutex<Option<(Moment, Moment)>>,
-    /// Whether new processes use the new store alone.
-    pub(super) has_moved: AtomicBool,
+    /// Wakes an operator who waits for the worst moment to make the switch.
+    pub(super) parking: Notify,
     /// The calls whose process has ended before it could take their tickets back.
     pub(super) cut_off: Mutex<Vec<(usize, Process)>>,
     last_number: AtomicUsize,
@@ -81,60 +109,84 @@ pub(super) struct World {
 pub(super) fn run(seed: u64) -> History {
     with_seed(seed, || {
         warnings::take();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let world = Arc::new(World::new());
-        runtime.block_on(async {
-            let run = tokio::spawn(world.clone().run());
-            loop {
-                // A paused runtime ends this sleep only when no task can go on.
-                tokio::time::sleep(Duration::from_millis(1)).await;
-                if run.is_finished() {
-                    break;
-                }
-                world.clock.advance_to_next_timer();
-            }
-            if let Err(panic) = run.await {
-                world.model().violation(Rule::NoPanic, panic);
-            }
-            let history = world.model().finish();
-            drop(std::mem::take(&mut *locked(&world.kept)));
-            history
-        })
+        let run = world.operator.runtime.spawn(world.clone().run());
+        world.hosts.run_until_idle();
+        while !run.is_finished() {
+            world.audit();
+            world.hosts.advance();
+            world.hosts.run_until_idle();
+        }
+        if let Err(panic) = world.operator.runtime.block_on(run) {
+            world.model().violation(Rule::NoPanic, panic);
+        }
+        let history = world.model().finish(world.settings.op_timeout);
+        drop(std::mem::take(&mut *locked(&world.kept)));
+        world.hosts.shut_down();
+        history
     })
 }
 
-/// Each of the choices with a chance of one in two.
-fn some_of<T: Copy>(choices: &[T]) -> Vec<T> {
-    choices.iter().copied().filter(|_| one_in(2)).collect()
+/// Each of the choices with a chance of one in `count`.
+fn some_of<T: Copy>(choices: &[T], count: u64) -> Vec<T> {
+    choices.iter().copied().filter(|_| one_in(count)).collect()
+}
+
+impl Settings {
+    fn random(now: Moment) -> Self {
+        let stores = pick(&[Stores::Records, Stores::Sessions, Stores::RecordsToSessions, Stores::SessionsToRecords]);
+        let dusk = now + up_to(12_000);
+        let night = dusk..dusk + Purger::MIN_UNUSED + Duration::from_secs(pick(&[5, 60]));
+        Self {
+            stores,
+            ttl: Duration::from_secs(pick(&[3, 3, 5, 5, 10, 10, 30])),
+            op_timeout: Duration::from_secs(pick(&[1, 1, 4])),
+            delays: Delays { latency_millis: pick(&[1, 5, 20]), latest_millis: pick(&[4_000, 4_000, 15_000]) },
+            calls: [some_of(work::KINDS, pick(&[2, 8])), vec![pick(work::KINDS)]].concat(),
+            faults: if below(5) == 0 { Vec::new() } else { some_of(faults::FAULTS, pick(&[2, 4])) },
+            aim: pick(&[4, 16, 1_000]),
+            night: (stores != Stores::Sessions && one_in(5)).then_some(night),
+        }
+    }
+
+    pub(super) fn has_move(&self) -> bool {
+        matches!(self.stores, Stores::RecordsToSessions | Stores::SessionsToRecords)
+    }
+
+    fn latest_request(&self) -> Duration {
+        Duration::from_millis(self.delays.latest_millis)
+    }
 }
 
 impl World {
     fn new() -> Self {
-        let clock = Clock::manual();
-        let settings = Settings {
-            stores: pick(&[Stores::Records, Stores::Sessions, Stores::RecordsToSessions, Stores::SessionsToRecords]),
-            ttl: Duration::from_secs(pick(&[3, 5, 10])),
-            latency_millis: pick(&[1, 5, 20]),
-            calls: [some_of(work::KINDS), vec![pick(work::KINDS)]].concat(),
-            faults: if below(5) == 0 { Vec::new() } else { some_of(operator::FAULTS) },
-        };
+        let hosts = Hosts::default();
+        let operator = hosts.add();
+        let clock = operator.clock.clone();
+        let settings = Settings::random(clock.now());
         let mut model = Model::new(clock.clone());
         model.note(format_args!("{settings:?}"));
+        let night = settings.night.clone().unwrap_or(Moment::MIN..Moment::MIN);
         Self {
-            settings,
-            busy_until: clock.now() + BUSY,
-            table: Arc::default(),
-            server: Arc::default(),
+            hosts,
+            operator,
+            busy_until: clock.now() + BUSY + night.end.since(night.start),
+            table: Arc::new(Mutex::new(Table::new(one_in(4).then(|| pick(work::KEYS))))),
+            server: Arc::new(Mutex::new(Server::new(one_in(2)))),
             notes: Default::default(),
             processes: Mutex::default(),
+            all_processes: Mutex::default(),
+            url: Mutex::new(if settings.has_move() && one_in(2) { Url::Both } else { Url::Old }),
+            rivals: Mutex::default(),
             kept: Mutex::default(),
             waits: Mutex::default(),
-            healthy_from: Mutex::new(Moment::MIN),
+            healthy_from: Mutex::new(night.end),
             switching: Mutex::default(),
-            has_moved: AtomicBool::new(false),
+            parking: Notify::new(),
             cut_off: Mutex::default(),
             last_number: AtomicUsize::new(0),
             model: Mutex::new(model),
+            settings,
             clock,
         }
     }
@@ -148,71 +200,121 @@ impl World {
         self.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub(super) fn links(&self) -> [Link; 2] {
-        [(); 2].map(|()| Link::new(self.clock.clone(), self.settings.latency_millis))
+    /// A sleep of the operator, which skips the night.
+    pub(super) async fn sleep(&self, time: Duration) {
+        let end = self.clock.now() + time;
+        let night = self.settings.night.as_ref().filter(|night| night.contains(&end));
+        self.clock.sleep_until(night.map_or(end, |night| night.end)).await;
+    }
+
+    pub(super) fn links(&self, host: &Arc<Host>) -> [Link; 2] {
+        [(); 2].map(|()| Link::new(host.clone(), self.operator.clone(), self.settings.delays))
+    }
+
+    pub(super) fn records(&self, link: Link) -> Records {
+        let notes = Notes { link: link.clone(), texts: self.notes[0].clone() };
+        Records { link, notes, table: self.table.clone(), clock_error: Duration::ZERO }
     }
 
     /// The backend of the only or old store, and that of the other one.
     fn backends(&self, [to_records, to_sessions]: [Link; 2]) -> [Arc<dyn LockBackend>; 2] {
-        let notes = Notes { link: to_records.clone(), texts: self.notes[0].clone() };
-        let records =
-            Arc::new(RecordBackend::with_store(Records { link: to_records, notes, table: self.table.clone() }));
+        let records = Arc::new(RecordBackend::with_store(self.records(to_records)));
+        let clock = to_sessions.clock().clone();
         let notes = Notes { link: to_sessions.clone(), texts: self.notes[1].clone() };
         let sessions = Sessions { link: to_sessions, notes, server: self.server.clone() };
-        let sessions = Arc::new(SessionBackend::new(sessions, self.clock.clone(), OP_TIMEOUT));
+        let sessions = Arc::new(SessionBackend::new(sessions, clock, self.settings.op_timeout));
         match self.settings.stores {
             Stores::Records | Stores::RecordsToSessions => [records, sessions],
             Stores::Sessions | Stores::SessionsToRecords => [sessions, records],
         }
     }
 
-    pub(super) fn store_move(&self, links: [Link; 2]) -> Option<StoreMove> {
-        let moves = matches!(self.settings.stores, Stores::RecordsToSessions | Stores::SessionsToRecords);
-        moves.then(|| StoreMove::between(self.backends(links), TOKEN_OFFSET, OP_TIMEOUT).unwrap())
+    pub(super) fn store_move(&self, links: [Link; 2]) -> StoreMove {
+        StoreMove::between(self.backends(links), TOKEN_OFFSET, self.settings.op_timeout).unwrap()
     }
 
+    /// Starts a program with the present URL.
     pub(super) fn start_process(&self) -> Process {
-        let id = self.number();
-        let links = self.links();
-        let has_moved = self.has_moved.load(Ordering::Relaxed);
-        let [only, new] = self.backends(links.clone());
-        let backend = match self.store_move(links.clone()) {
-            Some(_) if has_moved => OffsetBackend::wrap(new, TOKEN_OFFSET),
-            Some(both) => both.backend(),
-            None => only,
-        };
-        self.model()
-            .note(format_args!("process {id} starts{}", if has_moved { " with the new store alone" } else { "" }));
-        let builder = Locks::builder(backend).ttl(self.settings.ttl).op_timeout(OP_TIMEOUT);
-        Process { id, locks: builder.label(format!("process {id}")).build().unwrap(), links, crashed: Cancel::new() }
+        let host = self.hosts.add();
+        self.settings.night.iter().for_each(|night| host.pause(night.clone()));
+        let process = self.client(host, *locked(&self.url));
+        self.model().note(format_args!("process {} starts with the URL {:?}", process.id, process.url));
+        locked(&self.all_processes).push(process.clone());
+        process
     }
 
-    /// From this moment on, the store has forgotten all that the faults have left behind.
-    pub(super) fn calm_from(&self) -> Moment {
-        *locked(&self.healthy_from) + Duration::from_millis(LATEST_REQUEST_MILLIS) + self.settings.ttl * 3
+    /// A client that meets no faults, and sees all locks.
+    pub(super) fn operator_client(&self) -> Process {
+        self.client(self.operator.clone(), if self.settings.has_move() { Url::Both } else { Url::Old })
+    }
+
+    pub(super) fn client(&self, host: Arc<Host>, url: Url) -> Process {
+        let _runtime = host.runtime.enter();
+        let id = self.number();
+        let links = self.links(&host);
+        let [old, new] = self.backends(links.clone());
+        let backend = match url {
+            Url::Old => old,
+            Url::Both => self.store_move(links.clone()).backend(),
+            Url::New => OffsetBackend::wrap(new, TOKEN_OFFSET),
+        };
+        let builder = Locks::builder(backend).ttl(self.settings.ttl).op_timeout(self.settings.op_timeout);
+        let locks = builder.label(format!("process {id}")).build().unwrap();
+        Process { id, url, host: host.clone(), locks, links, crashed: Cancel::new() }
+    }
+
+    pub(super) fn add_fault_until(&self, end: Moment) {
+        let mut known = locked(&self.healthy_from);
+        *known = end.max(*known);
+    }
+
+    /// From this moment on, the stores have forgotten all that the faults have left behind.
+    fn calm_from(&self) -> Moment {
+        *locked(&self.healthy_from)
+            + self.settings.latest_request()
+            + (self.settings.ttl + self.settings.op_timeout) * 3
+    }
+
+    pub(super) fn has_had_faults(&self) -> bool {
+        *locked(&self.healthy_from) != Moment::MIN
+    }
+
+    pub(super) fn is_calm_since(&self, moment: Moment) -> bool {
+        !self.has_had_faults() || moment > self.calm_from()
     }
 
     async fn run(self: Arc<Self>) {
-        let clock = &self.clock;
         *locked(&self.processes) = (0..PROCESSES).map(|_| self.start_process()).collect();
-        let observer = self.start_process();
-        tokio::spawn(operator::expire_sessions(self.clone()));
-        tokio::spawn(operator::look_after(self.clone(), observer.clone()));
-        let mut tasks =
-            vec![tokio::spawn(operator::cause_faults(self.clone())), tokio::spawn(operator::move_locks(self.clone()))];
+        let observer = self.operator_client();
+        tokio::spawn(faults::expire_sessions(self.clone()));
+        let looking = tokio::spawn(observer::look_after(self.clone(), observer.clone()));
+        let mut tasks = vec![
+            tokio::spawn(faults::cause(self.clone())),
+            tokio::spawn(rollout::move_locks(self.clone())),
+            tokio::spawn(purging::purge(self.clone())),
+        ];
         tasks.extend(
             (0..PROCESSES * TASKS_PER_PROCESS).map(|task| tokio::spawn(work::task(self.clone(), task % PROCESSES))),
         );
-        let Some(ended) = clock.timeout_at(self.busy_until + PATIENCE, join_all(tasks)).await else {
+        let all_calls = async {
+            let mut ended = join_all(tasks).await;
+            let rivals = std::mem::take(&mut *locked(&self.rivals));
+            ended.extend(join_all(rivals).await);
+            ended
+        };
+        let Some(ended) = self.clock.timeout_at(self.busy_until + PATIENCE, all_calls).await else {
             let locks: Result<Vec<_>, _> = observer.locks.list("").try_collect().await;
             return self.model().violation(
                 Rule::WaitersAreServed,
-                format_args!("a call does not end: {}", operator::describe(&locks.unwrap())),
+                format_args!("a call does not end: {}", observer::describe(&locks.unwrap())),
             );
         };
         ended.into_iter().filter_map(Result::err).for_each(|panic| self.model().violation(Rule::NoPanic, panic));
         self.model().note("all calls have ended");
         self.check_that_nothing_stays(&observer).await;
+        let url = *locked(&self.url);
+        self.check_that_jobs_stay_done(url).await;
+        assert!(!looking.is_finished(), "the observer has panicked");
     }
 
     async fn check_that_nothing_stays(&self, observer: &Process) {
@@ -221,18 +323,16 @@ impl World {
         let kept = u32::try_from(locked(&self.kept).len()).unwrap();
         let mut limit = clock.now() + work::LONGEST_JOB + Duration::from_secs(4) + Duration::from_millis(1_500) * kept;
         // A release that the store has refused is left to the clean-up of its session (rule R5).
-        let was_refused = self.settings.faults.contains(&operator::Fault::Link(Condition::Maintenance));
+        let was_refused = self.settings.faults.contains(&faults::Fault::Link(Condition::Maintenance));
         limit = limit.max(self.calm_from() - if was_refused { Duration::ZERO } else { self.settings.ttl });
         loop {
             let mut locks: Vec<_> = observer.locks.list("").try_collect().await.unwrap();
             locks.retain(|lock| !lock.key.as_str().starts_with("dlock-move/"));
-            if locks.is_empty()
-                && clock.now() > *locked(&self.healthy_from) + Duration::from_millis(LATEST_REQUEST_MILLIS)
-            {
+            if locks.is_empty() && clock.now() > *locked(&self.healthy_from) + self.settings.latest_request() {
                 return;
             }
             if clock.now() > limit {
-                return self.model().violation(Rule::NothingIsLeftBehind, operator::describe(&locks));
+                return self.model().violation(Rule::NothingIsLeftBehind, observer::describe(&locks));
             }
             clock.sleep(Duration::from_secs(1)).await;
         }

@@ -80,11 +80,17 @@ impl Clock {
         }
     }
 
-    /// Advances a manual clock to its next timer.
+    /// When the next timer of a manual clock is due.
     #[cfg(test)]
-    pub(crate) fn advance_to_next_timer(&self) {
+    pub(crate) fn next_timer(&self) -> Moment {
+        if let Source::Manual(clock) = &self.0 { clock.timers.next() } else { Moment::MAX }
+    }
+
+    /// Sets a manual clock without firing its timers, as in a paused process.
+    #[cfg(test)]
+    pub(crate) fn skip_to(&self, moment: Moment) {
         if let Source::Manual(clock) = &self.0 {
-            self.advance(clock.timers.next().since(self.now()));
+            *locked(&clock.now) = moment;
         }
     }
 

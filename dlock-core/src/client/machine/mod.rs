@@ -67,7 +67,7 @@ struct PendingRequest {
 const TOKENS: (u64, u64) = (16, 1024);
 
 /// How long a task that has timed out waits for the store to remove the queue entry.
-const GRACE: Duration = Duration::from_millis(100);
+pub(crate) const GRACE: Duration = Duration::from_millis(100);
 
 impl<T, L: Clone> Machine<T, L> {
     pub(crate) fn new(rules: Rules) -> Self {

@@ -1,0 +1,48 @@
+//! Programs that take part in elections.
+
+use super::call::Call;
+use super::chance::pick;
+use super::model::Rule;
+use super::work::KEYS;
+use crate::{ErrorKind, Held, Result};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+
+impl Call {
+    pub(super) async fn lead(&self) -> Result<()> {
+        let lock = self.process.locks.lock(pick(KEYS));
+        let election = self.process.locks.election(&lock.0.key);
+        let terms = AtomicUsize::new(0);
+        let has_returned = &AtomicBool::new(false);
+        let body = |held: Held| {
+            if has_returned.swap(false, Ordering::Relaxed) {
+                self.violation(Rule::BodyRunsOnce, "leads again");
+            }
+            terms.fetch_add(1, Ordering::Relaxed);
+            self.acquired(&lock, &held);
+            async move {
+                self.work_under(&[held]).await;
+                has_returned.store(true, Ordering::Relaxed);
+            }
+        };
+        let led = election.run(format!("call {}", self.number), body).await;
+        if led.as_ref().is_err_and(|error| error.kind() != ErrorKind::Closed) && terms.load(Ordering::Relaxed) > 0 {
+            self.violation(Rule::ElectionOutlastsOutages, format_args!("got {led:?}"));
+        }
+        led
+    }
+
+    pub(super) async fn lead_in_background(&self) -> Result<()> {
+        let limit = Duration::from_secs(pick(&[1, 60]));
+        let lock = self.process.locks.lock(pick(KEYS)).max_hold(limit);
+        let election = self.process.locks.election(&lock.0.key).max_hold(limit);
+        let call = self.clone();
+        let mut candidate = election.spawn(format!("call {}", self.number), move |held| {
+            call.acquired(&lock, &held);
+            std::future::pending()
+        });
+        self.impatiently(candidate.changed()).await?;
+        self.work().await;
+        self.impatiently(candidate.resign()).await
+    }
+}

@@ -1,0 +1,139 @@
+//! What goes wrong around the programs.
+
+use super::chance::{below, one_in, pick, up_to};
+use super::network::Condition;
+use super::records::CLOCK_MARGIN_MILLIS;
+use super::world::{PROCESSES, Process, World};
+use crate::{Moment, locked};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinHandle;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Link(Condition),
+    Pause,
+    Crash,
+    /// A program closes its client while its tasks still run.
+    Close,
+    Break,
+    /// The store's clock and a client's wall clock step a little.
+    ClockStep,
+    Restart,
+}
+
+pub(super) const FAULTS: &[Fault] = &[
+    Fault::Link(Condition::Lossy),
+    Fault::Link(Condition::LosesOne),
+    Fault::Link(Condition::Slow),
+    Fault::Link(Condition::Refusing),
+    Fault::Link(Condition::Silent),
+    Fault::Link(Condition::Maintenance),
+    Fault::Link(Condition::AboutToBreak),
+    Fault::Link(Condition::AboutToPause),
+    Fault::Pause,
+    Fault::Crash,
+    Fault::Close,
+    Fault::Break,
+    Fault::ClockStep,
+    Fault::Restart,
+];
+
+pub(super) async fn cause(world: Arc<World>) {
+    let clock = &world.clock;
+    let breaker = world.operator_client();
+    let mut closing = Vec::new();
+    while !world.settings.faults.is_empty() {
+        world.sleep(up_to(4_000)).await;
+        let now = clock.now();
+        if now > world.busy_until {
+            break;
+        }
+        let fault = pick(&world.settings.faults);
+        let slot = usize::try_from(below(PROCESSES as u64)).unwrap();
+        let process = locked(&world.processes)[slot].clone();
+        let until = now + up_to(pick(&[1_500, 4_000, 14_000]));
+        world.model().note(format_args!("{fault:?} of process {}, for {:?}", process.id, until.since(now)));
+        world.add_fault_until(if matches!(fault, Fault::Link(_) | Fault::Pause) { until } else { now });
+        match fault {
+            Fault::Link(condition) => {
+                let processes = if one_in(3) { locked(&world.processes).clone() } else { vec![process] };
+                let stores = pick(&[0..1, 1..2, 0..2, 0..2]);
+                world
+                    .model()
+                    .note(format_args!("  it affects {} processes, and the links {stores:?}", processes.len()));
+                processes.iter().flat_map(|one| &one.links[stores.clone()]).for_each(|link| link.set(condition, until));
+            }
+            Fault::Pause => process.host.pause(now..until),
+            Fault::Crash => {
+                world.model().dead.insert(process.id);
+                exit(&process);
+                locked(&world.processes)[slot] = world.start_process();
+            }
+            Fault::Close => {
+                locked(&world.processes)[slot] = world.start_process();
+                closing.push(close(&world, process));
+            }
+            Fault::Break => {
+                let victim = world.model().holds.last().map(|hold| hold.held.clone());
+                if let Some(held) = victim {
+                    world.model().broken.insert(held.holder());
+                    breaker.locks.break_lock(held.key().as_str(), &held.holder()).await.unwrap();
+                }
+            }
+            Fault::ClockStep => {
+                locked(&world.table).clock_step = up_to(CLOCK_MARGIN_MILLIS);
+                process.host.clock.set_wall(clock.wall() + up_to(500));
+            }
+            Fault::Restart => locked(&world.server).restart(now),
+        }
+    }
+    for closed in closing {
+        closed.await.unwrap();
+    }
+}
+
+/// Now and then, disturbs the links of a process just as it begins a call or ends its work. Faults at random times rarely hit these moments.
+pub(super) fn aim_at(world: &World, process: &Process) {
+    let now = world.clock.now();
+    if world.settings.faults.is_empty() || now > world.busy_until || !one_in(world.settings.aim) {
+        return;
+    }
+    let Fault::Link(condition) = pick(&world.settings.faults) else { return };
+    let until = now + up_to(pick(&[1_500, 4_000, 8_000]));
+    let stores = pick(&[0..1, 1..2, 0..2, 0..2]);
+    world.model().note(format_args!(
+        "{condition:?} of process {}, links {stores:?}, for {:?}",
+        process.id,
+        until.since(now)
+    ));
+    world.add_fault_until(until);
+    process.links[stores].iter().for_each(|link| link.set(condition, until));
+}
+
+fn exit(process: &Process) {
+    process.links.iter().for_each(|link| link.set(Condition::Silent, Moment::MAX));
+    process.crashed.fire();
+}
+
+/// The process exits as soon as its client is closed.
+pub(super) fn close(world: &Arc<World>, process: Process) -> JoinHandle<()> {
+    let world = world.clone();
+    world.add_fault_until(world.clock.now());
+    process.host.runtime.clone().spawn(async move {
+        let closed = process.locks.close().await;
+        world.model().note(format_args!("process {} is closed: {closed:?}", process.id));
+        if closed.is_err() {
+            world.model().told(|promise| promise.process == process.id);
+        }
+        exit(&process);
+        world.add_fault_until(world.clock.now());
+    })
+}
+
+pub(super) async fn expire_sessions(world: Arc<World>) {
+    loop {
+        world.sleep(Duration::from_millis(500)).await;
+        locked(&world.server).expire(world.clock.now());
+    }
+}
