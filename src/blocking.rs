@@ -11,7 +11,8 @@
 
 use crate::{Config, Result};
 pub use dlock_core::blocking::{
-    AllGuard, AllLocks, AnyLock, Changes, Election, Job, Leadership, Lock, LockGuard, Locks, Scope, ScopedGuard,
+    AllGuard, AllLocks, AnyLock, Changes, Election, Job, JobGuard, Leadership, Lock, LockGuard, Locks, Scope,
+    ScopedGuard, SpawnedJob,
 };
 
 /// Connects to the store that a URL names.

@@ -21,6 +21,7 @@
 //!
 //! | to … | use |
 //! |---|---|
+//! | run a scheduled job on one of several replicas | [`Job::spawn`] |
 //! | run a job once, although several machines start it | [`Locks::job`] |
 //! | elect a leader, or find it | [`Locks::election`] |
 //! | hold several locks at once | [`Locks::all`] |
@@ -98,7 +99,8 @@ pub use dlock_core::{
     Effect, Election, Error, ErrorKind, FencingToken, Finding, Finished, Held, HolderId, HolderInfo, IntoLock, Job,
     JobGuard, JobHistory, JobOutcome, JobRun, Leader, Leadership, Lock, LockGuard, LockInfo, LockKey, Locks,
     LocksBuilder, LostCause, Mode, Moment, Period, Registry, ReleaseLock, Result, RunState, Scope, ScopeWait,
-    ScopedGuard, Severity, StoreMove, StoreUrl, Switch, Ticket, TryAcquire, Ttl, WaiterInfo, backend, memory,
+    ScopedGuard, Severity, SpawnedJob, StoreMove, StoreUrl, Switch, Ticket, TryAcquire, Ttl, WaiterInfo, backend,
+    memory,
 };
 
 /// Fencing tokens. A [`Gate`](fence::Gate) rejects stale tokens in this process, and a [`SqlFence`](fence::SqlFence) in a database.

@@ -69,7 +69,7 @@ async fn token_needs_only_the_rights_that_the_documentation_lists() {
     let billing = token(&server, "billing", &(billing + r#" key_prefix "dlock/.withdrawn/" { policy = "write" }"#));
     let billing = connect(&(url(&billing) + "&prefix=billing")).await.unwrap();
     let _guard = billing.lock("k").acquire().await.unwrap();
-    billing.job("report").once_for("1").run(async |_| Ok::<_, Error>(())).await.unwrap();
+    let _ran = billing.job("report").once_for("1").run(async |_| Ok::<_, Error>(())).await.unwrap();
     assert_eq!(billing.jobs("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
     let only_reader = token(&server, "only-reader", r#"key_prefix "dlock/" { policy = "read" }"#);
     for reader in [&reader, &only_reader] {

@@ -38,6 +38,7 @@ pub use fence::FencingToken;
 pub use jobs::guard::JobGuard;
 pub use jobs::job::{Job, JobOutcome};
 pub use jobs::period::Period;
+pub use jobs::spawn::SpawnedJob;
 pub use moving::plan::{StoreMove, Switch};
 pub use pieces::all::AllLocks;
 pub use pieces::all_guard::{AllGuard, AllHeld};
@@ -58,6 +59,9 @@ pub use types::key::LockKey;
 pub use types::mode::Mode;
 pub use types::ttl::Ttl;
 pub use url::StoreUrl;
+
+#[doc(hidden)]
+pub use jobs::internal;
 
 // Short paths for the names of `backend`.
 #[doc(hidden)]

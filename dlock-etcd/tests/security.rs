@@ -123,7 +123,7 @@ async fn user_may_be_limited_to_some_locks_or_to_reading() {
     let url = |user: &str| server.url().replace("://", &format!("://{user}:x@"));
     let billing = connect(&(url("billing") + "?prefix=billing")).await.unwrap();
     let guard = billing.lock("k").acquire().await.unwrap();
-    billing.job("report").once_for("1").run(async |_| Ok::<_, Error>(())).await.unwrap();
+    let _ran = billing.job("report").once_for("1").run(async |_| Ok::<_, Error>(())).await.unwrap();
     let reader = connect(&url("reader")).await.unwrap();
     for locks in [&billing, &reader] {
         assert_eq!(locks.jobs("").try_collect::<Vec<_>>().await.unwrap().len(), 1);

@@ -205,7 +205,7 @@ async fn client_that_only_looks_creates_nothing_and_finds_the_file_later() {
     assert_eq!(folder.path().read_dir().unwrap().count(), 0);
     let writer = locks(&path).await;
     let _guard = writer.lock("k").acquire().await.unwrap();
-    writer.job("j").run(async |_| Ok::<_, dlock_core::Error>(())).await.unwrap();
+    let _ran = writer.job("j").run(async |_| Ok::<_, dlock_core::Error>(())).await.unwrap();
     assert!(observer.inspect("k").await.unwrap().is_held());
     assert_eq!(observer.job("j").history().await.unwrap().runs.len(), 1);
     assert_eq!(observer.lock("l").try_acquire().await.unwrap_err().kind(), ErrorKind::Unauthorized);

@@ -127,7 +127,7 @@ impl fmt::Debug for LockGuard {
 
 /// Shows whether a lock is still held. Tasks can clone and share this handle, but only the [`LockGuard`] holds the lock.
 #[derive(Clone)]
-pub struct Held(Arc<HoldRef>);
+pub struct Held(pub(super) Arc<HoldRef>);
 
 impl Held {
     /// The lock's key, including the client's prefix.

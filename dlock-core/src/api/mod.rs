@@ -6,3 +6,4 @@ pub(crate) mod guard;
 pub(crate) mod lock;
 pub(crate) mod locks;
 pub(crate) mod options;
+mod purpose;

@@ -2,7 +2,7 @@
 
 use super::{Items, LockGuard, Locks, block_on};
 use crate::client::runtime::ClientRuntime;
-use crate::pieces::election::log_resignation;
+use crate::pieces::election::{Term, log_resignation};
 use crate::{Held, Leader, Result};
 use std::fmt;
 use std::ops::Deref;
@@ -51,7 +51,7 @@ impl Election {
     /// The same errors as [`crate::Election::campaign`].
     pub fn campaign(&self, address: impl Into<String>) -> Result<Leadership> {
         let leadership = block_on(&self.runtime, self.election.campaign(address.into()))?;
-        Ok(Leadership(LockGuard::new(leadership.0)))
+        Ok(Leadership { guard: LockGuard::new(leadership.0), _term: leadership.1 })
     }
 
     /// Campaigns, runs `body`, and resigns. If the lease was lost before `body` returned, the candidate campaigns again.
@@ -109,7 +109,10 @@ impl fmt::Debug for Changes {
 #[derive(Debug)]
 #[must_use = "dropping this value resigns"]
 #[non_exhaustive]
-pub struct Leadership(LockGuard);
+pub struct Leadership {
+    guard: LockGuard,
+    _term: Term,
+}
 
 impl Leadership {
     /// Lets the next candidate lead.
@@ -117,7 +120,7 @@ impl Leadership {
     /// # Errors
     /// The same errors as [`crate::Leadership::resign`].
     pub fn resign(self) -> Result<()> {
-        self.0.release()
+        self.guard.release()
     }
 }
 
@@ -125,6 +128,6 @@ impl Deref for Leadership {
     type Target = LockGuard;
 
     fn deref(&self) -> &LockGuard {
-        &self.0
+        &self.guard
     }
 }

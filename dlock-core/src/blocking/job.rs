@@ -1,9 +1,15 @@
 //! Jobs without an async runtime.
 
-use super::{Items, Locks, block_on};
+use super::{Items, Locks, block_on, log_dropped};
+use crate::client::runtime::ClientRuntime;
+use crate::jobs::internal::spawn_uninterrupted;
 use crate::jobs::job::{outcome, verdict};
-use crate::{Error, Held, IntoLock, JobHistory, JobOutcome, JobRun, Period, Result};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use crate::types::mutex::locked;
+use crate::{Error, Held, IntoLock, JobHistory, JobOutcome, JobRun, Period, Result, RunState};
+use std::fmt::Display;
+use std::ops::Deref;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 impl Locks {
@@ -50,6 +56,11 @@ impl Job {
         Self(self.0.wait_at_most(limit))
     }
 
+    /// See [`crate::Job::attempts`].
+    pub fn attempts(self, limit: u32) -> Self {
+        Self(self.0.attempts(limit))
+    }
+
     /// See [`crate::Job::force`].
     pub fn force(self) -> Self {
         Self(self.0.force())
@@ -79,6 +90,41 @@ impl Job {
         outcome(output, kept)
     }
 
+    /// Like [`run`](Self::run), but returns a guard with which the caller ends the run.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Job::begin`].
+    pub fn begin(&self) -> Result<JobOutcome<JobGuard>> {
+        let begun = block_on(self.0.locks.runtime(), self.0.begin())?;
+        Ok(begun.ran().map_or_else(|skipped| skipped, |guard| JobOutcome::Ran(JobGuard(guard))))
+    }
+
+    /// Runs the job once in each period, until the client is closed: see [`crate::Job::spawn`]. Each run has a thread of its own.
+    ///
+    /// Nothing can stop `work` if the lock is lost, so it should call [`Held::check`] between its steps.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Job::spawn`].
+    pub fn spawn<F, E>(&self, work: F) -> Result<SpawnedJob>
+    where
+        F: FnMut(Held) -> Result<(), E> + Send + 'static,
+        E: Display,
+    {
+        let work = Arc::new(Mutex::new(work));
+        let on_thread = move |held| {
+            let work = work.clone();
+            let (send, ended) = tokio::sync::oneshot::channel();
+            let call = move || locked(&work)(held).map_err(|error| format!("{error:#}"));
+            let thread = std::thread::Builder::new().name("dlock-job".to_owned());
+            let started = thread.spawn(move || drop(send.send(catch_unwind(AssertUnwindSafe(call)))));
+            async move {
+                started.map_err(|error| format!("can't start a thread for the job: {error}"))?;
+                ended.await.map_err(|error| error.to_string())?.unwrap_or_else(|panic| resume_unwind(panic))
+            }
+        };
+        Ok(SpawnedJob { job: spawn_uninterrupted(&self.0, on_thread)?, runtime: self.0.locks.runtime().clone() })
+    }
+
     /// Returns the run because of which a call would now skip the work.
     ///
     /// # Errors
@@ -104,5 +150,80 @@ impl Job {
     pub fn forget(&self) -> Result<bool> {
         let job = self.0.clone();
         block_on(self.0.locks.runtime(), async move { job.forget().await })
+    }
+}
+
+/// A run that has begun: see [`crate::JobGuard`]. Dropping this value records the run as cancelled, and waits for the store's answer.
+#[derive(Debug)]
+#[must_use = "call `succeed` or `fail`; dropping the guard cancels the run"]
+#[non_exhaustive]
+pub struct JobGuard(crate::JobGuard);
+
+impl JobGuard {
+    /// Returns a handle with which other threads can check the lock.
+    pub fn held(&self) -> Held {
+        self.0.held()
+    }
+
+    /// Records that the work is done, and releases the lock.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::JobGuard::succeed`].
+    pub fn succeed(mut self) -> Result<()> {
+        self.end(RunState::Succeeded, "")
+    }
+
+    /// Records that the work has failed, and releases the lock.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::JobGuard::fail`].
+    pub fn fail(mut self, detail: impl AsRef<str>) -> Result<()> {
+        self.end(RunState::Failed, detail.as_ref())
+    }
+
+    /// Like dropping the guard, but returns the error.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::JobGuard::cancel`].
+    pub fn cancel(mut self) -> Result<()> {
+        self.end(RunState::Cancelled, "")
+    }
+
+    fn end(&mut self, state: RunState, detail: &str) -> Result<()> {
+        let end = self.0.end(state, detail);
+        block_on(self.0.runtime(), end)
+    }
+}
+
+impl Deref for JobGuard {
+    type Target = Held;
+
+    fn deref(&self) -> &Held {
+        &self.0
+    }
+}
+
+impl Drop for JobGuard {
+    fn drop(&mut self) {
+        log_dropped(self.end(RunState::Cancelled, ""));
+    }
+}
+
+/// The handle of [`Job::spawn`]. Clones refer to the same job, and dropping them does not stop it.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct SpawnedJob {
+    job: crate::SpawnedJob,
+    runtime: ClientRuntime,
+}
+
+impl SpawnedJob {
+    /// Lets the present run finish and records it, and starts no further run on this replica. The work itself must not call it.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::SpawnedJob::stop`].
+    pub fn stop(&self) -> Result<()> {
+        let job = self.job.clone();
+        block_on(&self.runtime, async move { job.stop().await })
     }
 }

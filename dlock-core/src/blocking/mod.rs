@@ -25,7 +25,7 @@ mod ticket;
 pub use all::{AllGuard, AllLocks};
 pub use any::AnyLock;
 pub use election::{Changes, Election, Leadership};
-pub use job::Job;
+pub use job::{Job, JobGuard, SpawnedJob};
 pub use scope::{Scope, ScopedGuard};
 
 use crate::client::runtime::{ClientRuntime, runtime_is_gone};

@@ -6,8 +6,9 @@ use super::queue::{Queue, Terms};
 use super::store::Granted;
 use crate::types::label;
 use crate::{Deadline, LostCause, Moment, Ttl};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use tokio_util::sync::CancellationToken;
 
 /// A task's hold on a lease, together with its queue. All handles of one guard share it.
 pub(crate) struct HoldRef {
@@ -17,6 +18,15 @@ pub(crate) struct HoldRef {
     is_released: AtomicBool,
     /// Whether a handle has reported that the lock is lost.
     pub(crate) was_loss_seen: AtomicBool,
+    pub(crate) purpose: Mutex<Purpose>,
+}
+
+/// What a job or a background leader tells its work.
+#[derive(Default)]
+pub(crate) struct Purpose {
+    /// In milliseconds since the Unix epoch.
+    pub(crate) scheduled_at: Option<u64>,
+    pub(crate) resigning: Option<CancellationToken>,
 }
 
 impl HoldRef {
@@ -33,8 +43,8 @@ pub(crate) struct Claim {
 
 impl Claim {
     pub(super) fn new(queue: &Arc<Queue>, hold: Arc<Hold>, granted: Granted) -> Self {
-        let (is_released, was_loss_seen) = Default::default();
-        Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted, is_released, was_loss_seen }) }
+        let (is_released, was_loss_seen, purpose) = Default::default();
+        Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted, is_released, was_loss_seen, purpose }) }
     }
 
     /// Call this when the task receives its guard. Fails if the lock was lost in the meantime.

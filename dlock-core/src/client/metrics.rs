@@ -46,6 +46,9 @@ impl ClientMetrics {
             describe_counter!("dlock_renew_failed_total", "Failed renewals, each of which is retried");
             describe_counter!("dlock_lost_total", "Lost locks, by cause");
             describe_counter!("dlock_stuck_total", "Holds that lasted ten times longer than usual");
+            describe_counter!("dlock_job_outcomes_total", "Calls and runs of jobs, by outcome");
+            describe_counter!("dlock_terms_total", "Terms that this process has begun as a leader");
+            describe_gauge!("dlock_leading", "Elections that this process leads");
         }
         Self { backend, group: None }
     }
@@ -80,6 +83,19 @@ impl ClientMetrics {
     pub(crate) fn released(self, held: Duration) {
         update!(gauge("dlock_held", self).decrement(1));
         update!(histogram("dlock_hold_seconds", self).record(held));
+    }
+
+    pub(crate) fn job(self, outcome: &'static str) {
+        update!(counter("dlock_job_outcomes_total", self, "outcome" => outcome).increment(1));
+    }
+
+    pub(crate) fn term_began(self) {
+        update!(counter("dlock_terms_total", self).increment(1));
+        update!(gauge("dlock_leading", self).increment(1));
+    }
+
+    pub(crate) fn term_ended(self) {
+        update!(gauge("dlock_leading", self).decrement(1));
     }
 
     pub(crate) fn lost(self, cause: LostCause) {

@@ -11,7 +11,8 @@ pub(super) enum Unit {
     Hour,
     Day,
     Week,
-    Month,
+    /// This many months, counted from January 1970.
+    Months(u8),
 }
 
 const HOUR_MILLIS: i64 = 3_600_000;
@@ -21,23 +22,26 @@ impl Unit {
     pub(super) fn named(text: &str) -> Option<Self> {
         match text.trim_start_matches('@').to_ascii_lowercase().as_str() {
             "hour" | "hourly" => Some(Self::Hour),
-            "day" | "daily" => Some(Self::Day),
+            "day" | "daily" | "midnight" => Some(Self::Day),
             "week" | "weekly" => Some(Self::Week),
-            "month" | "monthly" => Some(Self::Month),
-            _ => None,
+            "month" | "monthly" => Some(Self::Months(1)),
+            "year" | "yearly" | "annually" => Some(Self::Months(12)),
+            text => {
+                let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+                let months = match unit.trim_start() {
+                    "month" | "months" => 1,
+                    "y" | "yr" | "yrs" | "year" | "years" => 12,
+                    _ => return None,
+                };
+                let months = number.parse::<u8>().ok()?.checked_mul(months)?;
+                (1..=120).contains(&months).then_some(Self::Months(months))
+            }
         }
     }
 
-    pub(super) fn around(self, time: Millis, zone: Option<TimeZone>) -> Result<Occasion> {
-        let zone = zone.map_or_else(local_zone, Ok)?;
-        let start = |later| {
-            let time = Timestamp::from_millisecond(i64::try_from(time).unwrap_or(i64::MAX));
-            let start = time.and_then(|time| self.start(&time.to_zoned_datetime(zone.clone()), later));
-            let message = "the job's time is outside the calendar; correct the clock";
-            start
-                .map(|start| start.max(0).unsigned_abs())
-                .map_err(|error| Error::invalid_config(message).with_source(error))
-        };
+    pub(super) fn around(self, time: Millis, zone: TimeZone) -> Result<Occasion> {
+        let time = zoned(time, zone)?;
+        let start = |later| self.start(&time, later).map(millis_of).map_err(outside_the_calendar);
         Ok(Occasion::Period { start: start(0)?, end: start(1)?, next_end: start(2)? })
     }
 
@@ -52,10 +56,27 @@ impl Unit {
             }
             Self::Day => date.checked_add(later.days()),
             Self::Week => date.checked_add((later * 7 - i64::from(date.weekday().to_monday_zero_offset())).days()),
-            Self::Month => date.first_of_month().checked_add(later.months()),
+            Self::Months(length) => {
+                let length = i64::from(length);
+                let past = ((i64::from(date.year()) - 1970) * 12 + i64::from(date.month()) - 1).rem_euclid(length);
+                date.first_of_month().checked_add((later * length - past).months())
+            }
         };
         Ok(first_day?.to_zoned_datetime(time.time_zone().clone())?.timestamp().as_millisecond())
     }
+}
+
+pub(super) fn zoned(time: Millis, zone: TimeZone) -> Result<ZonedDateTime> {
+    let time = Timestamp::from_millisecond(i64::try_from(time).unwrap_or(i64::MAX));
+    Ok(time.map_err(outside_the_calendar)?.to_zoned_datetime(zone))
+}
+
+pub(super) fn millis_of(time: i64) -> Millis {
+    time.max(0).unsigned_abs()
+}
+
+pub(super) fn outside_the_calendar(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+    Error::invalid_config("the job's time is outside the calendar; correct the clock").with_source(error)
 }
 
 pub(super) fn named_zone(name: &str) -> Result<TimeZone> {
@@ -66,7 +87,7 @@ pub(super) fn named_zone(name: &str) -> Result<TimeZone> {
 }
 
 /// A machine without a time zone, such as a small container, has UTC.
-fn local_zone() -> Result<TimeZone> {
+pub(super) fn local_zone() -> Result<TimeZone> {
     TimeZone::try_system().or_else(|_| match std::env::var("TZ") {
         Ok(name) => named_zone(&name).map_err(|error| Error::invalid_config(format!("in the variable TZ, {error}"))),
         Err(_) => Ok(TimeZone::UTC),
@@ -89,9 +110,11 @@ mod tests {
             // This day has no midnight.
             (Unit::Day, "America/Sao_Paulo", "2017-10-15T12:00-02", "2017-10-15T01:00-02", 23),
             (Unit::Week, "UTC", "2027-01-03T23:59Z", "2026-12-28T00:00Z", 7 * 24),
-            (Unit::Month, "UTC", "2028-02-29T12:00Z", "2028-02-01T00:00Z", 29 * 24),
+            (Unit::Months(3), "UTC", "2027-05-20T12:00Z", "2027-04-01T00:00Z", 91 * 24),
+            (Unit::Months(12), "UTC", "2028-12-31T12:00Z", "2028-01-01T00:00Z", 366 * 24),
+            (Unit::Months(1), "UTC", "2028-02-29T12:00Z", "2028-02-01T00:00Z", 29 * 24),
         ] {
-            let period = unit.around(at(time), Some(named_zone(zone).unwrap())).unwrap();
+            let period = unit.around(at(time), named_zone(zone).unwrap()).unwrap();
             let Occasion::Period { start, end, .. } = period else { panic!("{period:?}") };
             assert_eq!((start, end - start), (at(first), hours * 3_600_000), "{unit:?} of {time}");
         }

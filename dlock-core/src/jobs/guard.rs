@@ -1,11 +1,12 @@
 //! [`JobGuard`]: records the beginning and the end of one run.
 
 use super::book::{Book, Decision};
-use super::job::{JobOutcome, Turn};
-use crate::backend::random_id;
+use super::report::Report;
+use super::start::Begun;
+use super::turn::Turn;
 use crate::client::call::Call;
 use crate::types::label;
-use crate::types::ledger::{Run, millis, millis_at};
+use crate::types::ledger::{Run, millis};
 use crate::{Error, ErrorKind, Held, LockGuard, LostCause, Moment, Request, Result, RunState};
 use std::fmt;
 use std::ops::Deref;
@@ -23,60 +24,98 @@ pub struct JobGuard {
 struct OpenRun {
     book: Book,
     run: Run,
-    began: Moment,
+    report: Report,
+    /// `None` until the work starts.
+    began: Option<Moment>,
+    /// Why the work has failed, for the log alone.
+    error: Option<String>,
     /// `None` if the caller releases the lock.
     lock: Option<LockGuard>,
 }
 
 impl JobGuard {
     /// Looks whether the work is done, and otherwise records that it begins. The caller must not drop this future.
-    pub(super) async fn begin(turn: Turn, held: Held, lock: Option<LockGuard>) -> Result<JobOutcome<Self>> {
-        let Turn { book, occasion, .. } = &turn;
-        let clock = &book.store.clock;
+    pub(super) async fn begin(turn: Turn, held: Held, lock: Option<LockGuard>, until: Moment) -> Result<Begun> {
+        let Turn { book, report, .. } = &turn;
         let run = Run {
             number: 0,
-            attempt: u32::try_from(random_id() >> 32).unwrap_or_default(),
+            attempt: turn.id,
             state: RunState::Running,
-            started: millis_at(clock.wall()),
+            started: turn.now(),
             token: held.token(),
-            occasion: occasion.clone(),
+            occasion: turn.occasion.clone(),
             duration: None,
             holder: Some(held.holder()),
             label: Some(label::cut(&label::unescape(&turn.label), Request::MAX_LABEL_BYTES)),
             detail: None,
+            count: None,
         };
         let may_be_written = AtomicBool::new(false);
-        let decided = book.change(book.in_op_timeout(), |ledger| {
-            if let Some(done) = turn.done_in(ledger) {
-                return Ok(Decision::Leave(Err(done)));
+        let decided = book.change(until, |ledger| {
+            if let Some(skip) = turn.skip(ledger, true) {
+                return Ok(Decision::Leave(Err(skip)));
             }
             // The note was read under the lock, so the write fails once a later holder has written (rule N2).
             held.check()?;
             may_be_written.store(true, Ordering::Relaxed);
-            ledger.begin(&run);
-            Ok(Decision::Write(Ok(ledger.history(book.name.clone(), true, book.store.clock.wall()).usual_max_hold())))
+            let count = turn.attempts.map(|_| turn.used(ledger).saturating_add(1));
+            ledger.begin(&Run { count, ..run.clone() });
+            Ok(Decision::Write(Ok((count, ledger.clone()))))
         });
         let decided = decided.await.map_err(|error| book.store.in_context(error, "begin", &book.name));
-        let mut open = Box::new(OpenRun { book: book.clone(), run, began: clock.now(), lock });
-        if !may_be_written.into_inner()
-            && let Ok(Err(done)) = decided
-        {
-            open.release().await;
-            return Ok(JobOutcome::AlreadyDone(done));
-        }
+        let mut open =
+            Box::new(OpenRun { book: book.clone(), run, report: report.clone(), began: None, error: None, lock });
+        let decided = match decided {
+            Ok(Err(skip)) if !may_be_written.load(Ordering::Relaxed) => {
+                open.release().await;
+                return Ok(Err(skip));
+            }
+            // Dropping the lock releases it.
+            Err(error) if !may_be_written.load(Ordering::Relaxed) && held.is_valid() => return Err(error),
+            decided => decided,
+        };
+        open.run.count = decided.as_ref().ok().and_then(|begun| begun.as_ref().ok()?.0);
         let guard = Self { held, open: Some(open) };
         // The reply may have come late, after another holder has done the work.
         if let Err(loss) = guard.check() {
             let _only_history = guard.cancel().await;
             return Err(loss);
         }
-        Ok(match decided? {
-            Err(done) => JobOutcome::AlreadyDone(done),
-            Ok(max_hold) => {
-                guard.start_max_hold(max_hold.filter(|_| turn.has_max_hold_from_history));
-                JobOutcome::Ran(guard)
+        Ok(decided?.map(|(count, ledger)| {
+            let now = book.store.clock.wall();
+            let history = ledger.history(book.name.clone(), true, now);
+            if let Some(crashed) = ledger.runs().get(1).filter(|run| run.state == RunState::Running) {
+                report.took_over(crashed);
             }
-        })
+            if turn.paused_after.is_some() && count == Some(1) && history.overdue_at.is_some_and(|at| at <= now) {
+                report.overdue();
+            }
+            guard.start_max_hold(history.usual_max_hold().filter(|_| turn.has_max_hold_from_history));
+            guard.set_scheduled_at(turn.bounds().map(|[start, _]| start));
+            guard
+        }))
+    }
+
+    /// Call this when the work or the user gets the guard. From then on, the run uses an attempt however it ends (rule N5).
+    pub(crate) fn start(&mut self) {
+        if let Some(open) = &mut self.open {
+            open.began = Some(self.held.clock().now());
+            open.report.started(open.run.token);
+        }
+    }
+
+    pub(super) fn take_back_start(&mut self) {
+        if let Some(open) = &mut self.open {
+            open.began = None;
+        }
+    }
+
+    /// Adds a text to the warning about the run's failure. It is not stored.
+    pub(super) fn log_error(&mut self, error: String) -> &mut Self {
+        if let Some(open) = &mut self.open {
+            open.error = Some(error);
+        }
+        self
     }
 
     /// Returns a handle with which other tasks can check the lock.
@@ -128,13 +167,19 @@ impl JobGuard {
         };
         let lost = self.held.lost_cause();
         let (state, detail) = match lost {
+            _ if open.began.is_none() && claimed == RunState::Cancelled => (claimed, String::new()),
             Some(LostCause::Released) if claimed != RunState::Failed => (RunState::Cancelled, String::new()),
-            Some(cause) if detail.is_empty() => (RunState::Failed, Error::lost(cause).to_string()),
+            // `usual_max_hold` learns from the name of that cause.
+            Some(cause) if detail.is_empty() || (cause == LostCause::MaxHold && !detail.contains(cause.as_str())) => {
+                (RunState::Failed, Error::lost(cause).to_string())
+            }
             _ => (claimed, label::cut(detail, Request::MAX_LABEL_BYTES)),
         };
         open.run.state = state;
         open.run.detail = Some(detail).filter(|detail| !detail.is_empty());
-        open.run.duration = Some(millis(store.clock.now().since(open.began)));
+        open.run.duration = open.began.map(|began| millis(store.clock.now().since(began)));
+        open.run.count.take_if(|_| state == RunState::Succeeded);
+        open.report.ended(&open.run, open.error.as_deref());
         let is_success = claimed == RunState::Succeeded;
         let until = open.book.in_op_timeout().max(if is_success { self.held.valid_until() } else { Moment::MIN });
         let mut unrecorded =
@@ -160,6 +205,9 @@ impl OpenRun {
                 Ok(Decision::Write(()))
             } else if self.run.state == RunState::Succeeded {
                 Err(Error::new(ErrorKind::LeaseLost, "a newer run has begun, or the store no longer has this run"))
+            } else if !self.run.has_started() {
+                // The beginning may still be in flight, and would use an attempt. It fails once the text has changed.
+                Ok(Decision::Write(()))
             } else {
                 Ok(Decision::Leave(()))
             }

@@ -1,25 +1,26 @@
-//! [`Job`]: the settings of a job, and the decision whether to run it.
+//! [`Job`]: the settings of a job, and its calls.
 
 use super::book::Book;
-use crate::api::acquire::MAX_EXPIRED;
+use super::report::Report;
+use super::turn::Turn;
 use crate::api::body::until_lost;
-use crate::backend::Note;
-use crate::client::watchdog::while_polled;
+use crate::backend::{Note, random_id};
 use crate::pieces::into_lock::check_client;
 use crate::reading::bare;
-use crate::types::ledger::{self, Ledger, Occasion, USUAL_SKEW, millis_at};
+use crate::types::ledger::{self, Millis, Occasion, millis_at};
 use crate::types::note::MOVE_KEYS;
 use crate::{
-    Error, ErrorKind, Held, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode, Moment, Period, Result,
-    RunState,
+    BoxFuture, Error, ErrorKind, Held, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode, Moment,
+    Period, Result, RunState,
 };
+use futures_util::TryFutureExt;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 impl Locks {
     /// Returns the job with this key, or with this exclusive [`Lock`] and its settings. The store records each run, so that the work
-    /// succeeds once per period or id, however many machines start it.
+    /// succeeds once per period or id, however many machines start it. With [`spawn`](Job::spawn), the job also starts itself.
     ///
     /// A crash between the work and its record repeats the work. So does a store that loses its data.
     ///
@@ -44,6 +45,7 @@ impl Locks {
             period: None,
             id: None,
             due_at: None,
+            attempts: None,
             is_forced: false,
             has_max_hold_from_history: false,
         }
@@ -56,24 +58,27 @@ impl Locks {
 #[non_exhaustive]
 pub struct Job {
     pub(crate) locks: Locks,
-    lock: Lock,
-    period: Option<Period>,
-    id: Option<String>,
-    due_at: Option<SystemTime>,
-    waits: bool,
-    is_forced: bool,
+    pub(super) lock: Lock,
+    pub(super) period: Option<Period>,
+    pub(super) id: Option<String>,
+    pub(super) due_at: Option<SystemTime>,
+    pub(super) attempts: Option<u32>,
+    pub(super) waits: bool,
+    pub(super) is_forced: bool,
     has_max_hold_from_history: bool,
 }
 
 /// What a call of a [`Job`] has done.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the work may not have run; only after `wait` is it done in any case"]
 #[non_exhaustive]
 pub enum JobOutcome<T> {
     /// This caller ran the work. From [`Job::begin`]: this caller must run it.
     Ran(T),
     /// This earlier run has done the work.
     AlreadyDone(JobRun),
-    /// Another caller holds the job's lock, and may still fail. A caller that [waits](Job::wait) never gets this.
+    /// Another caller holds the job's lock, and may still fail. A caller that [waits](Job::wait) never gets this. Neither does
+    /// a caller with an id while the job runs for another id: that caller waits for its turn.
     RunningElsewhere(LockInfo),
 }
 
@@ -89,6 +94,15 @@ impl<T> JobOutcome<T> {
     }
 }
 
+impl JobOutcome<JobGuard> {
+    fn started(mut self) -> Self {
+        if let Self::Ran(guard) = &mut self {
+            guard.start();
+        }
+        self
+    }
+}
+
 impl Job {
     /// The maximum length of an id, in bytes.
     pub const MAX_ID_BYTES: usize = ledger::MAX_ID_BYTES;
@@ -96,6 +110,7 @@ impl Job {
     pub const REMEMBERED_IDS: usize = ledger::REMEMBERED_IDS;
 
     /// Runs the work unless it has succeeded in the present [`Period`] or in a later one. The caller's wall clock selects the period.
+    /// The work finds the period's beginning in [`Held::scheduled_at`].
     pub fn once_per(mut self, period: impl Into<Period>) -> Self {
         self.period = Some(period.into());
         self
@@ -119,13 +134,24 @@ impl Job {
         self
     }
 
-    /// Like [`wait`](Self::wait), but fails with [`TimedOut`](ErrorKind::TimedOut) after this time.
+    /// Like [`wait`](Self::wait), but fails with [`TimedOut`](ErrorKind::TimedOut) after this time. Until then, the call also
+    /// outlasts outages of the store.
     pub fn wait_at_most(mut self, limit: Duration) -> Self {
         self.lock = self.lock.wait_at_most(limit);
         self.wait()
     }
 
-    /// Runs the work even if it is done. If this run fails, the earlier success still counts.
+    /// Limits how often the work may start for one period or id, on all machines together. Further calls fail with
+    /// [`OutOfAttempts`](ErrorKind::OutOfAttempts). A run that has crashed or was cancelled counts, so one attempt suits work that must
+    /// not be repeated.
+    ///
+    /// The default is three for [`spawn`](Self::spawn), and no limit for other calls. `u32::MAX` means no limit.
+    pub fn attempts(mut self, limit: u32) -> Self {
+        self.attempts = Some(limit);
+        self
+    }
+
+    /// Runs the work even if it is done or has no attempt left. If this run fails, the earlier success still counts.
     pub fn force(mut self) -> Self {
         self.is_forced = true;
         self
@@ -155,20 +181,26 @@ impl Job {
     /// If the future is dropped, `body` is dropped as well, and the run is recorded as cancelled.
     ///
     /// # Errors
-    /// The error of `body`, and those of [`Lock::run`] and [`check`](Self::check).
+    /// The error of `body`, and those of [`Lock::run`] and [`begin`](Self::begin).
     pub fn run<F, Fut, T, E>(&self, body: F) -> impl Future<Output = Result<JobOutcome<T>, E>> + use<F, Fut, T, E>
     where
         F: FnOnce(Held) -> Fut,
         Fut: Future<Output = Result<T, E>>,
         E: From<Error>,
     {
-        let begin = self.begin();
+        let begin = self.begin_unstarted();
         async move {
             let mut guard = match begin.await?.ran() {
                 Ok(guard) => guard,
                 Err(skipped) => return Ok(skipped),
             };
-            let output = until_lost(guard.lost(), body, guard.held()).await;
+            let lost = guard.lost();
+            let held = guard.held();
+            let body = |held| {
+                guard.start();
+                body(held)
+            };
+            let output = until_lost(lost, body, held).await;
             let kept = guard.check();
             let (state, detail) = output.as_ref().map_or((RunState::Cancelled, ""), verdict);
             let _logged = guard.end(state, detail).await;
@@ -183,46 +215,17 @@ impl Job {
     /// Cancel-safe: a dropped future leaves no lock behind. The history may show a cancelled run.
     ///
     /// # Errors
-    /// The errors of [`Lock::acquire`] and [`check`](Self::check).
+    /// The errors of [`Lock::acquire`] and [`check`](Self::check), and [`OutOfAttempts`](ErrorKind::OutOfAttempts).
     pub fn begin(&self) -> impl Future<Output = Result<JobOutcome<JobGuard>>> + Send + use<> {
+        self.begin_unstarted().map_ok(JobOutcome::started)
+    }
+
+    fn begin_unstarted(&self) -> BoxFuture<Result<JobOutcome<JobGuard>>> {
         let this = self.clone();
         Box::pin(async move {
             let turn = this.turn()?;
-            let limit = if this.waits { this.lock.0.wait_at_most } else { Some(Duration::ZERO) };
-            let mut time_up = limit.map(|limit| this.locks.clock().now() + limit);
-            let mut losses = 0;
-            loop {
-                // Most callers find the work done. Under the lock, they would take each other for a running job.
-                match this.look(&turn).await {
-                    Ok(Some(done)) => return Ok(JobOutcome::AlreadyDone(done)),
-                    Err(error) if !(this.waits && error.is_retryable()) => return Err(error),
-                    _ => {}
-                }
-                match while_polled(&turn.book.store, this.clone().take(turn.clone(), time_up)).await {
-                    Some(Err(error)) if error.kind() == ErrorKind::LeaseLost && losses + 1 < MAX_EXPIRED => {
-                        losses += 1;
-                        continue;
-                    }
-                    Some(begun) => return begun,
-                    None => {}
-                }
-                tracing::warn!(key = %turn.book.name, "the lock was released, because the job's future was not polled for a second");
-                if !this.waits {
-                    // This call's own lock, which is still being released, is no run elsewhere.
-                    time_up = Some(turn.book.in_op_timeout());
-                }
-            }
+            this.start(&turn).await?.map_or_else(|skip| turn.outcome(skip), |guard| Ok(JobOutcome::Ran(guard)))
         })
-    }
-
-    async fn take(mut self, turn: Turn, time_up: Option<Moment>) -> Result<JobOutcome<JobGuard>> {
-        self.lock.0.wait_at_most = time_up.map(|time_up| time_up.since(self.locks.clock().now()));
-        match self.lock.acquire().await {
-            Ok(lock) => self.locks.0.store.calls.call(JobGuard::begin(turn, lock.held(), Some(lock))).await,
-            Err(error) => {
-                error.lock_info().filter(|_| !self.waits).cloned().map(JobOutcome::RunningElsewhere).ok_or(error)
-            }
-        }
     }
 
     /// Like [`begin`](Self::begin), for a caller that already holds the job's lock, for example through [`Locks::all`]. The caller
@@ -239,7 +242,11 @@ impl Job {
         if held.key() != name || held.mode() != Mode::Exclusive || !Arc::ptr_eq(held.store(), store) {
             return Err(Error::invalid_config(format!("the job needs the exclusive lock {name:?} of its own client")));
         }
-        held.store().calls.call(JobGuard::begin(turn, held.clone(), None)).await
+        turn.wait_for_period().await;
+        let limit = self.time_limit().map_or(Moment::MIN, |limit| limit.min(held.valid_until()));
+        let begin = JobGuard::begin(turn.clone(), held.clone(), None, limit.max(turn.book.in_op_timeout()));
+        let begun = held.store().calls.call(begin).await?;
+        begun.map_or_else(|skip| turn.outcome(skip), |guard| Ok(JobOutcome::Ran(guard).started()))
     }
 
     /// Returns the run because of which a call would now skip the work. It takes no lock.
@@ -250,13 +257,8 @@ impl Job {
     /// # Errors
     /// The errors of [`Locks::inspect`] and [`check`](Self::check).
     pub async fn done(&self) -> Result<Option<JobRun>> {
-        self.look(&self.turn()?).await
-    }
-
-    async fn look(&self, turn: &Turn) -> Result<Option<JobRun>> {
-        self.locks.0.connect().await?;
-        self.lock.requested_ttl()?;
-        Ok(turn.done_in(&turn.book.read().await?))
+        let turn = self.turn()?;
+        Ok(turn.done_in(&self.look(&turn).await?))
     }
 
     pub(super) fn book(&self) -> Result<Book> {
@@ -266,19 +268,45 @@ impl Job {
         Ok(Book { store: self.locks.0.store.clone(), name })
     }
 
-    fn turn(&self) -> Result<Turn> {
+    /// A call that something else has started, perhaps a little early.
+    pub(super) fn turn(&self) -> Result<Turn> {
+        self.turn_with(self.due_at.unwrap_or(self.locks.clock().wall()), Period::for_call_at)
+    }
+
+    /// A call for the period that contains this time.
+    pub(super) fn turn_at(&self, time: SystemTime) -> Result<Turn> {
+        self.turn_with(time, Period::around)
+    }
+
+    fn turn_with(&self, time: SystemTime, select: fn(&Period, Millis) -> Result<Occasion>) -> Result<Turn> {
         let book = self.book()?;
         if self.lock.0.mode != Some(Mode::Exclusive) || self.lock.0.at_least.is_some_and(|time| !time.is_zero()) {
             return Err(Error::invalid_config("a job needs an exclusive lock without at_least; remove that setting"));
         }
         let occasion = match (&self.period, &self.id) {
             (Some(_), Some(_)) => return Err(Error::invalid_config("the job has a period and an id; use one of them")),
-            (Some(period), None) => Some(period.around(millis_at(self.due_at.unwrap_or(self.locks.clock().wall())))?),
+            (Some(period), None) => Some(select(period, millis_at(time))?),
             (None, Some(id)) => Some(checked_id(id)?),
             (None, None) => None,
         };
-        let Self { is_forced, has_max_hold_from_history, .. } = *self;
-        Ok(Turn { book, occasion, label: self.lock.0.label(), is_forced, has_max_hold_from_history })
+        if self.attempts == Some(0) {
+            return Err(Error::invalid_config("with 0 attempts, the job would never run; use at least 1"));
+        }
+        if self.attempts.is_some() && occasion.is_none() {
+            return Err(Error::invalid_config("attempts are counted per period or id; add once_per or once_for"));
+        }
+        Ok(Turn {
+            report: Report::new(book.name.clone(), occasion.as_ref(), book.store.metrics.of_group(self.lock.0.group)),
+            book,
+            id: u32::try_from(random_id() >> 32).unwrap_or_default(),
+            period: self.period.clone(),
+            occasion,
+            label: self.lock.0.label(),
+            attempts: self.attempts,
+            is_forced: self.is_forced,
+            has_max_hold_from_history: self.has_max_hold_from_history,
+            paused_after: None,
+        })
     }
 }
 
@@ -325,28 +353,4 @@ fn checked_id(id: &str) -> Result<Occasion> {
     } else {
         return Ok(Occasion::Id(id.to_owned()));
     }))
-}
-
-/// One call of a job, with checked settings.
-#[derive(Clone)]
-pub(super) struct Turn {
-    pub(super) book: Book,
-    pub(super) occasion: Option<Occasion>,
-    pub(super) label: Arc<str>,
-    is_forced: bool,
-    pub(super) has_max_hold_from_history: bool,
-}
-
-impl Turn {
-    pub(super) fn done_in(&self, ledger: &Ledger) -> Option<JobRun> {
-        let done = ledger.done(self.occasion.as_ref().filter(|_| !self.is_forced)?)?.public();
-        if done.period.is_some_and(|start| start > self.book.store.clock.wall() + USUAL_SKEW) {
-            tracing::warn!(
-                key = %self.book.name,
-                by = done.label,
-                "the job is skipped because of a run in the future; correct the clock that is wrong, and forget the job"
-            );
-        }
-        Some(done)
-    }
 }

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "calendar")]
 use super::calendar::{self, Unit};
+#[cfg(feature = "calendar")]
+use super::schedule::Schedule;
 use crate::input::parse_duration;
 use crate::reading::bare;
 use crate::types::ledger::{Millis, Occasion, millis};
@@ -9,12 +11,28 @@ use crate::{Error, Result};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// How often a [`Job`](crate::Job) runs: a [`Duration`], or a unit of the calendar.
+/// How often a [`Job`](crate::Job) runs: a cron schedule, a unit of the calendar, or a [`Duration`].
 ///
-/// Periods of a duration count from the Unix epoch, so those of 24 h begin at midnight UTC. The calendar needs the cargo feature
-/// `calendar`, which `dlocks` has by default. It follows the local time zone or a named one, so a day may have 23 or 25 hours.
+/// | text | a period lasts |
+/// |---|---|
+/// | `0 22 * * 1-5` | from one scheduled time to the next. The five fields are those of crontab; with six, seconds come first. |
+/// | `hour`, `day`, `week`, `month`, `year`, or `@daily` and its like | for that unit of the calendar. Weeks begin on Monday, also for `@weekly`. |
+/// | `3months`, `2years` | for that many months of the calendar, counted from January 1970 |
+/// | `15m`, `24h` | for that time, counted from the Unix epoch. Periods of 24 h begin at midnight UTC. |
 ///
-/// The text of a period is `hour`, `day`, `week`, `month`, or a duration such as `15m`.
+/// Schedules and the calendar need the cargo feature `calendar`, which `dlocks` has by default. They follow the local time zone or a
+/// named one. When the clocks change, a schedule behaves like cron: a fixed time that is left out comes right after the change, and
+/// one that is repeated counts once.
+///
+/// A call that comes up to five seconds before a period waits for it, and counts for it. For a period of less than a minute, that lead
+/// is a twelfth of its length, or none if the period is a duration.
+///
+/// ```
+/// # #[cfg(feature = "calendar")] {
+/// let evenings = "0 22 * * 1-5".parse::<dlock_core::Period>()?.in_time_zone("Europe/Berlin")?;
+/// # }
+/// # Ok::<(), dlock_core::Error>(())
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Period(Length);
@@ -25,6 +43,16 @@ enum Length {
     /// `None` is the local time zone.
     #[cfg(feature = "calendar")]
     Calendar(Unit, Option<jiff::tz::TimeZone>),
+    #[cfg(feature = "calendar")]
+    Schedule(Schedule, Option<jiff::tz::TimeZone>),
+}
+
+/// How early a timer may fire.
+pub(super) const LONGEST_LEAD: Duration = Duration::from_secs(5);
+
+/// How much of the end of a period with this length counts for the next one.
+pub(super) fn lead(length: Millis) -> Millis {
+    millis(LONGEST_LEAD).min(length / 12)
 }
 
 const SHORTEST: Duration = Duration::from_millis(1);
@@ -39,21 +67,44 @@ impl Period {
     /// From Monday to Sunday.
     pub const WEEK: Self = Self(Length::Calendar(Unit::Week, None));
     /// From the first day of a month to its last.
-    pub const MONTH: Self = Self(Length::Calendar(Unit::Month, None));
+    pub const MONTH: Self = Self(Length::Calendar(Unit::Months(1), None));
 
     /// Follows a time zone such as `Europe/Berlin` or `UTC`. Name one if the machines' local zones may differ.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the zone is unknown, or if the period is a duration.
     pub fn in_time_zone(self, name: &str) -> Result<Self> {
-        let Length::Calendar(unit, _) = self.0 else {
-            return Err(Error::invalid_config("a duration has no time zone; use the period hour, day, week or month"));
-        };
-        Ok(Self(Length::Calendar(unit, Some(calendar::named_zone(name)?))))
+        let zone = || calendar::named_zone(name).map(Some);
+        match self.0 {
+            Length::Fixed(_) => {
+                Err(Error::invalid_config("a duration has no time zone; use a schedule, or hour, day, week or month"))
+            }
+            Length::Calendar(unit, _) => Ok(Self(Length::Calendar(unit, zone()?))),
+            Length::Schedule(schedule, _) => Ok(Self(Length::Schedule(schedule, zone()?))),
+        }
     }
 }
 
 impl Period {
+    pub(super) fn is_schedule(&self) -> bool {
+        #[cfg(feature = "calendar")]
+        if let Length::Schedule(..) = self.0 {
+            return true;
+        }
+        false
+    }
+
+    /// The period for which a call at this time counts (rule N3).
+    pub(super) fn for_call_at(&self, time: Millis) -> Result<Occasion> {
+        let present = self.around(time)?;
+        // No timer aims at the beginnings of such short periods.
+        let has_lead = !matches!(self.0, Length::Fixed(length) if length < Duration::from_secs(60));
+        match present {
+            Occasion::Period { start, end, .. } if has_lead && end - time <= lead(end - start) => self.around(end),
+            present => Ok(present),
+        }
+    }
+
     /// The period that contains a time.
     pub(super) fn around(&self, time: Millis) -> Result<Occasion> {
         match &self.0 {
@@ -67,7 +118,11 @@ impl Period {
                 })
             }
             #[cfg(feature = "calendar")]
-            Length::Calendar(unit, zone) => unit.around(time, zone.clone()),
+            Length::Calendar(unit, zone) => unit.around(time, zone.clone().map_or_else(calendar::local_zone, Ok)?),
+            #[cfg(feature = "calendar")]
+            Length::Schedule(schedule, zone) => {
+                schedule.around(time, zone.clone().map_or_else(calendar::local_zone, Ok)?)
+            }
         }
     }
 }
@@ -95,12 +150,18 @@ impl FromStr for Period {
         if let Some(unit) = Unit::named(text) {
             return Ok(Self(Length::Calendar(unit, None)));
         }
-        let length = parse_duration(text).map_err(|_| {
-            let feature = if cfg!(feature = "calendar") { "" } else { " with the cargo feature calendar" };
-            Error::invalid_config(format!(
-                "{text:?} is not a period; write a duration such as 15m, or hour, day, week or month{feature}"
-            ))
-        })?;
-        checked(length).map(Self::from)
+        match parse_duration(text) {
+            Ok(length) => checked(length).map(Self::from),
+            #[cfg(feature = "calendar")]
+            Err(_) if text.contains('*') || text.split_whitespace().count() > 3 => {
+                Ok(Self(Length::Schedule(Schedule::parse(text)?, None)))
+            }
+            Err(_) => {
+                let feature = if cfg!(feature = "calendar") { "" } else { " with the cargo feature calendar" };
+                Err(Error::invalid_config(format!(
+                    "{text:?} is not a period; write a duration such as 15m, or hour, day, week, month or a schedule such as '0 3 * * *'{feature}"
+                )))
+            }
+        }
     }
 }

@@ -1,24 +1,33 @@
 //! [`Candidate`]: takes part in an election in the background.
 
+use super::background::{Control, Ended, State, Task, Work};
 use super::election::log_resignation;
-use crate::api::body::until_lost;
-use crate::{Election, Error, ErrorKind, FencingToken, Held, Result};
+use crate::time::backoff::jitter;
+use crate::{Clock, Election, Error, ErrorKind, FencingToken, Held, Result};
+use futures_util::FutureExt;
+use std::convert::Infallible;
+use std::fmt::Display;
 use std::sync::Arc;
-use tokio::sync::watch;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use std::time::Duration;
+use tokio_util::sync::DropGuard;
 
-#[derive(Clone, Debug)]
-enum State {
-    Campaigning,
-    Leading(Held),
-    Ended(Result<()>),
+/// The pauses after failures of the work double between these two. They start again after a term that has lasted the longest pause.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+/// What a candidate does after its work has failed or panicked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnFailure {
+    Leave,
+    Campaign,
 }
 
 impl Election {
     /// Does what [`run`](Self::run) does, in a new task, and returns a handle that says whether this candidate leads.
     ///
-    /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns for good. So a leader without
-    /// work passes `|_| std::future::pending()`. The task runs on the caller's tokio runtime, or else on the client's.
+    /// Each term calls `work`. If it panics, or returns without having seen a loss, the candidate resigns for good, with a warning. So a
+    /// leader without work passes `|_| std::future::pending()`, and work that can fail belongs in [`spawn_fallible`](Self::spawn_fallible).
+    /// The task runs on the caller's tokio runtime, or else on the client's.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -31,54 +40,92 @@ impl Election {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn spawn<F, Fut>(&self, address: impl Into<String>, work: F) -> Candidate
+    pub fn spawn<F, Fut>(&self, address: impl Into<String>, mut work: F) -> Candidate
     where
         F: FnMut(Held) -> Fut + Send + 'static,
         Fut: Future<Output = ()> + Send + 'static,
     {
-        let (report, state) = watch::channel(State::Campaigning);
-        let stop = CancellationToken::new();
-        let candidate = Candidate { state, seen: None, stop: stop.clone(), _last: Arc::new(stop.clone().drop_guard()) };
-        let runtime = self.locks.runtime();
-        if let Err(error) = runtime.check() {
-            report.send_replace(State::Ended(Err(error)));
-            return candidate;
-        }
-        let this = self.clone();
-        let address = address.into();
-        let task = async move {
-            let ended = this.serve(&address, work, &report, &stop).await;
-            if let Some(error) = ended.as_ref().err().filter(|error| error.kind() != ErrorKind::Closed) {
-                tracing::warn!(key = this.lock.0.key, error = %error.chain(), "the candidate has left the election");
-            }
-            report.send_replace(State::Ended(ended));
-        };
-        match tokio::runtime::Handle::try_current() {
-            Ok(current) => drop(current.spawn(task)),
-            Err(_) => drop(runtime.spawn(task)),
-        }
-        candidate
+        let work = Work::new(move |held| work(held).map(Ok::<(), Infallible>));
+        self.spawn_work(address.into(), work, OnFailure::Leave)
     }
 
-    async fn serve<Fut: Future<Output = ()> + Send>(
-        &self,
-        address: &str,
-        mut work: impl FnMut(Held) -> Fut + Send,
-        report: &watch::Sender<State>,
-        stop: &CancellationToken,
-    ) -> Result<()> {
-        while let Some(term) = stop.run_until_cancelled(self.campaign(address.to_owned())).await {
+    /// Like [`spawn`](Self::spawn), for work that can fail. After an error or a panic, the candidate logs a warning, resigns, pauses, and
+    /// campaigns again. The pauses grow from half a second to 30 s.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// async fn lead(held: dlock_core::Held) -> std::io::Result<()> {
+    ///     while !held.is_resigning() {
+    ///         process_batch().await?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// let candidate = locks.election("scheduler").spawn_fallible("10.0.0.7:8080", lead);
+    /// // At shutdown:
+    /// candidate.resign_within(std::time::Duration::from_secs(20)).await?;
+    /// # Ok(())
+    /// # }
+    /// # async fn process_batch() -> std::io::Result<()> { Ok(tokio::task::yield_now().await) }
+    /// ```
+    pub fn spawn_fallible<F, Fut, E>(&self, address: impl Into<String>, work: F) -> Candidate
+    where
+        F: FnMut(Held) -> Fut + Send + 'static,
+        Fut: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display + 'static,
+    {
+        self.spawn_work(address.into(), Work::new(work), OnFailure::Campaign)
+    }
+
+    fn spawn_work(&self, address: String, work: Work, on_failure: OnFailure) -> Candidate {
+        let this = self.clone();
+        let task = Task::spawn(&self.locks, false, |control| async move {
+            let ended = this.serve(&address, work, on_failure, &control).await;
+            let key = &this.lock.0.key;
+            match &ended {
+                Err(error) if error.kind() != ErrorKind::Closed => {
+                    tracing::warn!(key, error = %error.chain(), "the candidate has left the election");
+                }
+                Ok(()) if !control.is_stopping() => {
+                    tracing::warn!(key, "the candidate has left the election, because its work has returned");
+                }
+                _ => tracing::info!(key, "the candidate has left the election"),
+            }
+            ended
+        });
+        let _last = Arc::new(task.abort.clone().drop_guard());
+        Candidate { task, seen: None, clock: self.locks.clock().clone(), _last }
+    }
+
+    async fn serve(&self, address: &str, mut work: Work, on_failure: OnFailure, control: &Control) -> Result<()> {
+        let clock = self.locks.clock();
+        let mut pause = FIRST_PAUSE;
+        while let Some(term) = control.unless_stopped(self.campaign(address.to_owned())).await {
             let term = term?;
-            report.send_replace(State::Leading(term.held()));
-            let ended = stop.run_until_cancelled(until_lost(term.lost(), &mut work, term.held())).await;
-            report.send_replace(State::Campaigning);
-            if matches!(ended, Some(Ok(Err(_)))) {
+            let began = clock.now();
+            term.set_resigning(control.stop.clone());
+            let error = match control.work(&mut work, term.held()).await {
+                Ended::Failed(error) => error,
+                Ended::Panicked if on_failure == OnFailure::Campaign => "the work panicked".to_owned(),
+                Ended::Panicked => {
+                    log_resignation(term.resign().await);
+                    return Err(Error::new(ErrorKind::Unexpected, "the leader's work panicked"));
+                }
+                Ended::Returned | Ended::Dropped if term.was_loss_seen() => continue,
+                Ended::Returned | Ended::Dropped => return term.resign().await,
+            };
+            tracing::warn!(key = %term.key(), token = %term.token(), error, "the leader's work has failed");
+            if term.is_valid() {
                 log_resignation(term.resign().await);
-                return Err(Error::new(ErrorKind::Unexpected, "the leader's work panicked"));
+            } else {
+                drop(term);
             }
-            if !term.was_loss_seen() {
-                return term.resign().await;
+            if clock.now().since(began) >= LONGEST_PAUSE {
+                pause = FIRST_PAUSE;
             }
+            control.sleep(jitter(pause)).await?;
+            pause = (pause * 2).min(LONGEST_PAUSE);
         }
         Ok(())
     }
@@ -89,18 +136,18 @@ impl Election {
 #[must_use = "dropping the last handle leaves the election"]
 #[non_exhaustive]
 pub struct Candidate {
-    state: watch::Receiver<State>,
+    task: Task,
     /// What `changed` has returned last.
     seen: Option<FencingToken>,
-    stop: CancellationToken,
+    clock: Clock,
     _last: Arc<DropGuard>,
 }
 
 impl Candidate {
     /// The present term, or `None` unless this candidate leads. It reads only the local clock, as [`Held::is_valid`] does.
     pub fn held(&self) -> Option<Held> {
-        match &*self.state.borrow() {
-            State::Leading(held) if held.is_valid() => Some(held.clone()),
+        match &*self.task.state.borrow() {
+            State::Working(held) if held.is_valid() => Some(held.clone()),
             _ => None,
         }
     }
@@ -124,7 +171,7 @@ impl Candidate {
     /// Fails once the candidate has left the election: with the error that ended it, or else with [`Closed`](ErrorKind::Closed).
     pub async fn changed(&mut self) -> Result<Option<FencingToken>> {
         loop {
-            self.state.mark_unchanged();
+            self.task.state.mark_unchanged();
             let held = self.held();
             let token = held.as_ref().map(Held::token);
             if std::mem::replace(&mut self.seen, token) != token {
@@ -133,8 +180,12 @@ impl Candidate {
             // The loss is reported even if the work blocks the candidate's task (rule V4).
             if let Some(held) = held {
                 held.lost().await;
-            } else if self.state.changed().await.is_err() {
-                return self.result().and(Err(Error::new(ErrorKind::Closed, "the candidate has left the election")));
+            } else if self.task.state.changed().await.is_err() {
+                return self
+                    .task
+                    .ended()
+                    .await
+                    .and(Err(Error::new(ErrorKind::Closed, "the candidate has left the election")));
             }
         }
     }
@@ -147,17 +198,26 @@ impl Candidate {
     /// # Errors
     /// The error that has ended the candidate earlier, or one of [`Leadership::resign`](crate::Leadership::resign).
     pub async fn resign(&self) -> Result<()> {
-        self.stop.cancel();
-        let mut state = self.state.clone();
-        while state.changed().await.is_ok() {}
-        self.result()
+        self.task.abort.cancel();
+        self.task.ended().await
     }
 
-    /// Call this after the task has ended.
-    fn result(&self) -> Result<()> {
-        match &*self.state.borrow() {
-            State::Ended(result) => result.clone(),
-            _ => Err(Error::new(ErrorKind::Closed, "the tokio runtime of this candidate has shut down")),
+    /// Like [`resign`](Self::resign), but lets the work finish its batch first. The work learns of the call from
+    /// [`Held::is_resigning`] or [`Held::resigning`], and should then return. After `limit`, it is dropped.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the candidate still leaves when its work returns, but `limit` no longer applies.
+    ///
+    /// # Errors
+    /// The same errors as [`resign`](Self::resign).
+    pub async fn resign_within(&self, limit: Duration) -> Result<()> {
+        self.task.ask_to_stop();
+        if let Some(ended) = self.clock.timeout_at(self.clock.now() + limit, self.task.ended()).await {
+            return ended;
         }
+        if let Some(held) = self.held() {
+            tracing::warn!(key = %held.key(), ?limit, "the leader's work has not returned in time, and is dropped");
+        }
+        self.resign().await
     }
 }

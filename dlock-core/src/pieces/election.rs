@@ -1,10 +1,13 @@
 //! [`Election`]: one leader among many processes.
 
 use crate::api::body::until_lost;
+use crate::backend::fork::Process;
 use crate::backend::random_id;
+use crate::client::metrics::ClientMetrics;
 use crate::types::label;
 use crate::{
-    Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, Locks, ReleaseLock, Request, Result, backoff,
+    Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, LockKey, Locks, ReleaseLock, Request, Result,
+    backoff,
 };
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
@@ -131,7 +134,7 @@ impl Election {
                         tracing::warn!(key = lock.0.key, error = %error.chain(), "could not campaign; trying again");
                         clock.sleep(pauses.next().unwrap_or_default()).await;
                     }
-                    acquired => return acquired.map(Leadership),
+                    acquired => return acquired.map(|guard| Leadership::begin(guard, &lock)),
                 }
             }
         }
@@ -224,9 +227,35 @@ pub(crate) fn log_resignation(resigned: Result<()>) {
 #[derive(Debug)]
 #[must_use = "dropping this value resigns"]
 #[non_exhaustive]
-pub struct Leadership(pub(crate) LockGuard);
+pub struct Leadership(pub(crate) LockGuard, pub(crate) Term);
+
+/// Reports the end of a term when it is dropped.
+#[derive(Debug)]
+pub(crate) struct Term {
+    key: LockKey,
+    token: FencingToken,
+    metrics: ClientMetrics,
+    process: Process,
+}
+
+impl Drop for Term {
+    fn drop(&mut self) {
+        if self.process.is_current() {
+            self.metrics.term_ended();
+            tracing::info!(key = %self.key, token = %self.token, "the leader's term has ended");
+        }
+    }
+}
 
 impl Leadership {
+    fn begin(guard: LockGuard, lock: &Lock) -> Self {
+        let metrics = guard.store().metrics.of_group(lock.0.group);
+        let term = Term { key: guard.key().clone(), token: guard.token(), metrics, process: Process::current() };
+        metrics.term_began();
+        tracing::info!(key = %term.key, token = %term.token, "the leader's term has begun");
+        Self(guard, term)
+    }
+
     /// Returns a handle with which other tasks can check the term.
     pub fn held(&self) -> Held {
         self.0.held()

@@ -4,6 +4,7 @@ pub(crate) mod all;
 pub(crate) mod all_guard;
 mod announcement;
 pub(crate) mod any;
+pub(crate) mod background;
 pub(crate) mod candidate;
 pub(crate) mod deadlock;
 pub(crate) mod election;

@@ -35,6 +35,8 @@ pub enum ErrorKind {
     Unexpected,
     /// The call of a [`Scope`](crate::Scope) would wait for ever. Drop the scope's guards, and start the work again.
     Deadlock,
+    /// A job has used all its [`attempts`](crate::Job::attempts) for this period or id, without a success.
+    OutOfAttempts,
 }
 
 /// Whether the failed operation may have changed the store.

@@ -1,7 +1,7 @@
 //! [`JobRun`] and [`JobHistory`]: what the store remembers of a job.
 
 use super::info::{as_millis, as_rfc3339, key_as_text};
-use crate::{FencingToken, LockKey};
+use crate::{FencingToken, LockKey, LostCause};
 use serde::{Deserialize, Serialize, Serializer};
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,7 @@ pub struct JobHistory {
     /// The job's key without the client's prefix.
     #[serde(serialize_with = "key_as_text")]
     pub key: LockKey,
-    /// The last runs, newest first: up to twenty, and the older successes that the job must remember.
+    /// The last runs, newest first: up to twenty, and the older successes and attempts that the job must remember.
     pub runs: Vec<JobRun>,
     /// The newest run that has succeeded.
     pub last_success: Option<JobRun>,
@@ -25,11 +25,24 @@ pub struct JobHistory {
 
 impl JobHistory {
     /// The time after which a run is probably stuck: three times the longest recorded success, and at least a minute. `None` with
-    /// fewer than three successes.
+    /// fewer than three successes. Each recorded run that was stopped at this limit doubles it, so that work which has grown can finish.
     pub fn usual_max_hold(&self) -> Option<Duration> {
         let successes = self.runs.iter().filter(|run| run.state == RunState::Succeeded).filter_map(|run| run.duration);
         let longest = successes.clone().max().filter(|_| successes.count() >= 3)?;
-        Some(longest.saturating_mul(3).max(Duration::from_secs(60)))
+        let usual = longest.saturating_mul(3).max(Duration::from_secs(60));
+        let stopped = self.runs.iter().rev().filter(|run| run.was_held_too_long()).filter_map(|run| run.duration);
+        // The command stops a run up to a third before its limit. A shorter run has met the caller's own `max_hold`.
+        let raise = |limit: Duration, ran: Duration| {
+            if ran >= limit / 5 * 3 { limit.max(ran).saturating_mul(2) } else { limit }
+        };
+        Some(stopped.fold(usual, raise))
+    }
+}
+
+impl JobRun {
+    /// Every release names the setting in the detail of such a run.
+    fn was_held_too_long(&self) -> bool {
+        self.detail.as_ref().is_some_and(|detail| detail.contains(LostCause::MaxHold.as_str()))
     }
 }
 
@@ -49,7 +62,7 @@ pub struct JobRun {
     /// When the run began.
     #[serde(serialize_with = "as_time")]
     pub started: SystemTime,
-    /// How long the run took. `None` if no end was recorded. In JSON, the field is `duration_ms`.
+    /// How long the run took. `None` if no end was recorded, or if the work never started. In JSON, the field is `duration_ms`.
     #[serde(rename = "duration_ms", serialize_with = "as_millis")]
     pub duration: Option<Duration>,
     /// How the run went.

@@ -40,6 +40,14 @@ pub(crate) enum Occasion {
     Period { start: Millis, end: Millis, next_end: Millis },
 }
 
+impl Occasion {
+    /// The beginning and the end of the period, and the end of the next one.
+    pub(crate) fn period(&self) -> Option<[Millis; 3]> {
+        let Self::Period { start, end, next_end } = *self else { return None };
+        Some([start, end, next_end])
+    }
+}
+
 /// The stored names are short, so that many runs fit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
@@ -58,6 +66,7 @@ pub(crate) struct Run {
     pub(crate) token: FencingToken,
     #[serde(rename = "o", skip_serializing_if = "Option::is_none")]
     pub(crate) occasion: Option<Occasion>,
+    /// An ended run has none if its work never started.
     #[serde(rename = "d", skip_serializing_if = "Option::is_none")]
     pub(crate) duration: Option<u64>,
     /// Only until the run has ended.
@@ -67,6 +76,10 @@ pub(crate) struct Run {
     pub(crate) label: Option<String>,
     #[serde(rename = "e", skip_serializing_if = "Option::is_none")]
     pub(crate) detail: Option<String>,
+    /// How many attempts for its occasion this run has made it, so that older ones can make room. Only a job with a limit writes it,
+    /// and a client without attempts drops it.
+    #[serde(rename = "k", skip_serializing_if = "Option::is_none")]
+    pub(crate) count: Option<u32>,
 }
 
 impl Run {
@@ -74,10 +87,13 @@ impl Run {
         (self.attempt, self.token)
     }
 
-    /// The beginning and the end of the run's period, and the end of the next one.
-    fn period(&self) -> Option<[Millis; 3]> {
-        let Some(Occasion::Period { start, end, next_end }) = self.occasion else { return None };
-        Some([start, end, next_end])
+    pub(crate) fn period(&self) -> Option<[Millis; 3]> {
+        self.occasion.as_ref()?.period()
+    }
+
+    /// Whether the work may have started.
+    pub(crate) fn has_started(&self) -> bool {
+        self.state == RunState::Running || self.duration.is_some()
     }
 
     pub(crate) fn public(&self) -> JobRun {
@@ -112,7 +128,12 @@ impl Ledger {
         self.runs.is_empty()
     }
 
-    fn successes(&self) -> impl Iterator<Item = &Run> {
+    /// Newest first.
+    pub(crate) fn runs(&self) -> &[Run] {
+        &self.runs
+    }
+
+    pub(crate) fn successes(&self) -> impl Iterator<Item = &Run> {
         self.runs.iter().filter(|run| run.state == RunState::Succeeded)
     }
 
@@ -125,16 +146,18 @@ impl Ledger {
 
     /// The run that has done this work. A success also counts for all earlier periods (rule N3).
     pub(crate) fn done(&self, occasion: &Occasion) -> Option<&Run> {
-        self.successes().find(|run| match occasion {
-            Occasion::Id(_) => run.occasion.as_ref() == Some(occasion),
-            Occasion::Period { start, .. } => run.period().is_some_and(|[done, ..]| done >= *start),
-        })
+        let is_later = |run: &&Run| run.period().zip(occasion.period()).is_some_and(|(done, own)| done[0] >= own[0]);
+        self.successes().find(|run| run.occasion.as_ref() == Some(occasion)).or_else(|| self.successes().find(is_later))
     }
 
-    /// Adds a run as the newest. A repeated call replaces it.
+    /// Adds a run as the newest. A repeated call replaces it, and ends an entry that it has left under an earlier lock.
     pub(crate) fn begin(&mut self, run: &Run) {
         let number = run.started.max(self.last_number().saturating_add(1));
         self.runs.retain(|other| other.identity() != run.identity());
+        for earlier in self.runs.iter_mut().filter(|other| other.attempt == run.attempt && other.holder.is_some()) {
+            earlier.state = RunState::Cancelled;
+            earlier.holder = None;
+        }
         self.runs.insert(0, Run { number, ..run.clone() });
     }
 
@@ -203,22 +226,37 @@ impl Ledger {
         for_ids.take(REMEMBERED_IDS).chain(others.into_iter().flatten()).map(Run::identity).collect()
     }
 
-    /// The text of the note. The oldest runs make room: an essential one gives up its label, and any other goes.
+    /// The newest counted attempt of each period or id that is not done.
+    fn counting(&self) -> BTreeSet<(u32, FencingToken)> {
+        let mut occasions = Vec::new();
+        let is_newest = |run: &&Run| {
+            let open = run.occasion.clone().filter(|own| !occasions.contains(own) && self.done(own).is_none());
+            open.map(|own| occasions.push(own)).is_some()
+        };
+        let counted = self.runs.iter().filter(|run| run.count.is_some() && run.has_started());
+        counted.filter(is_newest).take(REMEMBERED_IDS).map(Run::identity).collect()
+    }
+
+    /// The text of the note. The oldest runs make room: an essential one gives up its label, and any other goes. Those that count
+    /// attempts go last.
     pub(crate) fn into_text(mut self) -> String {
         let essential = self.essential();
+        let wanted = &essential | &self.counting();
         let mut index = 0..;
-        self.runs.retain(|run| index.next() < Some(RECENT_RUNS) || essential.contains(&run.identity()));
+        self.runs.retain(|run| index.next() < Some(RECENT_RUNS) || wanted.contains(&run.identity()));
         let mut text = encode(&self);
-        for oldest in (0..self.runs.len()).rev() {
-            if text.len() <= Note::MAX_BYTES {
-                break;
+        for kept in [wanted, essential] {
+            for oldest in (0..self.runs.len()).rev() {
+                if text.len() <= Note::MAX_BYTES {
+                    break;
+                }
+                let run = &mut self.runs[oldest];
+                (run.label, run.detail) = (None, None);
+                if !kept.contains(&run.identity()) {
+                    self.runs.remove(oldest);
+                }
+                text = encode(&self);
             }
-            let run = &mut self.runs[oldest];
-            (run.label, run.detail) = (None, None);
-            if !essential.contains(&run.identity()) {
-                self.runs.remove(oldest);
-            }
-            text = encode(&self);
         }
         while (text.len() > Note::MAX_BYTES || self.erased.len() > REMEMBERED_ERASURES)
             && self.erased.pop_first().is_some()
@@ -245,6 +283,7 @@ mod tests {
             holder: None,
             label: Some("\"".repeat(128)),
             detail: Some("\u{1}".repeat(128)),
+            count: (state != RunState::Succeeded).then_some(u32::MAX),
         }
     }
 

@@ -2,11 +2,12 @@
 
 use crate::support::{Hooked, SECOND, Step, builder, client, expect_empty, poll_once, queued};
 use crate::watched::Watched;
-use crate::with_time;
+use crate::{events, pass, with_time};
 use dlock_core::memory::Memory;
 use dlock_core::{
     Clock, Error, ErrorKind, Job, JobGuard, JobOutcome, LockKey, Locks, LostCause, Period, RunState, blocking,
 };
+use futures_util::future::join_all;
 use futures_util::{FutureExt, TryStreamExt};
 use std::time::{Duration, SystemTime};
 
@@ -14,12 +15,12 @@ pub(crate) async fn runs(job: &Job) -> bool {
     job.run(async |_| Ok::<_, Error>(())).await.unwrap() == JobOutcome::Ran(())
 }
 
-async fn begin(job: &Job) -> JobGuard {
+pub(crate) async fn begin(job: &Job) -> JobGuard {
     let JobOutcome::Ran(guard) = job.begin().await.unwrap() else { panic!("the job was skipped") };
     guard
 }
 
-async fn states(job: &Job) -> Vec<RunState> {
+pub(crate) async fn states(job: &Job) -> Vec<RunState> {
     job.history().await.unwrap().runs.iter().rev().map(|run| run.state).collect()
 }
 
@@ -95,11 +96,15 @@ async fn history_can_limit_a_stuck_run() {
         with_time(&clock, job.run(|_| sleep.map(Ok::<_, Error>)))
     };
     for seconds in [10, 30, 10] {
-        work(seconds).await.unwrap();
+        assert_eq!(work(seconds).await.unwrap(), JobOutcome::Ran(()));
     }
     assert_eq!(work(200).await.unwrap_err().lost_cause(), Some(LostCause::MaxHold));
     let stuck = job.history().await.unwrap().runs.remove(0);
     assert_eq!((stuck.state, stuck.duration.unwrap().as_secs()), (RunState::Failed, 90));
+    // The work has grown, and each stopped run raises the limit.
+    work(200).await.unwrap_err();
+    assert_eq!(job.history().await.unwrap().usual_max_hold().unwrap().as_secs(), 360);
+    assert_eq!(work(200).await.unwrap(), JobOutcome::Ran(()));
 }
 
 #[tokio::test]
@@ -111,6 +116,8 @@ async fn bad_settings_are_named() {
         (locks.job("a").once_for("x".repeat(101)), "use at most 100"),
         (locks.job("a").once_for(" "), "id is empty"),
         (locks.job("a").once_for("x").once_per(SECOND), "a period and an id"),
+        (locks.job("a").once_for("x").attempts(0), "use at least 1"),
+        (locks.job("a").attempts(3), "add once_per or once_for"),
         (locks.job("k".repeat(201)), "use at most 200"),
         (locks.job(locks.lock("a").shared()), "exclusive"),
     ] {
@@ -168,7 +175,7 @@ fn job_whose_lock_is_lost_while_its_beginning_is_confirmed_starts_again() {
                 assert_eq!(other.run(|_| Ok::<_, Error>(())).unwrap(), JobOutcome::Ran(()));
             }
         });
-        let job = blocking::Locks::new(store).unwrap().job("a").once_for("v1");
+        let job = blocking::Locks::new(store).unwrap().job("a").once_for("v1").attempts(1);
         let mut calls = Vec::new();
         let outcome = job.run(|held| {
             calls.push(held.is_valid());
@@ -177,4 +184,110 @@ fn job_whose_lock_is_lost_while_its_beginning_is_confirmed_starts_again() {
         assert_eq!(matches!(outcome.unwrap(), JobOutcome::AlreadyDone(_)), is_taken_over);
         assert_eq!(calls, if is_taken_over { vec![] } else { vec![true] });
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_with_a_time_limit_outlasts_an_outage_until_that_limit() {
+    for (outage, expected) in [(14, Ok(JobOutcome::Ran(()))), (50, Err(ErrorKind::Unavailable))] {
+        let clock = Clock::manual();
+        let memory = Memory::with_clock(clock.clone());
+        let job = client(&memory).job("a").once_for("x").wait_at_most(40 * SECOND);
+        memory.set_available(false);
+        let call = tokio::spawn(job.run(async |_| Ok::<_, Error>(())));
+        pass(&clock, outage.min(39)).await;
+        assert!(!call.is_finished());
+        memory.set_available(outage < 40);
+        pass(&clock, 2).await;
+        assert!(call.is_finished());
+        assert_eq!(call.await.unwrap().map_err(|error| error.kind()), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_id_runs_although_other_ids_hold_the_lock() {
+    for clients in [1, 8] {
+        let clock = Clock::manual();
+        let memory = Memory::with_clock(clock.clone());
+        let clients: Vec<_> = (0..clients).map(|_| client(&memory)).collect();
+        let calls = clients.iter().cycle().zip(0..8).map(|(locks, number)| {
+            locks.job("mail").once_for(format!("order-{number}")).run(|_| clock.sleep(7 * SECOND).map(Ok::<_, Error>))
+        });
+        for outcome in with_time(&clock, join_all(calls)).await {
+            assert_eq!(outcome.unwrap(), JobOutcome::Ran(()));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_behind_another_id_leaves_when_its_own_id_runs_elsewhere() {
+    let clock = Clock::manual();
+    let memory = Memory::with_clock(clock.clone());
+    let job = |id| client(&memory).job("a").once_for(id);
+    let other = begin(&job("x")).await;
+    let first = tokio::spawn(job("y").begin());
+    pass(&clock, 1).await;
+    let second = tokio::spawn(job("y").begin());
+    pass(&clock, 20).await;
+    assert!(!first.is_finished() && !second.is_finished());
+    other.succeed().await.unwrap();
+    let JobOutcome::Ran(own) = with_time(&clock, first).await.unwrap().unwrap() else { panic!("the job was skipped") };
+    assert!(matches!(with_time(&clock, second).await.unwrap().unwrap(), JobOutcome::RunningElsewhere(_)));
+    own.succeed().await.unwrap();
+
+    // A plain holder runs no id, and must not block a call that does not wait.
+    let _plain = client(&memory).lock("a").acquire().await.unwrap();
+    assert!(matches!(with_time(&clock, job("z").begin()).await.unwrap(), JobOutcome::RunningElsewhere(_)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_outcome_is_an_event_with_the_key() {
+    events::take();
+    let memory = Memory::with_clock(Clock::manual());
+    let job = client(&memory).job("report").once_per(SECOND * 60);
+    begin(&job).await.fail("no disk").await.unwrap();
+    begin(&job).await.cancel().await.unwrap();
+    let running = begin(&job).await;
+    assert!(!runs(&job).await);
+    running.succeed().await.unwrap();
+    assert!(!runs(&job).await);
+    let events = events::take();
+    assert!(events.iter().all(|event| event.contains("key=report period=\"2027-01-15T08:16:00.000Z\"")), "{events:#?}");
+    let outcomes: Vec<_> = events.iter().map(|event| event.split(" key=").next().unwrap()).collect();
+    let begun = "INFO the job has begun";
+    let expected = [
+        begun,
+        "WARN the job has failed",
+        begun,
+        "WARN the job was cancelled",
+        begun,
+        "INFO the job is running elsewhere",
+        "INFO the job has succeeded",
+        "INFO the job is already done",
+    ];
+    assert_eq!(outcomes, expected);
+    assert!(events[1].contains("no disk"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn skip_behind_the_run_of_an_earlier_period_is_a_warning() {
+    let clock = Clock::manual();
+    let job = client(&Memory::with_clock(clock.clone())).job("a").once_per(SECOND * 10);
+    let _hung = begin(&job).await;
+    pass(&clock, 10).await;
+    events::take();
+    assert!(!runs(&job).await);
+    events::expect("WARN the job is skipped, because an earlier run still holds its lock");
+}
+
+#[test]
+fn blocking_guard_ends_its_run() {
+    let job = blocking::Locks::new(Memory::new()).unwrap().job("a").once_for("x");
+    let begin =
+        || if let JobOutcome::Ran(guard) = job.begin().unwrap() { guard } else { panic!("the job was skipped") };
+    drop(begin());
+    begin().fail("no disk").unwrap();
+    begin().cancel().unwrap();
+    begin().succeed().unwrap();
+    let states: Vec<_> = job.history().unwrap().runs.iter().rev().map(|run| run.state).collect();
+    assert_eq!(states, [RunState::Cancelled, RunState::Failed, RunState::Cancelled, RunState::Succeeded]);
 }

@@ -1,9 +1,15 @@
 //! Tests what is built on a lock, mostly on a manual clock.
 #![allow(clippy::unwrap_used)]
 
+mod attempts;
+mod events;
 mod jobs;
+mod leaders;
 mod moves;
+#[cfg(feature = "calendar")]
+mod schedules;
 mod service;
+mod spawned;
 #[path = "../support/mod.rs"]
 mod support;
 mod tickets;
@@ -14,7 +20,7 @@ use dlock_core::memory::Memory;
 use dlock_core::{Clock, Error, ErrorKind, Locks};
 use futures_util::future::join_all;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use support::{Hooked, SECOND, Step, client};
 
 /// Runs a future, and advances the clock whenever no task can go on. tokio's time must be paused.
@@ -29,6 +35,25 @@ async fn with_time<T>(clock: &Clock, future: impl Future<Output = T>) -> T {
         output = future => output,
         never = advance => never,
     }
+}
+
+/// Returns when no task can go on. tokio's time must be paused.
+async fn settle() {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}
+
+/// Lets this many seconds pass, in steps that are short enough for a future that must be polled.
+async fn pass(clock: &Clock, seconds: u32) {
+    for _ in 0..seconds * 4 {
+        settle().await;
+        clock.advance(SECOND / 4);
+    }
+    settle().await;
+}
+
+/// The time of day at which a manual clock starts: 2027-01-15T08:16:40Z.
+fn clock_start() -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_001_000)
 }
 
 /// Half of the workers take two locks in the opposite order. Returns how often they finish in a minute, and how many deadlocks that takes.

@@ -1,4 +1,4 @@
-//! [`Watched`]: a store in memory that lets a test act between a request and its reply.
+//! [`Watched`]: a store in memory that counts requests, and lets a test act between a request and its reply.
 
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
@@ -6,16 +6,25 @@ use dlock_core::memory::Memory;
 use dlock_core::{Attempt, Capabilities, Clock, HolderId, LockBackend, LockInfo, LockKey, Request, Result};
 use futures_core::stream::BoxStream;
 use std::fmt;
-use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 
 pub(crate) struct Watched {
     memory: Memory,
+    /// The clock of the client, which may be a little ahead of the store's.
+    pub(crate) clock: Clock,
+    pub(crate) requests: Arc<AtomicUsize>,
     after_first_note: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
 impl Watched {
     pub(crate) fn new(memory: &Memory) -> Self {
-        Self { memory: memory.another_client(), after_first_note: Mutex::default() }
+        Self {
+            memory: memory.another_client(),
+            clock: memory.clock(),
+            requests: Arc::default(),
+            after_first_note: Mutex::default(),
+        }
     }
 
     /// Calls `act` when the store has written the first note, before the client gets the reply.
@@ -25,6 +34,7 @@ impl Watched {
     }
 
     fn reach(&self) -> &Memory {
+        self.requests.fetch_add(1, Ordering::Relaxed);
         &self.memory
     }
 }
@@ -46,7 +56,7 @@ impl LockBackend for Watched {
     }
 
     fn clock(&self) -> Clock {
-        self.memory.clock()
+        self.clock.clone()
     }
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
@@ -92,7 +102,8 @@ impl NoteStore for Watched {
         let is_written = self.reach().store().swap_note(name, expected, text).await;
         let act = self.after_first_note.lock().unwrap().take();
         act.into_iter().for_each(|act| act());
-        is_written
+        // The reply is lost if `act` has switched the store off.
+        self.memory.store().read_note(name).await.and(is_written)
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -1,0 +1,121 @@
+//! [`Report`]: the events and metrics of one call of a job.
+
+use super::turn::Skip;
+use crate::client::metrics::ClientMetrics;
+use crate::types::ledger::{Occasion, Run, time_at};
+use crate::{Error, FencingToken, LockKey, RunState};
+use std::time::Duration;
+
+#[derive(Clone)]
+pub(super) struct Report {
+    key: LockKey,
+    id: Option<String>,
+    /// The beginning of the period.
+    period: Option<String>,
+    metrics: ClientMetrics,
+}
+
+macro_rules! event {
+    ($level:ident, $this:expr, $($rest:tt)*) => {
+        tracing::$level!(key = %$this.key, id = $this.id.as_deref(), period = $this.period.as_deref(), $($rest)*)
+    };
+}
+
+impl Report {
+    pub(super) fn new(key: LockKey, occasion: Option<&Occasion>, metrics: ClientMetrics) -> Self {
+        let id = if let Some(Occasion::Id(id)) = occasion { Some(id.clone()) } else { None };
+        let period = occasion.and_then(Occasion::period).map(|[start, ..]| rfc3339(start));
+        Self { key, id, period, metrics }
+    }
+
+    pub(super) fn started(&self, token: FencingToken) {
+        event!(info, self, %token, "the job has begun");
+    }
+
+    /// `error` is for the log alone, because it may contain secrets.
+    pub(super) fn ended(&self, run: &Run, error: Option<&str>) {
+        let token = run.token;
+        let took = Duration::from_millis(run.duration.unwrap_or_default());
+        let error = error.or(run.detail.as_deref());
+        match run.state {
+            RunState::Succeeded => {
+                self.metrics.job("succeeded");
+                event!(info, self, %token, ?took, "the job has succeeded");
+            }
+            RunState::Failed => {
+                self.metrics.job("failed");
+                event!(warn, self, %token, ?took, error, "the job has failed");
+            }
+            _ if run.has_started() => {
+                self.metrics.job("cancelled");
+                event!(warn, self, %token, ?took, "the job was cancelled");
+            }
+            _ => event!(debug, self, %token, "the job was cancelled before its work began"),
+        }
+    }
+
+    pub(super) fn skipped(&self, skip: &Skip) {
+        match skip {
+            Skip::Done(run) => {
+                self.metrics.job("already_done");
+                event!(info, self, by = run.label, "the job is already done");
+            }
+            Skip::Elsewhere(info) => {
+                self.metrics.job("running_elsewhere");
+                let by = info.holders.first().and_then(|holder| holder.label.as_deref());
+                event!(info, self, by, "the job is running elsewhere");
+            }
+            Skip::OutOfAttempts(error) => {
+                self.metrics.job("out_of_attempts");
+                event!(warn, self, error = error.message(), "the job is given up");
+            }
+            Skip::Pause { time, .. } => event!(debug, self, ?time, "the job pauses after a failure"),
+        }
+    }
+
+    pub(super) fn took_over(&self, crashed: &Run) {
+        self.metrics.job("never_ended");
+        event!(warn, self, by = crashed.label.as_deref(), "the job's previous run has started and never ended");
+    }
+
+    pub(super) fn trying_again(&self, error: &Error) {
+        event!(warn, self, error = %error.chain(), "could not begin the job; trying again");
+    }
+
+    pub(super) fn skipped_for_the_future(&self, done: &Run) {
+        event!(
+            warn,
+            self,
+            by = done.label.as_deref(),
+            "the job is skipped because of a run in the future; correct the clock that is wrong, and forget the job"
+        );
+    }
+
+    pub(super) fn skipped_for_another_period(&self, done: &Run, length: Duration) {
+        event!(
+            warn,
+            self,
+            by = done.label.as_deref(),
+            length = %humantime::format_duration(length),
+            "the job is skipped because of a success with another length of period; give each period its own key"
+        );
+    }
+
+    pub(super) fn blocked_by_an_earlier_period(&self) {
+        event!(warn, self, "the job is skipped, because an earlier run still holds its lock");
+    }
+
+    pub(super) fn overdue(&self) {
+        event!(warn, self, "the job has missed a period, and runs only the present one");
+    }
+
+    pub(super) fn overrun(&self) {
+        event!(warn, self, "the job's run has lasted through the whole next period");
+    }
+}
+
+/// The formatter fails after the year 9999.
+fn rfc3339(time: u64) -> String {
+    const LAST: u64 = 253_402_300_799_000;
+    humantime::format_rfc3339_millis(time_at(time.min(LAST))).to_string()
+}

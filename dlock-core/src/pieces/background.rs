@@ -1,0 +1,152 @@
+//! [`Task`]: the task of a background leader or of a spawned job. It waits for a lock, works under it, and starts again.
+
+use crate::api::body::until_lost;
+use crate::{BoxFuture, Error, ErrorKind, Held, Locks, Result};
+use futures_util::FutureExt;
+use std::fmt::Display;
+use std::future::pending;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+#[derive(Clone, Debug)]
+pub(crate) enum State {
+    Waiting,
+    Working(Held),
+    Ended(Result<()>),
+}
+
+/// One call of the work. Its error is kept as text, for the log.
+type Running = BoxFuture<Result<(), String>>;
+
+/// The user's work.
+pub(crate) struct Work {
+    call: Box<dyn FnMut(Held) -> Running + Send>,
+    may_be_dropped: bool,
+}
+
+impl Work {
+    pub(crate) fn new<Fut, E>(mut work: impl FnMut(Held) -> Fut + Send + 'static) -> Self
+    where
+        Fut: Future<Output = Result<(), E>> + Send + 'static,
+        E: Display + 'static,
+    {
+        // With `#`, the errors of anyhow and eyre show their causes.
+        let call = move |held| work(held).map(|ended| ended.map_err(|error| format!("{error:#}"))).boxed();
+        Self { call: Box::new(call), may_be_dropped: true }
+    }
+
+    /// The task awaits this work even after its lock is lost.
+    pub(crate) fn uninterrupted(self) -> Self {
+        Self { may_be_dropped: false, ..self }
+    }
+
+    pub(crate) fn may_be_dropped(&self) -> bool {
+        self.may_be_dropped
+    }
+}
+
+/// How one call of the work has ended.
+pub(crate) enum Ended {
+    Returned,
+    Failed(String),
+    Panicked,
+    /// The lock was lost, or the task was aborted.
+    Dropped,
+}
+
+/// The handle of the task.
+#[derive(Clone, Debug)]
+pub(crate) struct Task {
+    pub(super) state: watch::Receiver<State>,
+    /// The task starts no further work.
+    stop: CancellationToken,
+    /// The task also drops its present work.
+    pub(super) abort: CancellationToken,
+}
+
+/// What the task knows of its handles.
+pub(crate) struct Control {
+    locks: Locks,
+    report: watch::Sender<State>,
+    pub(super) stop: CancellationToken,
+    abort: CancellationToken,
+}
+
+impl Task {
+    /// Runs `serve` on the caller's tokio runtime, unless there is none or `is_on_client` is set.
+    pub(crate) fn spawn<Fut>(locks: &Locks, is_on_client: bool, serve: impl FnOnce(Control) -> Fut) -> Self
+    where
+        Fut: Future<Output = Result<()>> + Send + 'static,
+    {
+        let (report, state) = watch::channel(State::Waiting);
+        let abort = CancellationToken::new();
+        let stop = abort.child_token();
+        let task = Self { state, stop: stop.clone(), abort: abort.clone() };
+        let runtime = locks.runtime();
+        if let Err(error) = runtime.check() {
+            report.send_replace(State::Ended(Err(error)));
+            return task;
+        }
+        let served = serve(Control { locks: locks.clone(), report: report.clone(), stop, abort });
+        let run = served.map(move |ended| drop(report.send_replace(State::Ended(ended))));
+        match tokio::runtime::Handle::try_current() {
+            Ok(current) if !is_on_client => drop(current.spawn(run)),
+            _ => drop(runtime.spawn(run)),
+        }
+        task
+    }
+
+    pub(crate) fn ask_to_stop(&self) {
+        self.stop.cancel();
+    }
+
+    /// Waits for the end of the task, and returns its result.
+    pub(crate) async fn ended(&self) -> Result<()> {
+        let mut state = self.state.clone();
+        while state.changed().await.is_ok() {}
+        match &*state.borrow() {
+            State::Ended(result) => result.clone(),
+            _ => Err(Error::new(ErrorKind::Closed, "the tokio runtime of this background task has shut down")),
+        }
+    }
+}
+
+impl Control {
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop.is_cancelled()
+    }
+
+    pub(crate) fn unless_stopped<F: Future>(&self, future: F) -> impl Future<Output = Option<F::Output>> {
+        self.stop.run_until_cancelled(future)
+    }
+
+    /// Returns early if the task must stop, and fails if the client is closed.
+    pub(crate) async fn sleep(&self, time: Duration) -> Result<()> {
+        let store = &self.locks.0.store;
+        // With a pause of zero, a loop would never let the runtime's other tasks run.
+        tokio::task::yield_now().await;
+        tokio::select! {
+            biased;
+            () = self.stop.cancelled() => Ok(()),
+            () = store.before_close.wait() => Err(Error::closed()),
+            () = store.clock.sleep(time) => store.check_open(),
+        }
+    }
+
+    /// Calls the work once, unless the lock is already lost.
+    pub(crate) async fn work(&self, work: &mut Work, held: Held) -> Ended {
+        self.report.send_replace(State::Working(held.clone()));
+        let watched = held.clone();
+        let may_be_dropped = work.may_be_dropped || !held.is_valid();
+        let lost = async move { if may_be_dropped { watched.lost().await } else { pending().await } };
+        let ended = self.abort.run_until_cancelled(until_lost(lost, &mut work.call, held)).await;
+        self.report.send_replace(State::Waiting);
+        match ended {
+            Some(Ok(Ok(Ok(())))) => Ended::Returned,
+            Some(Ok(Ok(Err(error)))) => Ended::Failed(error),
+            Some(Ok(Err(_))) => Ended::Panicked,
+            Some(Err(_)) | None => Ended::Dropped,
+        }
+    }
+}
