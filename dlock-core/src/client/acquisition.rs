@@ -85,7 +85,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             let limit = if was_waiting { since + outage } else { start + request.op_timeout() };
             last_error = (!was_waiting).then(|| error.clone());
             tracing::debug!(key = %request.key(), error = %error.chain(), "could not wait for the lock in the store; trying again");
-            (self.report)(match (error.is_retryable(), next_try >= limit) {
+            (self.report)(match (error.may_pass(), next_try >= limit) {
                 (true, false) => Progress::Failing(error),
                 (true, true) if was_waiting => Progress::Outage(error),
                 _ => self.not_queued_in_time(error),
@@ -115,7 +115,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
     }
 
     fn not_queued_in_time(&self, error: Error) -> Progress {
-        let may_wait = self.store.settings.wait_through_outages && error.is_retryable();
+        let may_wait = self.store.settings.wait_through_outages && error.may_pass();
         if may_wait { Progress::Outage(error) } else { Progress::Failed(error) }
     }
 
@@ -150,7 +150,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
         let mut pauses = backoff();
         while !left().is_zero() && left() < margin + queue_ttl(lease.ttl()) / 3 && !request.cancel().is_fired() {
             match lease.renew(store.clock.now() + request.op_timeout().min(left() / 2)).await {
-                Err(error) if error.is_retryable() => (self.report)(Progress::Failing(error)),
+                Err(error) if error.may_pass() => (self.report)(Progress::Failing(error)),
                 // If the lease is lost, its task notices that and waits again.
                 _ => return,
             }

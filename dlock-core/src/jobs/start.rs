@@ -31,8 +31,8 @@ impl Job {
             };
             // A queued call outlasts more than a read does.
             let may_queue = self.waits && limit.is_none();
-            let ledger = ledger
-                .or_else(|error| if may_queue && error.is_retryable() { Ok(Ledger::default()) } else { Err(error) });
+            let ledger =
+                ledger.or_else(|error| if may_queue && error.may_pass() { Ok(Ledger::default()) } else { Err(error) });
             let begun = match ledger {
                 Ok(ledger) => match turn.skip(&ledger, false) {
                     Some(skip) => return Ok(Err(skip)),
@@ -57,7 +57,7 @@ impl Job {
             if is_loss && losses < MAX_EXPIRED {
                 continue;
             }
-            let may_pass = error.is_retryable() || (is_loss && error.lost_cause() != Some(LostCause::MaxHold));
+            let may_pass = error.may_pass() || (is_loss && error.lost_cause() != Some(LostCause::MaxHold));
             let next_try = clock.now() + pauses.next().unwrap_or_default();
             if !may_pass || limit.is_none_or(|limit| clock.now() >= limit) {
                 return Err(error);

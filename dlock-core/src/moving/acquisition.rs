@@ -157,7 +157,7 @@ impl<'a> Acquisition<'a> {
                 released.map_err(|error| error.with_effect(Effect::Unknown))?;
                 return Ok((was_intact || request.cancel().is_fired()).then_some(Attempt::Held(info)));
             }
-            Err(error) if error.is_retryable() => return failed(halfway, error),
+            Err(error) if error.may_pass() => return failed(halfway, error),
             Err(error) => {
                 // If the release fails, the withdrawal frees the lock.
                 let _ = halfway.old.release(answer_by).await;

@@ -136,7 +136,7 @@ pub(super) fn switch_in(info: &LockInfo) -> Option<&HolderInfo> {
 pub(super) fn both<A, B>(old: Result<A>, new: Result<B>) -> Result<(A, B)> {
     match (old, new) {
         (Ok(old), Ok(new)) => Ok((old, new)),
-        (Err(old), Err(new)) if old.is_retryable() && !new.is_retryable() => Err(new),
+        (Err(old), Err(new)) if old.may_pass() && !new.may_pass() => Err(new),
         (Err(error), _) | (_, Err(error)) => Err(error),
     }
 }

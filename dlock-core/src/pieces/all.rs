@@ -5,7 +5,7 @@ use super::into_lock::{IntoLock, add_settings, check_client};
 use super::scope_wait::wait_inside;
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
 use crate::client::watchdog::while_polled;
-use crate::{AllGuard, AllHeld, Error, ErrorKind, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
+use crate::{AllGuard, AllHeld, Error, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use std::collections::BTreeMap;
@@ -112,7 +112,7 @@ impl AllLocks {
     }
 
     /// For work that runs under `holders` of other processes, as a nested `dlock run` does. If such calls wait for each other in a cycle,
-    /// one of them gets [`Deadlock`](ErrorKind::Deadlock).
+    /// one of them gets [`Deadlock`](crate::ErrorKind::Deadlock).
     #[doc(hidden)]
     pub fn inside(mut self, holders: Vec<HolderId>) -> Self {
         self.outer = Some(holders);
@@ -129,7 +129,7 @@ impl AllLocks {
     ///
     /// # Errors
     /// The same errors as [`Lock::acquire`]. After an error, no lock is held. More than [`MAX_LOCKS`](Self::MAX_LOCKS) locks, or a lock
-    /// of another client, are [`InvalidConfig`](ErrorKind::InvalidConfig).
+    /// of another client, are [`InvalidConfig`](crate::ErrorKind::InvalidConfig).
     pub fn acquire(&self) -> impl Future<Output = Result<AllGuard>> + Send + use<> {
         let this = self.clone();
         async move {
@@ -385,7 +385,7 @@ impl Attempt {
 
     async fn fail<T>(mut self, error: Error) -> Result<T> {
         // During an outage, waiting for the releases would only delay the error.
-        if error.kind() != ErrorKind::Unavailable {
+        if !error.may_pass() {
             self.keep_first(0).await;
         }
         Err(error)

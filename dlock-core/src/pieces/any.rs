@@ -76,7 +76,7 @@ impl AnyLock {
             let tried_by = limit.map_or(Moment::MAX, |limit| asked + (limit / 2).max(FIRST_ANSWER));
             match clock.timeout_at(tried_by, this.try_acquire()).await {
                 Some(Ok(Some(guard))) => return Ok(guard),
-                Some(Err(error)) if !error.is_retryable() => return Err(error),
+                Some(Err(error)) if !error.may_pass() => return Err(error),
                 _ => {}
             }
             // A limit of zero would mean one attempt, whose refusal could overtake a grant.

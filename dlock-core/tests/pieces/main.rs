@@ -14,6 +14,7 @@ mod spawned;
 mod support;
 mod tickets;
 mod twice;
+mod unknown_errors;
 mod watched;
 
 use dlock_core::memory::Memory;

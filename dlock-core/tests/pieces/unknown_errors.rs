@@ -1,0 +1,40 @@
+//! A gateway reports its own outage with an error that no backend knows.
+
+use crate::support::{Hooked, SECOND, Step};
+use crate::with_time;
+use dlock_core::memory::Memory;
+use dlock_core::{Clock, Error, ErrorKind, Locks};
+use std::time::Duration;
+
+/// A client whose requests for a lock fail with this kind of error for some time.
+fn refused_for(clock: &Clock, time: Duration, kind: ErrorKind) -> Locks {
+    let own = clock.clone();
+    let end = clock.now() + time;
+    let mut backend = Hooked::new(move |step, _| {
+        let is_refused = own.now() < end && [Step::Try, Step::Acquire].contains(&step);
+        Box::pin(async move { if is_refused { Err(Error::new(kind, "the pool is full")) } else { Ok(()) } })
+    });
+    backend.memory = Memory::with_clock(clock.clone());
+    Locks::builder(std::sync::Arc::new(backend)).wait_through_outages(true).build().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_go_on_through_an_unknown_error_until_their_limit() {
+    let clock = Clock::manual();
+    let locks = refused_for(&clock, SECOND, ErrorKind::Unexpected);
+    assert!(with_time(&clock, locks.lock("a").try_acquire()).await.unwrap().is_some());
+    let locks = refused_for(&clock, 20 * SECOND, ErrorKind::Unexpected);
+    let error = with_time(&clock, locks.lock("a").wait_at_most(10 * SECOND).acquire()).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Unexpected && error.to_string().contains("the pool is full"), "{error}");
+    assert!(with_time(&clock, locks.any(["a", "b"]).wait_at_most(60 * SECOND).acquire()).await.unwrap().is_valid());
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_password_fails_at_once() {
+    let clock = Clock::manual();
+    let began = clock.now();
+    let locks = refused_for(&clock, 20 * SECOND, ErrorKind::Unauthorized);
+    let error = with_time(&clock, locks.lock("a").wait_at_most(60 * SECOND).acquire()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unauthorized);
+    assert!(clock.now().since(began) < SECOND);
+}
