@@ -9,23 +9,26 @@ use crate::{Error, ErrorKind, Held, Job, JobGuard, JobOutcome, JobRun, Lock, Mom
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-const PERIOD_SECONDS: u64 = 5;
+pub(super) const PERIOD: Duration = Duration::from_secs(5);
 /// How long a healthy link needs at most to record a run.
 const RECORDING: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Occasion {
+pub(super) enum Occasion {
     Id(u64),
     Period(u64),
 }
 
 impl Occasion {
+    pub(super) fn period_at(time: SystemTime) -> u64 {
+        time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs() / PERIOD.as_secs()
+    }
+
     fn select(self, job: Job) -> Job {
         match self {
             Self::Id(id) => job.once_for(id.to_string()),
             Self::Period(number) => {
-                let period = Duration::from_secs(PERIOD_SECONDS);
-                job.once_per(period).due_at(SystemTime::UNIX_EPOCH + period * u32::try_from(number).unwrap())
+                job.once_per(PERIOD).due_at(SystemTime::UNIX_EPOCH + PERIOD * u32::try_from(number).unwrap())
             }
         }
     }
@@ -54,17 +57,17 @@ impl Success {
 }
 
 /// What one call wants to have done.
-struct Task {
-    lock: Lock,
-    occasion: Occasion,
-    is_forced: bool,
+pub(super) struct Task {
+    pub(super) lock: Lock,
+    pub(super) occasion: Occasion,
+    pub(super) is_forced: bool,
 }
 
 impl Call {
     pub(super) async fn once(&self) -> Result<()> {
         // Some callers are late.
-        let due = (self.clock().wall() - up_to(pick(&[1, 8_000]))).duration_since(SystemTime::UNIX_EPOCH).unwrap();
-        let occasion = pick(&[Occasion::Id(below(3)), Occasion::Period(due.as_secs() / PERIOD_SECONDS)]);
+        let due = self.clock().wall() - up_to(pick(&[1, 8_000]));
+        let occasion = pick(&[Occasion::Id(below(3)), Occasion::Period(Occasion::period_at(due))]);
         let task = Task { lock: self.lock(pick(KEYS)), occasion, is_forced: one_in(10) };
         let mut job = occasion.select(self.process.locks.job(&task.lock));
         let waits = task.lock.0.wait_at_most.is_some() || one_in(2);
@@ -106,7 +109,7 @@ impl Call {
         }
     }
 
-    fn job_begins(&self, task: &Task, held: &Held) {
+    pub(super) fn job_begins(&self, task: &Task, held: &Held) {
         self.acquired(&task.lock, held);
         let mut model = self.world.model();
         if !task.is_forced && !model.dead.contains(&self.process.id) && !model.broken.contains(&held.holder()) {
@@ -115,7 +118,7 @@ impl Call {
         }
     }
 
-    fn job_ends(&self, task: &Task, held: Held) -> Result<()> {
+    pub(super) fn job_ends(&self, task: &Task, held: Held) -> Result<()> {
         if one_in(3) {
             return Err(Error::new(ErrorKind::Unexpected, "the work has failed"));
         }

@@ -5,7 +5,7 @@
 //! | `world` | one run: its settings, its processes, and how it ends |
 //! | `hosts` | gives each process a runtime and a clock, so that it can be paused |
 //! | `call` | one use of the API: how patient its caller is, and how long it may take |
-//! | `work`, `scopes`, `jobs`, `tickets`, `elections` | what the programs do |
+//! | `work`, `scopes`, `jobs`, `schedules`, `tickets`, `elections` | what the programs do |
 //! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
 //! | `model` | judges what the programs have seen |
 //! | `audit` | compares that with what the stores contain, at every moment |
@@ -29,6 +29,7 @@ mod observer;
 mod purging;
 mod records;
 mod rollout;
+mod schedules;
 mod scopes;
 mod sessions;
 mod tickets;

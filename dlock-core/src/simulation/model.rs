@@ -29,6 +29,8 @@ pub(super) enum Rule {
     BodyRunsOnce,
     OnlyDoneWorkIsSkipped,
     JobStaysDone,
+    EachPeriodRuns,
+    AttemptsAreLimited,
     JobStaysForItsTime,
     JobEndsAtItsTime,
     TicketStaysForItsTime,
@@ -87,6 +89,8 @@ pub(super) struct Model {
     pub(super) waits: BTreeMap<usize, Wait>,
     pub(super) promises: Vec<Promise>,
     pub(super) successes: Vec<Success>,
+    /// How many runs of the scheduled job have begun for each period.
+    pub(super) attempts: BTreeMap<u64, u32>,
     /// The largest token of each key, and the largest exclusive one.
     tokens: BTreeMap<String, [FencingToken; 2]>,
     /// The holders that the operator has tried to break.
@@ -98,7 +102,7 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(clock: Clock) -> Self {
-        let (history, holds, tickets, steps, waits, promises, successes, tokens, broken, dead, warnings) =
+        let (history, holds, tickets, steps, waits, promises, successes, attempts, tokens, broken, dead, warnings) =
             Default::default();
         let began = clock.now();
         Self {
@@ -111,6 +115,7 @@ impl Model {
             waits,
             promises,
             successes,
+            attempts,
             tokens,
             broken,
             dead,

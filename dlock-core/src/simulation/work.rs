@@ -26,6 +26,7 @@ pub(super) enum Kind {
     Scope,
     Election,
     Once,
+    Spawn,
     Any,
 }
 
@@ -43,6 +44,7 @@ pub(super) const KINDS: &[Kind] = &[
     Kind::Election,
     Kind::Once,
     Kind::Once,
+    Kind::Spawn,
     Kind::Any,
 ];
 
@@ -78,6 +80,7 @@ impl Call {
             Kind::Scope if one_in(4) => self.nested().await,
             Kind::Scope => self.scope().await,
             Kind::Once => self.once().await,
+            Kind::Spawn => self.spawn_job().await,
             Kind::Any => self.any().await,
             Kind::Election if one_in(3) => self.lead_in_background().await,
             Kind::Election => self.lead().await,
