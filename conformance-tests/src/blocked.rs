@@ -13,6 +13,8 @@ struct Times {
     at: Instant,
     /// How long the thread has used a CPU, or has waited for one.
     runnable: Duration,
+    /// How long the thread has waited for a CPU.
+    waited: Duration,
     /// How often the thread has given up its CPU to sleep or to wait.
     sleeps: u32,
 }
@@ -26,13 +28,13 @@ impl Times {
         let status = std::fs::read_to_string("/proc/thread-self/status").ok()?;
         let sleeps =
             status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?.trim().parse().ok()?;
-        Some(Self { at, runnable: waited + used, sleeps })
+        Some(Self { at, runnable: waited + used, waited, sleeps })
     }
 }
 
 #[derive(Debug, Default)]
 struct Meter {
-    began: Option<Instant>,
+    began: Option<Times>,
     /// When the runtime last began to run tasks.
     woke: Option<Times>,
     blocked: Duration,
@@ -48,7 +50,7 @@ impl Meter {
 }
 
 /// Runs `work` on a runtime with only this thread. Returns the share of the time in which a task slept or waited in a system call, from the
-/// moment when `work` calls its argument. `None` if the kernel has no scheduler statistics.
+/// moment when `work` calls its argument. Waiting for a CPU does not count as time. `None` if the kernel has no scheduler statistics.
 pub(crate) fn blocked_share(work: impl AsyncFnOnce(&dyn Fn())) -> Option<f64> {
     Times::now()?;
     let meter = Arc::new(Mutex::new(Meter::default()));
@@ -59,12 +61,14 @@ pub(crate) fn blocked_share(work: impl AsyncFnOnce(&dyn Fn())) -> Option<f64> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.on_thread_park(hook(Meter::tasks_pause)).on_thread_unpark(hook(|meter| meter.woke = Times::now()));
     let runtime = builder.enable_all().build().expect("a runtime");
-    runtime.block_on(work(&hook(|meter| {
-        *meter = Meter { began: Some(Instant::now()), woke: Times::now(), ..Meter::default() }
-    })));
+    runtime
+        .block_on(work(&hook(|meter| *meter = Meter { began: Times::now(), woke: Times::now(), ..Meter::default() })));
     hook(Meter::tasks_pause)();
     let meter = std::mem::take(&mut *meter.lock().unwrap_or_else(PoisonError::into_inner));
-    let share = meter.blocked.div_duration_f64(meter.began?.elapsed());
+    let began = meter.began?;
+    let ended = Times::now()?;
+    let measured = (ended.at - began.at).saturating_sub(ended.waited.saturating_sub(began.waited));
+    let share = meter.blocked.div_duration_f64(measured);
     runtime.shutdown_background();
     Some(share)
 }

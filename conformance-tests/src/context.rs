@@ -1,26 +1,24 @@
 //! [`CaseContext`]: the harness, keys and helper functions of a case.
 
-pub(crate) use crate::delay::{OrFail, eventually, in_time, within};
+pub(crate) use crate::delay::{OrFail, PATIENCE, STALL, STEADY, check_time, eventually, in_time, retry, within};
+pub(crate) use crate::waiter::{Granted, Waiting, wait_for, wait_through_faults};
 
-use crate::delay::{DELAY, failed, mark};
+use crate::delay::failed;
 use crate::proxy::Requests;
-use crate::stopwatch::Stopwatch;
 use crate::{Fault, Harness, Proxy};
 use dlock_core::{
-    Attempt, Capabilities, Clock, HolderId, HolderInfo, Lease, Lifetime, LockBackend, LockInfo, LockKey, Locks, Moment,
-    Release, Request, Result, Ttl, Wake,
+    Attempt, Capabilities, Clock, HolderId, HolderInfo, Lease, Lifetime, LockBackend, LockInfo, LockKey, Locks,
+    LocksBuilder, Moment, Release, Request, Result, Ttl, Wake,
 };
 use futures_util::TryStreamExt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
-use tokio::task::{JoinError, JoinHandle};
+use tokio::task::JoinError;
 
 /// A delay that users don't notice. The suite adds it to each time limit that the backend declares.
 pub(crate) const NOTICED: Duration = Duration::from_millis(250);
-/// A case fails if it has to wait for longer than this.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
-/// The operation timeout of clients that connect through a proxy.
+/// The time limit of a call that has to time out. A healthy call may exceed it too, so a case must [`retry`] such a call.
 pub(crate) const OP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The beginning of the message for a call or a case that never ends.
@@ -79,7 +77,12 @@ impl CaseContext {
     }
 
     pub(crate) async fn locks(&self) -> Locks {
-        Locks::builder(self.client().await).ttl(self.ttl(10_000)).label("suite").build().expect("a client")
+        self.builder(self.client().await).build().expect("a client")
+    }
+
+    /// Returns settings with which no request times out and no lock expires during a case.
+    pub(crate) fn builder(&self, client: Client) -> LocksBuilder {
+        Locks::builder(client).ttl(self.ttl(60_000)).op_timeout(PATIENCE).label("suite")
     }
 
     pub(crate) async fn proxy(&self) -> Proxy {
@@ -103,38 +106,49 @@ impl CaseContext {
         with_key.seen() > 0
     }
 
+    /// Connects a client whose requests don't time out.
     pub(crate) async fn client_through(&self, proxy: &Proxy) -> Client {
+        self.harness.proxied_client(proxy, PATIENCE).or_fail("Harness::proxied_client").await
+    }
+
+    /// Connects a client that gives up a silent connection after [`OP_TIMEOUT`].
+    pub(crate) async fn impatient_client(&self, proxy: &Proxy) -> Client {
         self.client_with_timeout(proxy, OP_TIMEOUT).await
     }
 
+    /// Connects a client with a short time limit. The limit also applies to connecting, so that is repeated like its other calls.
     pub(crate) async fn client_with_timeout(&self, proxy: &Proxy, op_timeout: Duration) -> Client {
-        let connect = || with_retries(|| self.harness.proxied_client(proxy, op_timeout));
-        // The short limit is for the faults that follow. A server that is busy with other cases may need longer for a new client.
-        for _ in 0..2 {
-            let began = now();
-            match connect().await {
-                Ok(client) => return client,
-                Err(error) if mark(&error, began) == DELAY => {}
-                Err(error) => failed("Harness::proxied_client", &error, began),
-            }
-        }
-        connect().or_fail("Harness::proxied_client").await
+        retry("Harness::proxied_client", async || self.harness.proxied_client(proxy, op_timeout).await).await
     }
 
-    /// A [`Locks`] client behind the proxy. Its locks don't expire during a test case.
+    /// A [`Locks`] client behind the proxy, whose calls end after [`OP_TIMEOUT`]. Its locks don't expire during a test case.
     pub(crate) async fn locks_through(&self, proxy: &Proxy) -> Locks {
-        let builder = Locks::builder(self.client_through(proxy).await).ttl(self.ttl(60_000)).op_timeout(OP_TIMEOUT);
+        let builder = self.builder(self.impatient_client(proxy).await).op_timeout(OP_TIMEOUT);
         builder.label("behind a faulty proxy").build().expect("a client")
     }
 
-    /// The shortest supported TTL of at least `millis` milliseconds.
-    pub(crate) fn ttl(&self, millis: u64) -> Duration {
-        let range = self.capabilities.ttl;
-        let ttl = Ttl::new(Duration::from_millis(millis).max(range.min)).expect("a valid TTL");
-        ttl.rounded_up_to(range.step).get()
+    /// Like [`locks_through`](Self::locks_through), with a time limit of [`STEADY`]. Use it for calls that need many requests.
+    pub(crate) async fn steady_locks_through(&self, proxy: &Proxy) -> Locks {
+        self.builder(self.client_with_timeout(proxy, STEADY).await).op_timeout(STEADY).build().expect("a client")
     }
 
-    /// The TTL for cases that wait until a lease expires.
+    /// The shortest supported TTL of at least `millis` milliseconds. A session gets at least [`STEADY`], because its end fails calls.
+    pub(crate) fn ttl(&self, millis: u64) -> Duration {
+        let has_session = self.capabilities.lifetime == Lifetime::Session;
+        self.supported_ttl(Duration::from_millis(millis).max(if has_session { STEADY } else { Duration::ZERO }))
+    }
+
+    fn supported_ttl(&self, least: Duration) -> Duration {
+        let range = self.capabilities.ttl;
+        Ttl::new(least.max(range.min)).expect("a valid TTL").rounded_up_to(range.step).get()
+    }
+
+    /// The TTL of a lease that must stay valid while it is renewed, and that a case then lets expire.
+    pub(crate) fn steady_ttl(&self) -> Duration {
+        self.supported_ttl(STEADY)
+    }
+
+    /// The TTL of a lease that only has to expire. It may do so before the case's next step.
     pub(crate) fn short_ttl(&self) -> Duration {
         self.ttl(400)
     }
@@ -146,18 +160,25 @@ impl CaseContext {
         self.request_for(key, self.ttl(if has_session { 60_000 } else { 300_000 }))
     }
 
+    /// Returns a request that times out after [`OP_TIMEOUT`].
+    pub(crate) fn impatient_request(&self, key: &str) -> Request {
+        self.request(key).with_op_timeout(OP_TIMEOUT)
+    }
+
     pub(crate) fn short_request(&self, key: &str) -> Request {
         self.request_for(key, self.short_ttl())
     }
 
     pub(crate) fn request_for(&self, key: &str, ttl: Duration) -> Request {
-        Request::new(self.key(key)).with_label("suite").with_ttl(Ttl::new(ttl).expect("a valid TTL"))
+        let ttl = Ttl::new(ttl).expect("a valid TTL");
+        Request::new(self.key(key)).with_label("suite").with_ttl(ttl).with_op_timeout(PATIENCE)
     }
 
     /// Acquires and releases an unrelated lock. For its first lock, a client may send extra requests, for example to load a
     /// script.
     pub(crate) async fn warm_up(&self, client: &Client) {
-        release(&acquire_now(client, &self.request("once")).await).await;
+        let lease = acquire_again(client, &self.request("once")).await;
+        retry("release", async || lease.release(now() + PATIENCE).await).await;
     }
 
     pub(crate) fn hand_over_limit(&self) -> Duration {
@@ -198,34 +219,38 @@ pub(crate) async fn sleep(duration: Duration) {
     Clock::system().sleep(duration).await;
 }
 
-/// Retries a call that failed only because this machine was too busy.
-pub(crate) async fn with_retries<T, F: Future<Output = Result<T>>>(mut call: impl FnMut() -> F) -> Result<T> {
-    let end = now() + PATIENCE;
-    loop {
-        let stopwatch = Stopwatch::start();
-        match call().await {
-            Err(error) if error.is_retryable() && stopwatch.excuses_a_failure() && now() < end => {}
-            answer => return answer,
-        }
-    }
+/// Makes a call that must not wait for a lock. Fails the test case if the call does not return.
+pub(crate) async fn answered<T, F: Future<Output = Result<T>>>(name: &str, call: impl FnOnce() -> F) -> Result<T> {
+    let limit = crate::execution::limit() / 3;
+    let answer = tokio::time::timeout(limit, call()).await;
+    answer.unwrap_or_else(|_| panic!("{HANGS}: {name} did not return within {limit:.0?}"))
 }
 
-/// Like [`with_retries`], for a call that must not wait for a lock. Fails the test case if the call does not return.
-pub(crate) async fn answered<T, F: Future<Output = Result<T>>>(name: &str, call: impl FnMut() -> F) -> Result<T> {
-    let limit = crate::execution::limit() / 3;
-    let answer = tokio::time::timeout(limit, with_retries(call)).await;
-    answer.unwrap_or_else(|_| panic!("{HANGS}: {name} did not return within {limit:.0?}"))
+/// How long a request is repeated if it fails as `Unavailable`. Only a short time limit or a short TTL, which limits a session's
+/// keep-alives, allows such a failure.
+pub(crate) fn repeat_time(request: &Request) -> Duration {
+    if request.op_timeout().min(request.ttl().get()) < PATIENCE { PATIENCE } else { Duration::ZERO }
 }
 
 /// Acquires a lock, and panics if it is not free.
 pub(crate) async fn acquire_now(client: &Client, request: &Request) -> Arc<dyn Lease> {
+    acquire_free(client, request, now() + repeat_time(request)).await
+}
+
+/// Like [`acquire_now`], for a client that has a short time limit, or whose connection may be broken.
+pub(crate) async fn acquire_again(client: &Client, request: &Request) -> Arc<dyn Lease> {
+    acquire_free(client, request, now() + PATIENCE).await
+}
+
+async fn acquire_free(client: &Client, request: &Request, repeat_until: Moment) -> Arc<dyn Lease> {
     let key = request.key().as_str();
-    match answered("try_acquire", || client.try_acquire(request))
-        .or_fail(format!("try_acquire of the free lock {key:?}"))
-        .await
-    {
-        Attempt::Acquired(lease) => lease,
-        Attempt::Held(info) => panic!("{key:?} is free, but try_acquire answered that it is held: {info:?}"),
+    loop {
+        match answered("try_acquire", || client.try_acquire(request)).await {
+            Ok(Attempt::Acquired(lease)) => return lease,
+            Ok(Attempt::Held(info)) => panic!("{key:?} is free, but try_acquire answered that it is held: {info:?}"),
+            Err(error) if error.is_retryable() && now() < repeat_until => sleep(Duration::from_millis(20)).await,
+            Err(error) => failed(&format!("try_acquire of the free lock {key:?}"), &error),
+        }
     }
 }
 
@@ -278,89 +303,6 @@ pub(crate) async fn is_unused(client: &Client, key: &LockKey) -> bool {
     !info.is_held() && info.waiters.is_none_or(|waiters| waiters.is_empty())
 }
 
-/// An `acquire` call that waits in the background.
-#[derive(Debug)]
-pub(crate) struct Waiting {
-    call: JoinHandle<Granted>,
-    /// Longer than [`PATIENCE`] if the store's shortest lease lasts long.
-    patience: Duration,
-}
-
-/// A granted lease and the time at which the waiter received it.
-#[derive(Debug)]
-pub(crate) struct Granted {
-    pub(crate) lease: Arc<dyn Lease>,
-    pub(crate) at: Moment,
-}
-
-/// Waits for a lock in the background.
-pub(crate) fn wait_for(client: &Client, request: &Request) -> Waiting {
-    let client = client.clone();
-    let request = request.clone();
-    Waiting::start(client.capabilities(), async move {
-        match with_retries(|| client.acquire(&request)).or_fail("a waiting acquire").await {
-            Attempt::Acquired(lease) => Granted { lease, at: now() },
-            Attempt::Held(info) => panic!("acquire stopped waiting, although nobody cancelled the wait: {info:?}"),
-        }
-    })
-}
-
-/// Waits for a lock in the background, and retries failed calls the way dlock-core does.
-pub(crate) fn wait_through_faults(client: &Client, request: &Request) -> Waiting {
-    let client = client.clone();
-    let request = request.clone();
-    Waiting::start(client.capabilities(), async move {
-        loop {
-            match client.acquire(&request).await {
-                Ok(Attempt::Acquired(lease)) => return Granted { lease, at: now() },
-                Ok(Attempt::Held(info)) => {
-                    panic!("acquire stopped waiting, although its cancel has not fired: {info:?}")
-                }
-                Err(error) if error.is_retryable() => sleep(Duration::from_millis(20)).await,
-                Err(error) => failed("a waiting acquire", &error, now()),
-            }
-        }
-    })
-}
-
-impl Waiting {
-    fn start(capabilities: Capabilities, call: impl Future<Output = Granted> + Send + 'static) -> Self {
-        Self { call: tokio::spawn(call), patience: PATIENCE.max(4 * capabilities.expires_within(capabilities.ttl.min)) }
-    }
-
-    /// Returns the granted lease, or fails the test case if it takes very long.
-    pub(crate) async fn granted(self, what: &str) -> Granted {
-        let limit = self.patience;
-        self.granted_within(limit, what).await
-    }
-
-    pub(crate) async fn granted_within(self, limit: Duration, what: &str) -> Granted {
-        joined(within(limit, what, self.call).await)
-    }
-
-    pub(crate) fn is_finished(&self) -> bool {
-        self.call.is_finished()
-    }
-
-    /// Waits until the store has confirmed the request's queue entry, or the call has returned.
-    pub(crate) async fn queued(&self, request: &Request) {
-        let what = format!("a waiter for {} joins the queue and calls Request::report_queued", request.key());
-        eventually(PATIENCE, &what, async || request.was_queued() || self.is_finished()).await;
-    }
-
-    pub(crate) async fn finished(&self) {
-        while !self.is_finished() {
-            sleep(Duration::from_millis(1)).await;
-        }
-    }
-
-    /// Stops polling the `acquire` call, as if its task had died.
-    pub(crate) async fn abort(self) {
-        self.call.abort();
-        let _ = self.call.await;
-    }
-}
-
 /// Returns the output of a task, or panics if the task panicked.
 pub(crate) fn joined<T>(output: std::result::Result<T, JoinError>) -> T {
     match output {
@@ -371,9 +313,18 @@ pub(crate) fn joined<T>(output: std::result::Result<T, JoinError>) -> T {
 }
 
 pub(crate) async fn release(lease: &Arc<dyn Lease>) -> Release {
-    answered("release", || lease.release(now() + PATIENCE / 2)).or_fail("release").await
+    answered("release", || lease.release(now() + PATIENCE)).or_fail("release").await
 }
 
 pub(crate) async fn renew(lease: &Arc<dyn Lease>) -> Result<()> {
-    answered("renew", || lease.renew(now() + PATIENCE / 2)).await
+    answered("renew", || lease.renew(now() + PATIENCE)).await
+}
+
+/// Renews a lease with a short TTL. The renewal may fail only if the lease has expired by then.
+pub(crate) async fn renew_unless_expired(lease: &Arc<dyn Lease>) {
+    let deadline = lease.deadline().at();
+    match renew(lease).await {
+        Err(error) if now() < deadline => failed("a renewal before the deadline", &error),
+        _ => {}
+    }
 }

@@ -1,92 +1,85 @@
-//! Fails a case because something took too long. Such a failure has a mark, so that a test runner may repeat the case alone.
+//! The time limits of the cases.
 //!
-//! A wrong result never has the mark. Nor has an event that does not happen at all.
+//! Most waits are not about time: [`within`], [`eventually`] and [`retry`] only tell an event from one that does not happen. A promise
+//! about time is checked by [`in_time`] or [`check_time`], whose failures begin with [`DELAY`].
 
-use crate::context::{OP_TIMEOUT, PATIENCE, now, sleep};
-use crate::stopwatch::Stopwatch;
-use dlock_core::{Error, ErrorKind, LockGuard, LostCause, Moment, Result};
+use crate::context::{now, sleep};
+use dlock_core::{Error, ErrorKind, LostCause, Result};
 use futures_util::FutureExt;
-use std::pin::pin;
 use std::time::Duration;
-use tokio::time::timeout;
 
-/// The beginning of the message of such a failure.
+/// Begins the message of a case that has missed a promised time. A test runner may repeat such a case alone.
 pub(crate) const DELAY: &str = "[delay] ";
-
-/// How long a case still waits after a limit, to learn whether the event is late or does not happen at all.
-fn overtime(limit: Duration) -> Duration {
-    if limit < PATIENCE { PATIENCE / 3 } else { Duration::ZERO }
-}
-
-fn missed(limit: Duration, what: &str, is_late: bool) -> ! {
-    panic!("{}did not happen within {limit:?}: {what}", if is_late { DELAY } else { "" })
-}
+/// The limit of each request and each wait that is not about time.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+/// How much later than promised an event may happen, because the machine or the store may stall. A case must be built so that a mistake
+/// costs more: a waiter that misses its notification is five seconds late (rule E5).
+pub(crate) const STALL: Duration = Duration::from_secs(2);
+/// The shortest TTL or time limit that must not run out by accident.
+pub(crate) const STEADY: Duration = Duration::from_secs(3);
 
 /// Returns the output of a future, or fails the test case after `limit`. `what` names the future in the failure message.
 pub(crate) async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
-    let stopwatch = Stopwatch::start();
-    let mut future = pin!(future);
-    if let Ok(output) = timeout(limit, &mut future).await {
-        return output;
-    }
-    let has_happened = timeout(overtime(limit), future).await.is_ok();
-    // Only much work gets more time than `PATIENCE`, and a busy machine may need even longer for it.
-    missed(limit, what, has_happened || limit > PATIENCE && stopwatch.excuses_a_failure())
+    let output = tokio::time::timeout(limit, future).await;
+    output.unwrap_or_else(|_| panic!("did not happen within {limit:?}: {what}"))
 }
 
-/// Like [`within`], but time spent waiting for a CPU does not count towards the limit.
-pub(crate) async fn in_time<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
-    let stopwatch = Stopwatch::start();
-    let output = timeout(limit + PATIENCE / 3, future).await;
-    let output = output.unwrap_or_else(|_| missed(limit, what, false));
-    stopwatch.check_now(limit, what);
+/// Returns the output of a future that must end within `promised`.
+pub(crate) async fn in_time<T>(promised: Duration, what: &str, future: impl Future<Output = T>) -> T {
+    let began = now();
+    let output = within(promised + PATIENCE, what, future).await;
+    check_time(now().since(began), promised, what);
     output
 }
 
-/// Calls `done` until it returns `true`. Fails the test case if this takes longer than `limit`.
-///
-/// The failure is a delay only if a busy CPU explains it, because a wrong state may also end by itself, when a lease expires.
+/// Fails the test case if something took longer than `promised` plus [`STALL`].
+pub(crate) fn check_time(took: Duration, promised: Duration, what: &str) {
+    let limit = promised + STALL;
+    assert!(took <= limit, "{DELAY}{what} took {took:.1?}, and at most {limit:.1?} is allowed");
+}
+
+/// Calls `done` until it returns `true`. Fails the test case if a call that begins after `limit` still returns `false`.
 pub(crate) async fn eventually(limit: Duration, what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let stopwatch = Stopwatch::start();
     let began = now();
-    let end = began + limit;
-    let mut is_late = false;
-    while !done().await {
-        is_late = now() >= end;
-        if now() >= end + overtime(limit) {
-            missed(limit, what, false);
+    loop {
+        let waited = now().since(began);
+        if done().await {
+            return;
         }
+        assert!(waited < limit, "did not happen within {limit:?}: {what}");
         // `done` usually sends a request. Without growing pauses, the wait for an expiry would take a whole CPU.
-        sleep((now().since(began) / 8).clamp(Duration::from_millis(2), Duration::from_millis(100))).await;
-    }
-    if is_late {
-        missed(limit, what, stopwatch.stalled() >= now().since(end));
+        sleep((waited / 8).clamp(Duration::from_millis(2), Duration::from_millis(100))).await;
     }
 }
 
-/// Returns [`DELAY`] if a call that began at `began` has only run out of time, and otherwise an empty text.
-pub(crate) fn mark(error: &Error, began: Moment) -> &'static str {
-    // A backend may give up shortly before its limit.
-    let has_timed_out = error.kind() == ErrorKind::Unavailable && now().since(began) >= OP_TIMEOUT * 3 / 4;
-    if has_timed_out || error.lost_cause() == Some(LostCause::Expired) { DELAY } else { "" }
+/// Repeats a call while it fails as `Unavailable`, as dlock-core does. Use it after a fault, and for calls with a short time limit.
+pub(crate) async fn retry<T>(what: &str, mut call: impl AsyncFnMut() -> Result<T>) -> T {
+    let end = now() + PATIENCE;
+    loop {
+        let is_last = now() >= end;
+        match call().await {
+            Ok(done) => return done,
+            Err(error) if error.kind() == ErrorKind::Unavailable && !is_last => sleep(Duration::from_millis(20)).await,
+            Err(error) => failed(what, &error),
+        }
+    }
 }
 
-/// Returns [`DELAY`] if the holder's lease has expired, and a busy CPU has taken a third of its TTL since `stopwatch` started.
-pub(crate) fn mark_of_loss(guard: &LockGuard, stopwatch: Stopwatch) -> &'static str {
-    if guard.lost_cause() == Some(LostCause::Expired) && stopwatch.stalled() >= guard.ttl() / 3 { DELAY } else { "" }
+/// Returns [`DELAY`] if a lease has outlasted its TTL, and otherwise an empty text.
+pub(crate) fn mark(cause: Option<LostCause>) -> &'static str {
+    if cause == Some(LostCause::Expired) { DELAY } else { "" }
 }
 
 /// Fails the case with the error of a call that had to succeed.
-pub(crate) fn failed(what: &str, error: &Error, began: Moment) -> ! {
-    panic!("{}{what} failed with {:?}: {}", mark(error, began), error.kind(), error.chain())
+pub(crate) fn failed(what: &str, error: &Error) -> ! {
+    panic!("{what} failed with {:?}: {}", error.kind(), error.chain())
 }
 
 /// A call that must succeed.
 pub(crate) trait OrFail<T>: Future<Output = Result<T>> + Sized {
     /// Returns the result of the call, or fails the case. `what` names the call.
     fn or_fail(self, what: impl AsRef<str>) -> impl Future<Output = T> {
-        let began = now();
-        self.map(move |result| result.unwrap_or_else(|error| failed(what.as_ref(), &error, began)))
+        self.map(move |result| result.unwrap_or_else(|error| failed(what.as_ref(), &error)))
     }
 }
 
@@ -95,6 +88,7 @@ impl<T, F: Future<Output = Result<T>>> OrFail<T> for F {}
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::future::{pending, ready};
     use std::panic::AssertUnwindSafe;
 
     async fn failure(check: impl Future<Output = ()> + Send) -> String {
@@ -102,22 +96,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn event_that_happens_after_its_limit_is_a_delay() {
-        let (send, receive) = tokio::sync::oneshot::channel();
-        let mut late = pin!(failure(within(Duration::ZERO, "a", receive.map(drop))));
-        assert!(timeout(Duration::from_millis(20), &mut late).await.is_err());
-        assert!(timeout(Duration::from_millis(20), &mut late).await.is_err());
-        send.send(()).expect("the check still waits");
-        assert!(late.await.starts_with(DELAY));
+    async fn only_a_missed_promise_is_a_delay() {
+        check_time(STEADY + STALL, STEADY, "a");
+        assert!(failure(async { check_time(PATIENCE, STEADY, "a") }).await.starts_with(DELAY));
+        assert!(!failure(within(Duration::ZERO, "a", pending())).await.starts_with(DELAY));
+        let timed_out = ready(Err(Error::new(ErrorKind::Unavailable, "no answer in time")));
+        assert!(!failure(timed_out.or_fail("a")).await.starts_with(DELAY));
     }
 
-    #[test]
-    fn only_an_error_after_a_timeout_or_an_expiry_is_a_delay() {
-        let error = |kind| Error::new(kind, "a");
-        assert_eq!(mark(&error(ErrorKind::Unavailable), now() - OP_TIMEOUT), DELAY);
-        assert_eq!(mark(&Error::lost(LostCause::Expired), now()), DELAY);
-        assert_eq!(mark(&error(ErrorKind::Unavailable), now() + PATIENCE), "");
-        assert_eq!(mark(&error(ErrorKind::Corrupt), now() - PATIENCE), "");
-        assert_eq!(mark(&Error::lost(LostCause::Revoked), now() - PATIENCE), "");
+    #[tokio::test]
+    async fn slow_check_that_began_in_time_is_repeated() {
+        let limit = Duration::from_millis(500);
+        let mut calls = 0;
+        eventually(limit, "a", async || {
+            calls += 1;
+            sleep(limit).await;
+            calls == 2
+        })
+        .await;
     }
 }

@@ -1,26 +1,21 @@
 //! [`Execution`]: runs cases, each with its own runtime and a time limit.
 
-use crate::context::{CaseContext, HANGS, answered, now};
-use crate::delay::{DELAY, mark};
+use crate::context::{CaseContext, HANGS, answered};
+use crate::schedule::Turn;
 use crate::unchecked::{Gap, Notes, Stopped};
 use crate::{Case, CaseResult, Harness, Outcome};
 use dlock_core::Capabilities;
 use futures_util::StreamExt;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
-/// The number of cases that run at the same time. They spend most of their time waiting.
-pub(crate) const AT_ONCE: usize = 8;
 /// How long a case may take. A slow case, or one that runs alone, may take twice as long.
 const LIMIT: Duration = Duration::from_secs(200);
 /// After this many cases have hung, the remaining cases fail without running, because each would wait for its own limit.
 const MOST_HANGS: usize = 3;
-
-/// Ensures that a test case runs alone if it affects the entire store.
-static STORE: RwLock<()> = RwLock::new(());
 
 /// One run of the suite.
 #[derive(Debug)]
@@ -51,12 +46,8 @@ impl Execution {
         on_own_thread(limit(), Notes::default(), async move || connect(&harness).await.capabilities())
     }
 
-    /// Runs a case as soon as no other case needs the whole store.
-    pub(crate) fn test(&self, case: &Case) -> CaseResult {
-        let (_alone, _together) = match case.runs_alone() {
-            true => (Some(STORE.write().unwrap_or_else(PoisonError::into_inner)), None),
-            false => (None, Some(STORE.read().unwrap_or_else(PoisonError::into_inner))),
-        };
+    /// Runs a case, and measures how long it takes.
+    pub(crate) fn test(&self, case: &Case, _turn: Turn) -> CaseResult {
         let start = Instant::now();
         let outcome = self.run(case);
         CaseResult { case: case.name, outcome, took: start.elapsed() }
@@ -93,7 +84,7 @@ impl Execution {
                     "{why}\ncall under test: {calls}\nevery call must end within its request's `op_timeout`"
                 ))
             }
-            Err(why) if why.trim_start_matches(DELAY).starts_with(NO_CLIENT) => Outcome::Failed(why),
+            Err(why) if why.starts_with(NO_CLIENT) => Outcome::Failed(why),
             Err(why) => {
                 let (owed, cause) = case.explanation();
                 Outcome::Failed(format!(
@@ -128,9 +119,8 @@ const NO_CLIENT: &str = "the harness can't connect a client";
 const STOPPED: &str = "the case was stopped";
 
 async fn connect(harness: &Arc<dyn Harness>) -> crate::context::Client {
-    let began = now();
     let client = answered("Harness::client", || harness.client()).await;
-    client.unwrap_or_else(|error| panic!("{}{NO_CLIENT}: {}", mark(&error, began), error.chain()))
+    client.unwrap_or_else(|error| panic!("{NO_CLIENT}: {}", error.chain()))
 }
 
 /// Runs `work` on a new thread and runtime. Returns its panic message, or a message that it hangs.

@@ -25,15 +25,15 @@
 //! [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement [`Harness::record_store`].
 //!
 //! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is ignored if the
-//! backend lacks a feature, or if the case could not check its requirement. The end of the run then says what the harness lacks, and for
-//! which cases the machine was too busy. A failing case reports what another client saw, the call under test, the requirement and the usual
-//! cause. Its message begins with `[delay]` if something only took too long.
+//! backend lacks a feature, or if the case could not check its requirement. The end of the run then says what the harness lacks. A failing
+//! case reports what another client saw, the call under test, the requirement and the usual cause. Its message begins with `[delay]` if
+//! something happened later than the backend promises. Requests and waits that are not about time may take 30 s.
 //!
 //! | | |
 //! |---|---|
 //! | `cargo test --test conformance` | all cases |
 //! | `cargo test --test conformance lease::` | one group |
-//! | `DLOCK_CONFORMANCE_QUICK=1` | skips slow cases, so that the suite takes a few seconds on a local store |
+//! | `DLOCK_CONFORMANCE_QUICK=1` | skips slow cases |
 //! | `DLOCK_CONFORMANCE_GROUPS=lease,tokens` | skips all but these groups or cases |
 //! | `DLOCK_CONFORMANCE_SLOW=expiry` | runs the slow cases of these groups in quick mode too |
 //! | `DLOCK_CONFORMANCE_JSON=report.json` | writes a report |
@@ -55,8 +55,9 @@ pub mod proxy;
 mod refusals;
 mod report;
 mod runner;
-mod stopwatch;
+mod schedule;
 mod unchecked;
+mod waiter;
 mod worker;
 
 pub use any_store::{AnyRecordStore, AnyVersion, any_store};

@@ -1,13 +1,16 @@
 //! [`check`]: runs the suite and returns the results as data.
 
 use crate::delay::DELAY;
-use crate::execution::{AT_ONCE, Execution};
-use crate::unchecked::Gap;
+use crate::execution::Execution;
+use crate::schedule::{self, Turn};
 use crate::{Case, Harness, cases};
 use dlock_core::Cancel;
 use serde::Serialize;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+
+/// How many cases [`check`] runs at the same time. A live store needs most of its connections for its users.
+const AT_ONCE: usize = 8;
 
 /// How a case ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -22,14 +25,15 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Whether the case has failed only because something took too long. It may pass on a machine that is less busy.
+    /// Whether the case has failed only because something happened later than promised. It may pass on a machine that is less busy.
     pub fn is_delay(&self) -> bool {
         matches!(self, Outcome::Failed(why) if why.starts_with(DELAY))
     }
 
-    /// Whether the case could not check its requirement, because the machine was too busy.
+    #[doc(hidden)]
+    #[deprecated(note = "always `false`: no case is skipped because of load")]
     pub fn was_too_busy(&self) -> bool {
-        matches!(self, Outcome::Ignored(why) if Gap::of(why).0 == Gap::TooBusy)
+        false
     }
 }
 
@@ -93,8 +97,8 @@ impl Report {
     }
 }
 
-/// Runs all cases whose name contains `filter`, and calls `on_end` after each case. A case that the machine was too busy for runs
-/// again alone. Finally, removes the holders and waiters that the cases have left. This function blocks, so call it outside a runtime.
+/// Runs all cases whose name contains `filter`, and calls `on_end` after each case. Finally, removes the holders and waiters
+/// that the cases have left. This function blocks, so call it outside a runtime.
 ///
 /// The store may be in use, and notes can't be removed. So a case that writes lasting data runs only if `filter` begins with its group, as
 /// `notes::` does.
@@ -112,7 +116,9 @@ pub fn check_until(
 ) -> Report {
     let cases: Vec<_> = cases().into_iter().filter(|case| case.name.contains(filter)).collect();
     let execution = Execution::new(harness);
-    let next = Mutex::new(cases.iter());
+    let mut order = cases.clone();
+    schedule::sort(&mut order);
+    let next = Mutex::new(order.iter());
     let tested = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..AT_ONCE {
@@ -120,22 +126,18 @@ pub fn check_until(
                 loop {
                     let case = next.lock().unwrap_or_else(PoisonError::into_inner).next();
                     let Some(case) = case.filter(|_| !stop.is_fired()) else { return };
-                    let ended = unrequested(case, filter).unwrap_or_else(|| execution.test(case));
-                    if !ended.outcome.was_too_busy() {
-                        on_end(&ended);
+                    let turn = Turn::wait(case);
+                    if stop.is_fired() {
+                        return;
                     }
+                    let ended = unrequested(case, filter).unwrap_or_else(|| execution.test(case, turn));
+                    on_end(&ended);
                     tested.lock().unwrap_or_else(PoisonError::into_inner).push(ended);
                 }
             });
         }
     });
     let mut ended = tested.into_inner().unwrap_or_else(PoisonError::into_inner);
-    for tested in ended.iter_mut().filter(|tested| tested.outcome.was_too_busy()) {
-        if let Some(case) = cases.iter().find(|case| case.name == tested.case && !stop.is_fired()) {
-            *tested = execution.test(case);
-        }
-        on_end(tested);
-    }
     execution.clean_up();
     ended.sort_by_key(|tested| cases.iter().position(|case| case.name == tested.case));
     Report { backend: backend.to_owned(), cases: ended }

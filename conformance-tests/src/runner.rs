@@ -1,7 +1,8 @@
 //! [`run`]: runs the suite from a Cargo test target.
 
-use crate::execution::{AT_ONCE, Execution};
+use crate::execution::Execution;
 use crate::report::{Outcome, Report};
+use crate::schedule::{self, AT_ONCE, Turn, is_named};
 use crate::unchecked::Gap;
 use crate::{Case, Harness, cases, worker};
 use dlock_core::Capabilities;
@@ -62,11 +63,7 @@ fn gaps(report: &Report, skipped: &[(Gap, String)]) -> String {
     let mut all: Vec<_> = skipped.iter().map(|(gap, why)| (*gap, why.as_str())).collect();
     for tested in &report.cases {
         let Outcome::Ignored(why) = &tested.outcome else { continue };
-        let (gap, why) = Gap::of(why);
-        if gap == Gap::TooBusy {
-            text += &format!("too busy: {}: {why}\n", tested.case);
-        }
-        all.push((gap, why));
+        all.push(Gap::of(why));
     }
     let mut advice: BTreeMap<&str, usize> = BTreeMap::new();
     all.iter().filter(|(gap, _)| *gap == Gap::NotChecked).for_each(|(_, why)| *advice.entry(why).or_default() += 1);
@@ -78,7 +75,7 @@ fn gaps(report: &Report, skipped: &[(Gap, String)]) -> String {
         "{text}ignored cases: {} not applicable, {} not run at this level, {} not checked\n",
         count(Gap::NotApplicable),
         count(Gap::OtherLevel),
-        count(Gap::NotChecked) + count(Gap::TooBusy)
+        count(Gap::NotChecked)
     )
 }
 
@@ -119,10 +116,6 @@ impl Level {
     }
 }
 
-fn is_named(case: &Case, name: &str) -> bool {
-    case.group() == name || case.name == name
-}
-
 /// Returns one test for each case. Each test adds its result to `tested`. `skipped` gets the reasons of the tests that will not run.
 fn trials(
     harness: Arc<dyn Harness>,
@@ -135,18 +128,14 @@ fn trials(
     let capabilities = execution.capabilities()?;
     let level = Level::read()?;
     let mut cases = cases();
-    // The basic cases run first, so that their failures are reported first. The slow cases follow. The cases that must run alone come
-    // last. Within that last group, the slow cases run at the end, because they leave a lot of data in the store.
-    cases.sort_by_key(|case| {
-        (!case.starts_first(), case.runs_alone(), !case.is_basic(), case.is_slow() == case.runs_alone())
-    });
+    schedule::sort(&mut cases);
     let trials = cases.into_iter().map(|case| {
         let left_out = level.leaves_out(&case, &capabilities).map(|why| (Gap::OtherLevel, why.to_owned()));
         let reason = case.missing(&capabilities, faults).or(left_out);
         let execution = execution.clone();
         let tested = tested.clone();
         let trial = Trial::ignorable_test(case.name, move || {
-            let ended = execution.test(&case);
+            let ended = execution.test(&case, Turn::wait(&case));
             let outcome = ended.outcome.clone();
             tested.lock().unwrap_or_else(PoisonError::into_inner).cases.push(ended);
             match outcome {

@@ -15,7 +15,6 @@ pub(crate) enum Gap {
     OtherLevel,
     /// The case did not reach the code that it tests.
     NotChecked,
-    TooBusy,
 }
 
 impl Gap {
@@ -24,14 +23,12 @@ impl Gap {
         match self {
             Gap::NotApplicable | Gap::OtherLevel => "",
             Gap::NotChecked => "not checked: ",
-            Gap::TooBusy => "the machine is too busy: ",
         }
     }
 
     /// Splits the text of an outcome.
     pub(crate) fn of(text: &str) -> (Self, &str) {
-        let split = |gap: Gap| Some((gap, text.strip_prefix(gap.prefix())?));
-        split(Gap::TooBusy).or(split(Gap::NotChecked)).unwrap_or((Gap::NotApplicable, text))
+        text.strip_prefix(Gap::NotChecked.prefix()).map_or((Gap::NotApplicable, text), |why| (Gap::NotChecked, why))
     }
 }
 
@@ -79,11 +76,6 @@ pub(crate) fn ignore(reason: impl Into<String>) {
 /// Like [`ignore`], for a case that applies but does not reach its code. `advice` says what to add.
 pub(crate) fn not_checked(advice: impl Into<String>) {
     note(Gap::NotChecked, advice.into());
-}
-
-/// Like [`ignore`], for a check that proves nothing on a machine that is this busy.
-pub(crate) fn too_busy(reason: impl Into<String>) {
-    note(Gap::TooBusy, reason.into());
 }
 
 /// What [`stop`] unwinds with.

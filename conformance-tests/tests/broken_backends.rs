@@ -68,7 +68,7 @@ fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<Miss> {
         }
         let took = start.elapsed();
         // Some cases have nothing to check in the correct backend, which has no clock readings and no real restart.
-        let is_sound = !matches!(sound, Outcome::Failed(_)) && !sound.was_too_busy();
+        let is_sound = !matches!(sound, Outcome::Failed(_));
         if let (true, Some(Outcome::Failed(why))) = (is_sound, flawed.last()) {
             let why = why.lines().next().unwrap_or_default();
             println!("{}: {flaw:?} caught at try {} ({took:.1?})\n    {why}", case.name, flawed.len());
@@ -98,12 +98,9 @@ fn false_passes(cases: &BTreeMap<&str, Case>) -> Vec<String> {
         ),
         (Arc::new(Remote::with_hidden_keys()), "no request shows its key"),
     ];
-    let check = |(harness, advice): (Arc<dyn Harness>, &str)| {
-        let mut tries = std::iter::repeat_with(|| run_case(case, &harness)).take(3);
-        match tries.find(|outcome| !outcome.is_delay() && !outcome.was_too_busy()) {
-            Some(Outcome::Ignored(why)) if why.starts_with("not checked: ") && why.contains(advice) => None,
-            outcome => Some(format!("a case must count as not checked and say {advice:?}, but it gave {outcome:?}")),
-        }
+    let check = |(harness, advice): (Arc<dyn Harness>, &str)| match run_case(case, &harness) {
+        Outcome::Ignored(why) if why.starts_with("not checked: ") && why.contains(advice) => None,
+        outcome => Some(format!("a case must count as not checked and say {advice:?}, but it gave {outcome:?}")),
     };
     harnesses.into_iter().filter_map(check).collect()
 }

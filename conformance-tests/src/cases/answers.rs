@@ -44,7 +44,7 @@ async fn answers_are_right_during_and_after_a_fault(context: CaseContext) {
     calls.extend((context.capabilities.lifetime == Lifetime::Lease).then_some("renew"));
     join_all(calls.into_iter().map(async |call| {
         let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
+        let client = context.impatient_client(&proxy).await;
         for mishap in MISHAPS {
             let pair = Pair::new(&context, [&client, &direct], call, key_of((call, mishap))).await;
             testing(|| Some(format!("`{call}`, with {mishap:?}")), pair.play(&proxy, mishap)).await;

@@ -25,7 +25,7 @@ const KEYS: [&str; 2] = ["a", "b"];
 async fn expect_unused(context: &CaseContext, client: &Client, keys: &[&str]) {
     for key in keys {
         let what = format!("no entry is left in the lock {key}");
-        eventually(2 * SOON, &what, async || is_unused(client, &context.key(key)).await).await;
+        eventually(SOON, &what, async || is_unused(client, &context.key(key)).await).await;
     }
 }
 
@@ -66,7 +66,7 @@ async fn each_lock_has_one_user_at_a_time(context: CaseContext) {
 async fn dropped_wait_leaves_nothing(context: CaseContext) {
     let other = context.client().await;
     let locks = context.locks().await;
-    let any = locks.any(KEYS.map(|key| locks.lock(context.name(key)).ttl(context.ttl(60_000))));
+    let any = locks.any(KEYS.map(|key| context.name(key)));
     let leases = join_all(KEYS.map(async |key| acquire_now(&other, &context.request(key)).await)).await;
     let mut waiting = Box::pin(any.acquire());
     tokio::select! {

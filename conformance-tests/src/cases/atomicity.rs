@@ -6,9 +6,7 @@ use super::row::{read, store, swap_until_not_throttled};
 use super::variants::{key_of, modes, rival};
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
-use crate::context::{
-    CaseContext, Client, OrFail, PATIENCE, acquire_now, eventually, joined, now, release, sleep, with_retries,
-};
+use crate::context::{CaseContext, Client, OrFail, PATIENCE, acquire_now, eventually, joined, now, release, sleep};
 use crate::proxy::Action;
 use dlock_core::record::{Change, Record, SwapOutcome};
 use dlock_core::{Attempt, Cancel, Lease, LockKey, Mode, Request};
@@ -84,9 +82,7 @@ async fn one_of_many_tries_succeeds_in_every_state(context: CaseContext) {
         let tries = clients.iter().enumerate().map(|(index, client)| {
             let client = client.clone();
             let request = context.request(&part).with_mode(if index == 0 { mode } else { rival(mode) });
-            // A loser needs several requests, and other cases may keep a small test server busy.
-            let request = request.with_op_timeout(PATIENCE / 2);
-            tokio::spawn(async move { lease_of(with_retries(|| client.try_acquire(&request))).await })
+            tokio::spawn(async move { lease_of(client.try_acquire(&request)).await })
         });
         let leases: Vec<_> = join_all(tries).await.into_iter().filter_map(joined).collect();
         assert!(
@@ -125,11 +121,11 @@ async fn compete(context: &CaseContext, pasts: &[Past]) {
             let competes = async {
                 join_all(reader.iter().map(release)).await;
                 let request = context.request(round.part()).with_mode(rival(mode));
-                lease_of(with_retries(|| direct.try_acquire(&request))).await.inspect(|_| is_taken.fire())
+                lease_of(direct.try_acquire(&request)).await.inspect(|_| is_taken.fire())
             };
             let delayed = async {
                 tokio::select! {
-                    attempt = with_retries(|| if waits { client.acquire(&request) } else { client.try_acquire(&request) }) => attempt,
+                    attempt = if waits { client.acquire(&request) } else { client.try_acquire(&request) } => attempt,
                     never = give_up_if_taken(&request, &is_taken) => match never {},
                 }
             };
@@ -174,7 +170,7 @@ async fn swap_together(stores: &[AnyRecordStore], key: &LockKey, expected: Optio
             expected: expected.clone(),
             next,
             granted: Vec::new(),
-            answer_by: now() + PATIENCE / 3,
+            answer_by: now() + PATIENCE,
         };
         tokio::spawn(async move { swap_until_not_throttled(&store, &change).await })
     });

@@ -2,10 +2,7 @@
 
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
-use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, OrFail, acquire_now, expect_held, in_time, inspect, now, release,
-};
-use crate::stopwatch::Stopwatch;
+use crate::context::{CaseContext, NOTICED, PATIENCE, acquire_now, eventually, expect_held, inspect, now, release};
 use dlock_core::Mode;
 use std::time::Duration;
 
@@ -48,17 +45,15 @@ async fn try_does_not_wait(context: CaseContext) {
         let lease = acquire_now(&one, &request(held)).await;
         // A refusal may need more requests than a grant.
         let limit = 5 * now().since(start) + NOTICED / 2;
-        let what = format!("try_acquire ({mode}) of a held lock, which must not wait for the lock,");
-        // Other cases can delay some tries, but a backend that waits delays all of them.
-        for tries_left in (0..8).rev() {
-            let (start, stopwatch) = (now(), Stopwatch::start());
-            in_time(OP_TIMEOUT + context.hand_over_limit(), &what, expect_held(&two, &request(mode))).await;
-            if now().since(start) <= limit {
-                break;
-            } else if tries_left == 0 {
-                stopwatch.check_now(limit, &what);
-            }
-        }
+        let what =
+            format!("try_acquire ({mode}) of a held lock does not wait for it, and so answers within {limit:.0?}");
+        // Load delays some tries, but a backend that waits delays all of them.
+        eventually(PATIENCE, &what, async || {
+            let start = now();
+            expect_held(&two, &request(mode)).await;
+            now().since(start) <= limit
+        })
+        .await;
         release(&lease).await;
     }
 }
@@ -78,7 +73,7 @@ async fn other_tasks_run_during_a_call(_context: CaseContext) {
 #[cfg(target_os = "linux")]
 async fn other_tasks_run_during_a_call(context: CaseContext) {
     use crate::blocked::blocked_share;
-    use crate::context::{joined, list, renew, sleep, wait_for, with_retries};
+    use crate::context::{OrFail, joined, list, renew, sleep, wait_for};
 
     #[derive(Clone, Copy, PartialEq, Eq)]
     enum Work {
@@ -92,10 +87,10 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
         (Work::Holding, "acquires, renews, inspects and releases a lock"),
         (Work::Other, "tries a held lock, withdraws, lists and breaks"),
     ] {
-        let stopwatch = Stopwatch::start();
-        let mut shares = Vec::new();
-        // On a busy machine, a thread can wait for a mutex whose owner has no CPU. This rarely happens three times in a row.
-        while shares.len() < 3 && shares.iter().all(|share| *share > MOST_BLOCKED) {
+        let end = now() + PATIENCE / 2;
+        let mut least = 1.0_f64;
+        // A thread sometimes waits for a mutex whose owner has no CPU, but a backend that blocks does so in every measurement.
+        while least > MOST_BLOCKED && now() < end {
             let holder = context.client().await;
             let context = context.clone();
             let measured = tokio::task::spawn_blocking(move || {
@@ -109,10 +104,10 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
                     while work == Work::Other && now() < end {
                         let refused = context.request("waits");
                         expect_held(&client, &refused).await;
-                        with_retries(|| client.withdraw(&refused)).or_fail("withdraw").await;
+                        client.withdraw(&refused).or_fail("withdraw").await;
                         list(&client, context.prefix()).await;
                         let id = refused.holder();
-                        with_retries(|| client.break_lock(refused.key(), &id)).or_fail("break_lock").await;
+                        client.break_lock(refused.key(), &id).or_fail("break_lock").await;
                         sleep(Duration::from_millis(5)).await;
                     }
                     while work == Work::Holding && now() < end {
@@ -132,11 +127,7 @@ async fn other_tasks_run_during_a_call(context: CaseContext) {
             let Some(share) = joined(measured.await) else {
                 return crate::unchecked::not_checked("this kernel does not show why a thread does not run");
             };
-            shares.push(share);
-        }
-        let least = shares.into_iter().fold(1.0, f64::min);
-        if least > MOST_BLOCKED && stopwatch.excuses_a_failure() {
-            return crate::unchecked::too_busy("the thread was often blocked");
+            least = least.min(share);
         }
         assert!(least <= MOST_BLOCKED, "a client that {what} blocks its thread for {:.0}% of the time", least * 100.0);
     }

@@ -1,15 +1,14 @@
 //! Checks that dropped calls, dropped guards and closed clients leave nothing behind in the store.
 
-use super::inject::retry;
+use super::inject::{SOON, retry};
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, in_time, inspect,
-    is_unused, joined, release, sleep, wait_for, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
+    in_time, inspect, is_unused, joined, now, release, sleep, wait_for, within,
 };
 use crate::proxy::Direction;
-use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, ErrorKind, Locks, LostCause};
+use dlock_core::{Attempt, ErrorKind, LostCause};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
@@ -69,8 +68,7 @@ async fn dropped_acquire_leaves_nothing(context: CaseContext) {
             release(&lease).await;
         }
         let next = two.lock(&key).wait_at_most(PATIENCE).acquire();
-        // The lock may first go to the dropped call, and then from there to this one.
-        let guard = in_time(2 * context.hand_over_limit(), "the lock is free after a call was dropped", next).await;
+        let guard = within(SOON, "the lock is free after a call was dropped", next).await;
         guard.expect("acquire").release().or_fail("release").await;
     }
     // A call sends no request before its future is polled.
@@ -152,21 +150,20 @@ async fn lock_is_free_one_ttl_after_its_runtime_ended(context: CaseContext) {
     let guard = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let guard = runtime.block_on(async {
-            let locks = Locks::builder(holder.client().await).build().expect("a client");
-            locks.lock(holder.name("a")).ttl(ttl).acquire().or_fail("acquire").await
+            holder.locks().await.lock(holder.name("a")).ttl(ttl).acquire().or_fail("acquire").await
         });
         runtime.shutdown_background();
         guard
     });
     let guard = joined(guard.await);
-    let lost = Stopwatch::start();
-    let cause = in_time(guard.ttl() + NOTICED, "the holder is notified that its lock is lost", guard.lost()).await;
+    let lost = now();
+    let cause = in_time(guard.ttl(), "the holder is notified that its lock is lost", guard.lost()).await;
     assert_ne!(cause, LostCause::Released, "the guard reported a release, but nobody released the lock");
     assert!(!guard.is_valid(), "is_valid returned true after the loss of the lock was reported");
     std::thread::spawn(move || drop(guard)).join().expect("a guard is dropped without a runtime");
     let is_free = async || !inspect(&watcher, &context.key("a")).await.is_held();
     eventually(PATIENCE, "the lock of a client whose runtime has ended is free", is_free).await;
-    lost.check_now(context.expiry_limit(ttl) + NOTICED, "the expiry of a lock whose runtime has ended");
+    check_time(now().since(lost), context.expiry_limit(ttl), "the expiry of a lock whose runtime has ended");
     let lease = acquire_now(&watcher, &context.request("a")).await;
     expect_held(&watcher, &context.request("a")).await;
     release(&lease).await;

@@ -2,9 +2,9 @@
 
 use super::row::{LIMIT, Row, store};
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, renew, sleep};
+use crate::context::{CaseContext, NOTICED, OrFail, acquire_now, now, release, renew, sleep};
 use crate::proxy::Direction;
-use crate::unchecked::{ignore, too_busy};
+use crate::unchecked::ignore;
 use dlock_core::record::{ClockReading, SwapOutcome};
 use futures_util::TryStreamExt;
 use std::time::Duration;
@@ -100,24 +100,19 @@ async fn clock_readings_allow_for_slow_replies(context: CaseContext) {
         return ignore("the store's clock is too coarse");
     }
     let proxy = context.proxy().await;
-    let slow = context.client_with_timeout(&proxy, PATIENCE).await;
+    let slow = context.client_through(&proxy).await;
     let delay = slack + NOTICED;
     proxy.delay(Direction::Down, delay);
     // Use a short TTL. The holder's deadline has a safety margin of 1% of the TTL (rule V1), and a large margin would hide the error.
-    let lease = acquire_now(&slow, &context.request_for("a", context.ttl(10_000)).with_op_timeout(PATIENCE)).await;
+    let lease = acquire_now(&slow, &context.request_for("a", context.ttl(10_000))).await;
     for is_renewed in [false, true] {
-        // On a busy machine, the renewal may fail because the lease has expired.
-        if is_renewed && renew(&lease).await.is_err() {
-            too_busy("the lease expired");
-            break;
+        if is_renewed {
+            renew(&lease).or_fail("a renewal").await;
         }
         let (Some(reading), record) = read().await else {
             panic!("neither a read nor the store itself shows the store's clock")
         };
-        let Some(holder) = record.holder(&lease.holder()) else {
-            too_busy("the lease expired");
-            break;
-        };
+        let holder = record.holder(&lease.holder()).expect("a lock is held, but its record lacks the holder");
         let early = lease.deadline().at().since(reading.received).saturating_sub(holder.expires.since(reading.at));
         assert!(
             early <= slack,

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 declare! {
     waiting:
-    many_waits_do_not_delay_other_calls [];
+    many_waits_do_not_delay_other_calls Alone [];
     hundreds_of_waiters_get_the_lock Alone Slow [];
     cost_of_a_hand_over_does_not_grow_with_the_queue Alone [Event, Can(Requests)];
     cost_of_a_hand_over_does_not_grow_with_other_queues Alone Slow [Event, Can(Requests)];
@@ -65,6 +65,8 @@ async fn many_waits_do_not_delay_other_calls(context: CaseContext) {
 }
 
 async fn hundreds_of_waiters_get_the_lock(context: CaseContext) {
+    /// The case checks that the queue keeps moving, not how long it takes to serve everybody.
+    const WHOLE_CROWD: Duration = Duration::from_secs(3600);
     // Start more than 128 waiters, the maximum queue length of some backends. If waiters poll, start fewer of them, because
     // polling causes load.
     let size = if context.capabilities.wake == Wake::Event { 150 } else { 40 };
@@ -75,14 +77,13 @@ async fn hundreds_of_waiters_get_the_lock(context: CaseContext) {
         // Calls may fail, because a small server may be too slow for this many waiters.
         let waiting = wait_through_faults(&clients[number % 4], &context.request("a"));
         crowd.spawn(async move {
-            release(&waiting.granted_within(4 * PATIENCE, "a waiter of the crowd gets the lock").await.lease).await;
+            release(&waiting.granted_within(WHOLE_CROWD, "a waiter of the crowd gets the lock").await.lease).await;
         });
     }
     for _ in 0..4 {
-        let builder = Locks::builder(context.client().await).ttl(context.ttl(60_000)).op_timeout(PATIENCE);
-        let locks = builder.build().expect("a client");
+        let locks = context.locks().await;
         for _ in 0..25 {
-            let lock = locks.lock(context.name("a")).wait_at_most(2 * PATIENCE);
+            let lock = locks.lock(context.name("a")).wait_at_most(WHOLE_CROWD);
             crowd.spawn(async move {
                 let guard = loop {
                     match lock.acquire().await {
@@ -105,12 +106,9 @@ async fn hundreds_of_waiters_get_the_lock(context: CaseContext) {
         before = queued;
     }
     release(&lease).await;
-    within(2 * PATIENCE, "all waiters get the lock", async {
-        while let Some(served) = crowd.join_next().await {
-            joined(served);
-        }
-    })
-    .await;
+    while let Some(served) = within(2 * PATIENCE, "the next waiter gets the lock", crowd.join_next()).await {
+        joined(served);
+    }
 }
 
 /// Returns the average number of requests per hand-over with this many waiters.
@@ -136,6 +134,21 @@ async fn cost_of_a_hand_over(context: &CaseContext, key: &str, waiters: usize) -
     (cost - now().since(start).as_secs_f64().floor()).max(1.0)
 }
 
+/// Measures until the cost is at most `limit`, and returns the least cost. Waiters refresh their entries together, every few seconds,
+/// which adds requests to some measurements. A backend that wakes too many waiters adds them to all.
+async fn least_cost(context: &CaseContext, key: &str, waiters: usize, limit: f64) -> f64 {
+    let end = now() + PATIENCE;
+    let mut least = f64::INFINITY;
+    let mut round = 0;
+    while least > limit && now() < end {
+        // Growing pauses move the measurement away from the refreshes.
+        sleep(Duration::from_millis(300) * round).await;
+        least = least.min(cost_of_a_hand_over(context, &format!("{key}-{round}"), waiters).await);
+        round += 1;
+    }
+    least
+}
+
 /// Makes the case count as ignored if the store is slow. Its queues are then shorter than 64 waiters (rule E7), and the waiters'
 /// refreshes outnumber the requests of a hand-over.
 async fn is_too_slow(context: &CaseContext) -> bool {
@@ -156,12 +169,9 @@ async fn cost_of_a_hand_over_does_not_grow_with_the_queue(context: CaseContext) 
         return;
     }
     let few = cost_of_a_hand_over(&context, "few", 8).await;
-    let mut many = cost_of_a_hand_over(&context, "many", 64).await;
-    if many > few * 1.5 + 1.0 {
-        // On a busy machine, the refreshes of the waiters can conflict with the hand-overs.
-        many = many.min(cost_of_a_hand_over(&context, "many-again", 64).await);
-    }
-    assert!(many <= few * 1.5 + 1.0, "a hand-over costs {few:.1} requests with 8 waiters, and {many:.1} with 64");
+    let limit = few * 1.5 + 1.0;
+    let many = least_cost(&context, "many", 64, limit).await;
+    assert!(many <= limit, "a hand-over costs {few:.1} requests with 8 waiters, and {many:.1} with 64");
 }
 
 async fn cost_of_a_hand_over_does_not_grow_with_other_queues(context: CaseContext) {
@@ -171,15 +181,7 @@ async fn cost_of_a_hand_over_does_not_grow_with_other_queues(context: CaseContex
     let alone = cost_of_a_hand_over(&context, "alone", 8).await;
     let (held, waiting) = wait_for_many(&context, &context.locks().await, 64).await;
     let limit = alone * 1.5 + 1.0;
-    let mut among_others = f64::INFINITY;
-    // These waiters refresh their entries together, every few seconds. Growing pauses move the measurement away from those moments.
-    for round in 0..5 {
-        sleep(Duration::from_millis(300) * round).await;
-        among_others = among_others.min(cost_of_a_hand_over(&context, &format!("among-others-{round}"), 8).await);
-        if among_others <= limit {
-            break;
-        }
-    }
+    let among_others = least_cost(&context, "among-others", 8, limit).await;
     assert!(
         among_others <= limit,
         "a hand-over costs {alone:.1} requests, and {among_others:.1} while others wait for 64 other locks"

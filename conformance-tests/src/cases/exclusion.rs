@@ -169,7 +169,7 @@ async fn lock_of_a_crashed_client_goes_to_one_waiter(context: CaseContext) {
         tasks.spawn(critical.clone().enter_directly(client.clone(), context.request("a"), stay));
     }
     if context.capabilities.shows.waiters {
-        // On a busy machine, the lease can expire before all three wait.
+        // The lease may expire before all three wait.
         let is_expired = || !critical.tokens.lock().expect("the tokens").is_empty();
         let are_queued = async || is_expired() || waiters(&one, &context.key("a")).await.len() == 3;
         eventually(PATIENCE, "inspect shows 3 waiting acquisitions", are_queued).await;
@@ -262,7 +262,7 @@ async fn clients_with_different_prefixes_are_separate(context: CaseContext) {
         return crate::unchecked::ignore("the harness keeps to one prefix");
     }
     let store = context.client().await;
-    let with = |prefix: String| Locks::builder(store.clone()).prefix(prefix).build().expect("a client");
+    let with = |prefix: String| context.builder(store.clone()).prefix(prefix).build().expect("a client");
     let one = with(context.name("p"));
     let two = with(context.name("q"));
     let first = one.lock("a").acquire().or_fail("acquire").await;

@@ -6,10 +6,10 @@ use super::variants::{CROWDED, Origin, expect_stored, key_of, modes, permit, riv
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, inspect,
-    list, now, release, renew, sleep, wait_for, waiters, with_retries, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_now, check_time, eventually,
+    expect_held, expect_holders, in_time, inspect, list, now, release, renew, renew_unless_expired, sleep, wait_for,
+    waiters, within,
 };
-use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, Clock, ErrorKind, Lifetime, Mode, Request, Ttl};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -44,15 +44,18 @@ async fn every_kind_of_lease_ends_after_its_deadline(context: CaseContext) {
                 let what = format!("a lease ({mode}, origin: {origin:?}, renewed: {is_renewed})");
                 if is_renewed {
                     sleep(ttl / 4).await;
-                    // On a busy machine, the renewal may fail because the lease has expired.
-                    let _ = renew(&lease).await;
+                    renew_unless_expired(&lease).await;
                 }
-                let extended = Stopwatch::start();
+                let extended = now();
                 let waiting = wait_for(&two, &context.request(&part).with_mode(rival(mode)));
                 let next = waiting.granted(&format!("{what} expires")).await;
                 let overlap = lease.deadline().at().since(next.at);
                 assert!(overlap.is_zero(), "another client got the lock {overlap:.1?} before the deadline of {what}");
-                extended.check(context.expiry_limit(lease.ttl()) + CROWDED, next.at, &format!("the expiry of {what}"));
+                check_time(
+                    next.at.since(extended),
+                    context.expiry_limit(lease.ttl()) + CROWDED,
+                    &format!("the expiry of {what}"),
+                );
                 assert!(next.lease.token() > lease.last_token(), "the token did not increase after {what} expired");
                 release(&next.lease).await;
             })
@@ -84,7 +87,7 @@ async fn longest_ttl_is_granted_in_full_or_refused(context: CaseContext) {
     let [one, two] = context.clients().await;
     let capabilities = context.capabilities;
     let request = context.request_for("a", capabilities.ttl.max);
-    let lease = match with_retries(|| one.try_acquire(&request)).await {
+    let lease = match one.try_acquire(&request).await {
         Ok(Attempt::Acquired(lease)) => lease,
         Err(error) if error.kind() == ErrorKind::InvalidConfig => return,
         other => panic!("try_acquire of a free lock with the longest TTL of {} returned {other:?}", request.ttl()),
@@ -142,9 +145,9 @@ impl Neighbour {
                     sleep(NOTICED / 4).await;
                     request.cancel().fire();
                 };
-                tokio::join!(with_retries(|| client.acquire(&request)), gives_up).0
+                tokio::join!(client.acquire(&request), gives_up).0
             }
-            _ => with_retries(|| client.try_acquire(&request)).await,
+            _ => client.try_acquire(&request).await,
         };
         match (self, attempt.expect("the request of another client")) {
             (Neighbour::Withdraws, _) => client.withdraw(&request).or_fail("withdraw").await,
@@ -186,12 +189,14 @@ async fn calls_of_other_clients_do_not_extend_a_lease(context: CaseContext) {
     join_all(Neighbour::in_all_modes(&context).into_iter().map(async |(neighbour, mode)| {
         let part = key_of((neighbour, mode));
         let lease = acquire_now(&one, &context.request_for(&part, context.ttl(1_000)).with_mode(mode)).await;
-        let granted = Stopwatch::start();
+        let granted = now();
         neighbour.act(&two, context.request(&part).with_mode(mode)).await;
         let what = format!("the expiry of a lease after a call with a long TTL ({neighbour:?}, {mode})");
+        let mut asked = now();
         while inspect(&two, &context.key(&part)).await.holders.iter().any(|holder| holder.id == lease.holder()) {
-            granted.check_now(context.expiry_limit(lease.ttl()) + CROWDED, &what);
+            check_time(asked.since(granted), context.expiry_limit(lease.ttl()), &what);
             sleep(NOTICED).await;
+            asked = now();
         }
     }))
     .await;
@@ -244,7 +249,7 @@ async fn dead_waiters_delay_others_only_until_their_entries_expire(context: Case
     let (calls, locks): (Vec<_>, Vec<_>) = ready.await.into_iter().unzip();
     join_all(calls.into_iter().flatten().map(|call| call.abort())).await;
     context.harness.crash(crashes).await;
-    let crashed = Stopwatch::start();
+    let crashed = now();
     join_all(queues.iter().zip(locks).map(async |((held, ahead, last), (lease, alive, waiting))| {
         // If the last waiter is a reader, no release is needed. It shares the lock with the holder once the dead writer's entry
         // expires.
@@ -256,7 +261,7 @@ async fn dead_waiters_delay_others_only_until_their_entries_expire(context: Case
         }
         let what = format!("the hand-over ({held} to {last}) past these waiters: {ahead:?}");
         let next = waiting.granted(&what).await;
-        crashed.check(context.expiry_limit(ttl) + CROWDED, next.at, &what);
+        check_time(next.at.since(crashed), context.expiry_limit(ttl), &what);
         release(&next.lease).await;
         release(&lease).await;
     }))
@@ -275,22 +280,22 @@ async fn expired_lock_goes_to_the_first_waiter(context: CaseContext) {
         waiting.queued(&first).await;
         // The waiter has already calculated when the lease expires. The renewal changes that time.
         sleep(NOTICED).await;
-        let _ = renew(&lease).await;
-        let renewed = Stopwatch::start();
+        renew_unless_expired(&lease).await;
+        let renewed = now();
         Clock::system().sleep_until(lease.deadline().at()).await;
         let overtake = async {
             while has_rival && !waiting.is_finished() {
                 let request = request(mode);
-                let attempt = with_retries(|| three.try_acquire(&request)).or_fail("try_acquire").await;
+                let attempt = three.try_acquire(&request).or_fail("try_acquire").await;
                 assert!(matches!(attempt, Attempt::Held(_)), "after an expiry, try_acquire ({mode}) overtook a waiter");
                 sleep((context.capabilities.lateness / 100).max(Duration::from_millis(1))).await;
             }
         };
         within(PATIENCE, "the waiter gets the expired lock", overtake).await;
         let next = waiting.granted("the waiter gets the expired lock").await;
-        renewed.check(
+        check_time(
+            next.at.since(renewed),
             context.expiry_limit(lease.ttl()) + CROWDED,
-            next.at,
             "the hand-over after a renewed lease expired",
         );
         expect_held(&three, &request(mode)).await;
@@ -318,7 +323,7 @@ async fn expired_entries_are_not_shown(context: CaseContext) {
         listed.into_iter().map(|info| (info.key, info.waiters.unwrap_or_default().len())).collect::<Vec<_>>()
     };
     // A new client may have to watch an entry for one TTL before it treats the entry as expired (rule C2).
-    let limit = context.expiry_limit(context.short_ttl()) + CROWDED;
+    let limit = context.expiry_limit(context.short_ttl()) + STALL;
     let what = "list omits expired holders and waiters";
     eventually(limit, what, async || shown().await == [(context.key("stays"), 0)]).await;
     assert_eq!(waiters(&three, &context.key("stays")).await, [], "inspect shows a waiter whose entry has expired");
@@ -371,13 +376,14 @@ async fn first_call_after_an_expiry_ignores_the_expired_entry(context: CaseConte
     }));
     let leases = ready.await;
     context.harness.crash(crashes).await;
-    sleep(context.expiry_limit(ttl) + NOTICED).await;
+    // A request of an aborted waiter may still be in flight.
+    sleep(context.expiry_limit(ttl) + STALL).await;
     for (index, (variant @ &(mode, has_waited, first, next), lease)) in variants.iter().zip(leases).enumerate() {
         let request = context.request(&key_of(variant)).with_mode(next);
         let call = || if index % 2 == 0 { three.try_acquire(&request) } else { three.acquire(&request) };
         let entry = if has_waited { "waiter" } else { "holder" };
         let what = format!("a request ({next}) after the expiry of a {entry} ({mode} lock, first holder: {first:?})");
-        match within(PATIENCE / 10, &format!("{what} gets the lock"), with_retries(call)).await {
+        match in_time(OP_TIMEOUT, &what, call()).await {
             Ok(Attempt::Acquired(lease)) => drop(release(&lease).await),
             other => panic!("{what} must get the lock, but returned {other:?}"),
         }

@@ -27,7 +27,8 @@ declare! {
     lock_with_any_key_and_label_is_handed_over [];
 }
 
-/// Acquires up to `most` leases, with `at_once` requests in flight. Stops after 1.2 s, so that the case stays short on a slow store.
+/// Acquires up to `most` leases, with `at_once` requests in flight. Stops after 1.2 s if it has 25, so that the case stays short on a
+/// slow store.
 async fn acquire_many(
     client: &Client,
     most: usize,
@@ -35,7 +36,7 @@ async fn acquire_many(
     request: impl Fn(usize) -> Request,
 ) -> Vec<(LockKey, Arc<dyn Lease>)> {
     let end = now() + Duration::from_millis(1_200);
-    let requests = stream::iter(0..most).take_while(|_| ready(now() < end)).map(request);
+    let requests = stream::iter(0..most).take_while(|number| ready(*number < 25 || now() < end)).map(request);
     let acquire = async |request: Request| (request.key().clone(), acquire_now(client, &request).await);
     requests.map(acquire).buffered(at_once).collect().await
 }

@@ -1,17 +1,22 @@
 //! [`for_each_request`] repeats an operation, each time with a fault in a different request.
 
-use crate::context::{CaseContext, Client, OP_TIMEOUT, PATIENCE, eventually, expect_holders, is_unused, now, within};
-use crate::delay::{failed, mark};
+pub(crate) use crate::delay::retry;
+
+use crate::context::{
+    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, STALL, eventually, expect_holders, is_unused, now, sleep,
+    within,
+};
 use crate::proxy::{Action, Proxy, Requests, Rule};
-use crate::stopwatch::Stopwatch;
-use crate::unchecked::{testing, too_busy};
-use dlock_core::{Cancel, Error, ErrorKind, Lease, LockKey, Moment, Release, Request, Result};
-use std::sync::atomic::{AtomicBool, Ordering};
+use crate::unchecked::testing;
+use dlock_core::{Acquire, Cancel, Error, ErrorKind, Lease, Lock, LockGuard, LockKey, Release, Request, Result};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How soon the client must free the lock after a fault. This is much shorter than the TTL.
-pub(crate) const SOON: Duration = Duration::from_secs(4);
+/// How long a case waits until an entry is removed. A forgotten queue entry lasts for at least ten seconds (rule E5), so a longer wait
+/// could take its expiry for its removal.
+pub(crate) const SOON: Duration = Duration::from_secs(8);
+/// How soon a waiter must be back at work after a fault.
+pub(crate) const RECOVERY: Duration = Duration::from_secs(4);
 /// Faults are injected into at most this many requests per operation.
 pub(crate) const MOST_REQUESTS: usize = 8;
 
@@ -23,12 +28,11 @@ pub(crate) struct Round<'a> {
     nth: usize,
     part: String,
     rules: Mutex<Vec<Rule>>,
-    began: Moment,
-    stopwatch: Stopwatch,
+
     /// The call under test, if the case has several.
     call: Mutex<Option<String>>,
-    /// Whether a stalled machine made a call time out before the fault.
-    was_stalled: AtomicBool,
+    /// Why a call failed before the fault. Its short time limit allows that.
+    early_failure: Mutex<Option<String>>,
 }
 
 impl Round<'_> {
@@ -45,9 +49,9 @@ impl Round<'_> {
         self.context.key(&self.part)
     }
 
-    /// The TTL is so long that the lease does not expire during the case.
+    /// The TTL is so long that the lease does not expire during the case. The request times out after [`OP_TIMEOUT`].
     pub(crate) fn request(&self) -> Request {
-        self.context.request(&self.part).with_op_timeout(OP_TIMEOUT)
+        self.context.impatient_request(&self.part)
     }
 
     /// Names the call that the following checks are about.
@@ -94,7 +98,7 @@ impl Round<'_> {
     pub(crate) async fn succeeds<T>(&self, what: &str, mut call: impl AsyncFnMut() -> Result<T>) -> T {
         self.begin(what);
         let rule = self.arm();
-        let first = within(2 * OP_TIMEOUT, what, call()).await;
+        let first = within(PATIENCE, what, call()).await;
         rule.end();
         match first {
             Ok(done) => done,
@@ -105,7 +109,7 @@ impl Round<'_> {
         }
     }
 
-    /// Checks that the call failed because of the injected fault. If a stalled machine made it fail, the case counts as ignored.
+    /// Checks the error of a call that had the fault armed. If the call has failed before the fault, the round is played again.
     pub(crate) fn check_error(&self, error: &Error) {
         let call = self.call.lock().expect("the call").clone();
         self.check_error_of(call.as_deref().unwrap_or("the call"), error);
@@ -114,10 +118,9 @@ impl Round<'_> {
     fn check_error_of(&self, what: &str, error: &Error) {
         if !self.was_triggered() {
             let failure = format!("{what} failed before {}: {}", self.fault(), error.chain());
-            let is_stalled = error.is_retryable() && self.stopwatch.stalled() >= OP_TIMEOUT;
-            assert!(is_stalled, "{}{failure}", mark(error, self.began));
-            self.was_stalled.store(true, Ordering::SeqCst);
-            return too_busy(failure);
+            assert!(error.is_retryable(), "{failure}");
+            *self.early_failure.lock().expect("the failure") = Some(failure);
+            return;
         }
         assert_eq!(
             error.kind(),
@@ -153,26 +156,27 @@ pub(crate) async fn for_first_requests(
     play: impl AsyncFn(&Round<'_>),
 ) {
     for nth in 0..count {
-        let part = round_part(variant, action, nth);
-        let (rules, call, was_stalled) = Default::default();
-        let round = Round {
-            context,
-            proxy,
-            action,
-            nth,
-            part,
-            rules,
-            began: now(),
-            stopwatch: Stopwatch::start(),
-            call,
-            was_stalled,
-        };
-        let call =
-            || round.call.lock().expect("the call").as_ref().map(|call| format!("`{call}`, with {}", round.fault()));
-        testing(call, play(&round)).await;
-        if !round.was_triggered() && !round.was_stalled.load(Ordering::SeqCst) {
-            assert!(nth > 0, "no request with the lock's key came through the proxy");
-            break;
+        let end = now() + PATIENCE;
+        for attempt in 0.. {
+            let is_last = now() >= end;
+            let again = if attempt == 0 { String::new() } else { format!("again{attempt}") };
+            let part = round_part(&format!("{variant}{again}"), action, nth);
+            let (rules, call, early_failure) = Default::default();
+            let round = Round { context, proxy, action, nth, part, rules, call, early_failure };
+            let call = || {
+                round.call.lock().expect("the call").as_ref().map(|call| format!("`{call}`, with {}", round.fault()))
+            };
+            testing(call, play(&round)).await;
+            if round.was_triggered() {
+                break;
+            }
+            let failure = match round.early_failure.into_inner().expect("the failure") {
+                Some(failure) => failure,
+                None if nth == 0 => "no request with the lock's key came through the proxy".to_owned(),
+                None => return,
+            };
+            assert!(!is_last, "{failure}");
+            sleep(NOTICED).await;
         }
     }
 }
@@ -202,7 +206,7 @@ pub(crate) async fn interrupted<T, U>(
 ) -> (T, U) {
     let has_returned = Cancel::new();
     let call = async {
-        let output = within(PATIENCE, "a call returns after one of its requests was delayed", call).await;
+        let output = within(2 * PATIENCE, "a call returns after one of its requests was delayed", call).await;
         has_returned.fire();
         output
     };
@@ -217,22 +221,37 @@ pub(crate) async fn interrupted<T, U>(
     })
 }
 
-/// Retries a call until it succeeds, as dlock-core does.
-pub(crate) async fn retry<T>(what: &str, mut call: impl AsyncFnMut() -> Result<T>) -> T {
-    let mut done = None;
-    eventually(2 * SOON, what, async || {
-        done = match call().await {
-            Ok(done) => Some(done),
-            Err(error) if error.kind() == ErrorKind::Unavailable => None,
-            Err(error) => failed(what, &error, now()),
-        };
-        done.is_some()
-    })
-    .await;
-    done.expect("it succeeded")
-}
-
 /// Releases a lease, and retries if an earlier fault has broken the connection.
 pub(crate) async fn release_after_fault(lease: &Arc<dyn Lease>) -> Release {
     retry("the release", async || lease.release(now() + OP_TIMEOUT).await).await
+}
+
+/// Acquires a free lock with a client that has a short time limit.
+pub(crate) async fn guard_of(lock: &Lock) -> LockGuard {
+    retry("acquire", async || lock.acquire().await).await
+}
+
+/// Releases a guard of a client that has a short time limit. After that time, the client goes on in the background.
+pub(crate) async fn release_guard(guard: LockGuard) {
+    if let Err(error) = guard.release().await {
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "the release failed: {}", error.chain());
+    }
+}
+
+/// Starts to wait for a held lock. Returns the call when its client knows that it is in the queue, or the call's error.
+pub(crate) async fn queued_call(context: &CaseContext, direct: &Client, part: &str, lock: &Lock) -> Result<Acquire> {
+    let mut call = lock.acquire();
+    // A backend need not report what it has seen. The reply that confirms the entry has arrived by the end of this wait.
+    let mut is_listed = std::pin::pin!(async {
+        context.queued(direct, part, 1).await;
+        sleep(STALL).await;
+    });
+    while call.last_seen().is_none() {
+        tokio::select! {
+            acquired = &mut call => return Err(acquired.expect_err("a waiter got a lock that is held")),
+            () = &mut is_listed => break,
+            () = sleep(Duration::from_millis(2)) => {}
+        }
+    }
+    Ok(call)
 }

@@ -1,14 +1,14 @@
 //! Cases that inspect, list and break locks.
 
 use super::inject::retry;
-use super::variants::CROWDED;
+use super::lease::expect_loss;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time,
-    inspect, is_unused, joined, list, now, only_holder, release, renew, sleep, wait_for, waiters, within,
+    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
+    expect_holders, in_time, inspect, is_unused, joined, list, now, only_holder, release, renew, sleep, wait_for,
+    waiters, within,
 };
 use crate::proxy::Direction;
-use crate::stopwatch::Stopwatch;
 use dlock_core::{
     Attempt, ErrorKind, HolderId, Lifetime, LockInfo, LockKey, LocksBuilder, LostCause, Mode, Release, Request,
 };
@@ -118,19 +118,21 @@ async fn labels_are_shown_unchanged(context: CaseContext) {
 
 async fn remaining_time_follows_renewals(context: CaseContext) {
     let [one, two] = context.clients().await;
-    let lease = acquire_now(&one, &context.request_for("a", context.ttl(4_000))).await;
+    let lease = acquire_now(&one, &context.request_for("a", context.ttl(60_000))).await;
     let before = only_holder(&two, &context.key("a")).await;
     sleep(Duration::from_millis(300)).await;
-    if let Some(first) = before.remaining {
+    if before.remaining.is_some() {
         let remaining = async || only_holder(&two, &context.key("a")).await.remaining.unwrap_or_default();
-        eventually(lease.ttl(), "the remaining time decreases", async || remaining().await < first).await;
-        let later = remaining().await;
-        renew(&lease).or_fail("a renewal").await;
-        let renewed = remaining().await;
-        assert!(
-            renewed > later,
-            "a renewal did not increase the remaining time: it was {later:?}, and is now {renewed:?}"
-        );
+        // A slow `inspect` can use up what one renewal has added.
+        eventually(PATIENCE, "a renewal increases the remaining time", async || {
+            let first = remaining().await;
+            sleep(NOTICED).await;
+            eventually(PATIENCE, "the remaining time decreases", async || remaining().await < first).await;
+            let later = remaining().await;
+            renew(&lease).or_fail("a renewal").await;
+            remaining().await > later
+        })
+        .await;
     }
     renew(&lease).or_fail("a renewal").await;
     let listed = list(&two, &context.name("a")).await;
@@ -184,8 +186,7 @@ async fn dropped_inspect_does_not_disturb_other_calls(context: CaseContext) {
 async fn inspect_shows_all_earlier_changes(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    // Opening a new connection takes several round trips, and the proxy delays each reply. So use a longer time limit.
-    let client = context.client_with_timeout(&proxy, LocksBuilder::OP_TIMEOUT).await;
+    let client = context.client_through(&proxy).await;
     inspect(&client, &context.key("a")).await;
     proxy.delay(Direction::Down, OP_TIMEOUT / 4);
     for _ in 0..3 {
@@ -356,8 +357,7 @@ async fn broken_lock_is_free_and_its_holder_is_notified(context: CaseContext) {
     assert!(two.break_lock(&context.key("a"), &seen).or_fail("break_lock").await, "the holder was not found");
     let next = acquire_now(&two, &context.request("a")).await;
     let error = renew(&lease).await.expect_err("a lease was renewed after its lock had been broken");
-    assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
-    assert_eq!(error.lost_cause(), Some(LostCause::Revoked), "the cause that a renewal reports for a broken lock");
+    expect_loss(&error, LostCause::Revoked, "the renewal of a broken lock");
     expect_held(&one, &context.request("a")).await;
     release(&next).await;
     // A guard must report the loss even if the application makes no further calls. The renewal that finds the loss may need two
@@ -368,7 +368,7 @@ async fn broken_lock_is_free_and_its_holder_is_notified(context: CaseContext) {
     let gives_up = locks.lock(context.name("b")).ttl(ttl).label("another task").wait_at_most(NOTICED);
     gives_up.acquire().await.expect_err("a lock that is held was granted again");
     assert!(two.break_lock(&context.key("b"), &guard.holder()).or_fail("break_lock").await, "the holder was not found");
-    let cause = in_time(guard.ttl() + NOTICED, "the holder of a broken lock is notified", guard.lost()).await;
+    let cause = in_time(guard.ttl(), "the holder of a broken lock is notified", guard.lost()).await;
     assert_eq!(cause, LostCause::Revoked, "the cause that the guard of a broken lock reports");
     // The release must report the loss, even if no other client has taken the lock.
     let lease = acquire_now(&one, &context.request("c")).await;
@@ -409,17 +409,10 @@ async fn waiter_can_be_removed(context: CaseContext) {
     let next = stays.granted("the waiter behind the removed one gets the lock").await;
     // The removed waiter rejoins the queue under a new holder id, and then gets the lock promptly.
     context.queued(&one, "a", 1).await;
-    let released = Stopwatch::start();
-    let began = now();
     release(&next.lease).await;
-    let took = now().since(began);
+    let released = now();
     let last = removed.granted("the removed waiter queues again and gets the lock").await;
-    // The limit also covers the requests to a slow server. A waiter that misses its notification takes five seconds.
-    released.check(
-        context.hand_over_limit() + CROWDED + 2 * took.min(OP_TIMEOUT),
-        last.at,
-        "the hand-over to a waiter that was removed once",
-    );
+    check_time(last.at.since(released), context.hand_over_limit(), "the hand-over to a waiter that was removed once");
     release(&last.lease).await;
 }
 

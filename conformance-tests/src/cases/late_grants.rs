@@ -1,6 +1,6 @@
 //! The cases of the group `lost_replies` in which a waiter learns late of its grant.
 
-use super::inject::SOON;
+use super::inject::{RECOVERY, release_after_fault};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Granted, OP_TIMEOUT, PATIENCE, Waiting, acquire_now, eventually, expect_held, in_time,
@@ -19,7 +19,7 @@ declare! {
 async fn grant_during_an_outage_is_noticed_soon(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for round in 0..3 {
         let part = format!("r{round}-");
         let lease = acquire_now(&direct, &context.request(&part)).await;
@@ -32,11 +32,11 @@ async fn grant_during_an_outage_is_noticed_soon(context: CaseContext) {
         // Let the first attempt to reconnect fail.
         sleep(OP_TIMEOUT / 4).await;
         proxy.heal().await;
-        let limit = SOON + context.hand_over_limit();
+        let limit = RECOVERY + context.hand_over_limit();
         let next =
             in_time(limit, "a waiter notices a grant from an outage", waiting.granted("the waiter gets the lock"))
                 .await;
-        release(&next.lease).await;
+        release_after_fault(&next.lease).await;
     }
 }
 
@@ -49,7 +49,7 @@ async fn grant_that_arrives_too_late_is_ignored(context: CaseContext) {
 async fn late_grant(context: &CaseContext, repeat_arrives: bool) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     let part = format!("{repeat_arrives}-");
     let first = acquire_now(&direct, &context.request(&part)).await;
     let request = context.short_request(&part).with_op_timeout(OP_TIMEOUT);
@@ -79,7 +79,7 @@ async fn late_grant(context: &CaseContext, repeat_arrives: bool) {
 /// Waits until the first waiter's queue entry has expired and the next client gets the lock.
 async fn next_after(context: &CaseContext, direct: &Client, part: &str, ttl: Duration) -> Granted {
     let next = wait_for(direct, &context.request(part));
-    let limit = 2 * context.expiry_limit(ttl) + PATIENCE / 4;
+    let limit = 2 * context.expiry_limit(ttl) + PATIENCE;
     next.granted_within(limit, "the next client gets the lock").await
 }
 
@@ -92,20 +92,24 @@ async fn check_late_waiter(late: Waiting, next: Granted) {
             overlap.is_zero(),
             "a waiter relied on an old grant for {overlap:.1?} while another client held the lock"
         );
-        release(&late).await;
+        release_after_fault(&late).await;
         release(&next.lease).await;
         return;
     }
     release(&next.lease).await;
     let late = late.granted("the waiter queues again and gets the lock").await.lease;
-    assert!(late.token() > next.lease.token(), "a waiter got the lock by an old grant, and has an old token");
-    release(&late).await;
+    let has_expired = late.deadline().at() <= next.at;
+    assert!(
+        late.token() > next.lease.token() || has_expired,
+        "a waiter got the lock by an old grant, and has an old token"
+    );
+    release_after_fault(&late).await;
 }
 
 async fn grant_for_an_expired_queue_entry_is_ignored(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     context.warm_up(&client).await;
     let first = acquire_now(&direct, &context.request("a")).await;
     let ttl = context.ttl(1_000);

@@ -1,11 +1,11 @@
 //! Cases in which a request of a waiter or a holder reaches the store after the client has given up on it.
 
-use super::inject::{Round, SOON, deliver, for_first_requests, release_after_fault, retry};
+use super::inject::{Round, SOON, deliver, for_first_requests, guard_of, release_after_fault, retry};
 use super::variants::{key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, inspect, is_unused, now,
-    release, sleep, wait_for, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_again, acquire_now, eventually, inspect,
+    is_unused, now, release, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Direction, Requests, Rule};
 use dlock_core::{Attempt, Clock, Effect, Lease, Lifetime, LocksBuilder, Release, Request};
@@ -29,7 +29,7 @@ async fn waiter_that_gave_up_does_not_come_back(context: CaseContext) {
     let ttl = context.ttl(if context.capabilities.lifetime == Lifetime::Session { 60_000 } else { 2_400 });
     join_all([false, true].map(async |is_released| {
         let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
+        let client = context.impatient_client(&proxy).await;
         for_first_requests(&context, &proxy, &key_of(is_released), Action::Hold, 3, async |round| {
             // The previous round may have left a broken connection behind.
             let other = context.request(&key_of(("other", is_released))).with_op_timeout(OP_TIMEOUT);
@@ -38,12 +38,15 @@ async fn waiter_that_gave_up_does_not_come_back(context: CaseContext) {
             let lease = acquire_now(&direct, &context.request(round.part())).await;
             let request = context.request_for(round.part(), ttl).with_op_timeout(OP_TIMEOUT);
             let rule = round.arm();
-            let gives_up = async {
-                round.wait_for_fault(&rule, OP_TIMEOUT).await;
-                request.cancel().fire();
+            let mut call = client.acquire(&request);
+            let waited = tokio::select! {
+                waited = &mut call => waited,
+                () = round.wait_for_fault(&rule, OP_TIMEOUT) => {
+                    request.cancel().fire();
+                    within(PATIENCE, "a cancelled acquire returns", call).await
+                }
             };
-            let (waited, ()) =
-                tokio::join!(within(PATIENCE, "a cancelled acquire returns", client.acquire(&request)), gives_up);
+            request.cancel().fire();
             assert!(!matches!(waited, Ok(Attempt::Acquired(_))), "a waiter got a lock that is held");
             // dlock-core withdraws a request only after an error.
             let mut must_withdraw =
@@ -75,8 +78,7 @@ async fn lock_stays_free_after_its_guard_has_ended(context: CaseContext) {
         let locks = context.locks_through(&proxy).await;
         for_first_requests(&context, &proxy, end, Action::Hold, 3, async |round| {
             let rule = round.arm();
-            let lock = locks.lock(round.name()).wait_at_most(SOON);
-            let guard = retry("acquire", async || lock.acquire().await).await;
+            let guard = guard_of(&locks.lock(round.name()).wait_at_most(PATIENCE)).await;
             rule.end();
             if end == "broken" {
                 direct.break_lock(&round.key(), &guard.holder()).or_fail("break_lock").await;
@@ -97,7 +99,7 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
     let direct = context.client().await;
     join_all(modes(&context, 1).into_iter().map(async |mode| {
         let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
+        let client = context.impatient_client(&proxy).await;
         for end in ["released", "expired"] {
             for_first_requests(&context, &proxy, &key_of((end, mode)), Action::Hold, 2, async |round| {
                 let ttl = context.ttl(if end == "expired" { 1_000 } else { 60_000 });
@@ -135,12 +137,9 @@ async fn renewal_does_not_restore_a_lease(context: CaseContext) {
     .await;
 }
 
-/// Acquires a lease, arms the round's fault, and renews the lease. Returns `None` if the machine was so busy that the renewal failed
-/// before it reached the proxy.
+/// Acquires a lease, arms the round's fault, and renews the lease. Returns `None` if the renewal failed before it reached the proxy.
 async fn delay_a_renewal(round: &Round<'_>, client: &Client, request: &Request) -> Option<(Arc<dyn Lease>, Rule)> {
-    let Attempt::Acquired(lease) = retry("try_acquire", async || client.try_acquire(request).await).await else {
-        panic!("the lock is free, but was reported as held")
-    };
+    let lease = acquire_again(client, request).await;
     let before = lease.deadline().at();
     let rule = round.arm();
     let renewed = lease.renew(now() + NOTICED).await;
@@ -177,9 +176,9 @@ pub(super) async fn expect_late_request_is_refused(
 ) {
     let part = key_of((call, is_repeated));
     let proxy = context.proxy().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     // Use another lock first. A client of a record store can then send its write as the first request, without a read before it.
-    release(&acquire_now(&client, &context.request(&format!("first{part}"))).await).await;
+    context.with_suffix(&format!("first{part}")).warm_up(&client).await;
     let request = context.request(&part).with_op_timeout(OP_TIMEOUT);
     let rule = proxy.on(Requests::with(request.key().as_str()), 0, Action::Hold);
     if client.try_acquire(&request).await.is_err() && is_repeated {
@@ -245,7 +244,7 @@ async fn late_reply_does_not_confirm_a_later_renewal(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     let locks = context.locks_through(&proxy).await;
-    let guard = locks.lock(context.name("a")).ttl(context.ttl(3_000)).acquire().or_fail("acquire").await;
+    let guard = guard_of(&locks.lock(context.name("a")).ttl(context.steady_ttl())).await;
     // Let the client start its watch.
     sleep(NOTICED).await;
     proxy.delay(Direction::Down, guard.ttl().mul_f64(0.3));

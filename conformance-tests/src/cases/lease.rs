@@ -3,13 +3,12 @@
 use super::inject::{MOST_REQUESTS, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, expect_held, expect_holders,
-    in_time, inspect, joined, now, only_holder, release, renew, sleep, wait_for, within,
+    CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, expect_held,
+    expect_holders, in_time, inspect, joined, now, only_holder, release, renew, sleep, wait_for, within,
 };
-use crate::delay::DELAY;
+use crate::delay::{DELAY, mark};
 use crate::proxy::{Action, Requests};
-use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, Clock, ErrorKind, Lease, Lifetime, Locks, LostCause, Moment, Release, Ttl};
+use dlock_core::{Attempt, Clock, Error, ErrorKind, Lease, Lifetime, LostCause, Moment, Release, Ttl};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,14 +39,25 @@ fn check_not_early(lease: &Arc<dyn Lease>, sent: Moment, next: &Granted) {
     assert!(lasted >= lease.ttl(), "another client got the lock after {lasted:.1?}, but its TTL is {:?}", lease.ttl());
 }
 
+/// Checks the error of a renewal whose lease has ended.
+pub(super) fn expect_loss(error: &Error, cause: LostCause, what: &str) {
+    assert_eq!(error.kind(), ErrorKind::LeaseLost, "{what} failed with: {}", error.chain());
+    let Some(reported) = error.lost_cause() else {
+        panic!(
+            "{what} failed with a bare ErrorKind::LeaseLost; return Error::lost(cause), here with LostCause::{cause:?}"
+        )
+    };
+    assert_eq!(reported, cause, "{what} reported the wrong cause (left)");
+}
+
 async fn unrenewed_lease_ends_at_its_ttl(context: CaseContext) {
     let [one, two] = context.clients().await;
     let sent = now();
     let lease = acquire_now(&one, &context.short_request("a")).await;
-    let granted = Stopwatch::start();
+    let granted = now();
     let next = wait_for(&two, &context.short_request("a")).granted("the lease expires").await;
     check_not_early(&lease, sent, &next);
-    granted.check(context.expiry_limit(lease.ttl()), next.at, "the expiry of a lease");
+    check_time(next.at.since(granted), context.expiry_limit(lease.ttl()), "the expiry of a lease");
     release(&next.lease).await;
 }
 
@@ -70,66 +80,42 @@ async fn long_lease_lasts_for_its_whole_ttl(context: CaseContext) {
     release(&long).await;
 }
 
-async fn renewed_lease_outlives_three_ttls(context: CaseContext) {
-    let [one, two] = context.clients().await;
-    for longer in [1, 4, 16] {
-        let key = longer.to_string();
-        let ttl = context.short_ttl() * longer;
-        if outlives_three_ttls(&context, [&one, &two], &key, ttl).await {
-            return;
-        }
+async fn renew_in_time(lease: &Arc<dyn Lease>) {
+    if let Err(error) = renew(lease).await {
+        panic!("{}a renewal failed: {}", mark(error.lost_cause()), error.chain());
     }
-    panic!("{DELAY}the suite could not renew a lease in time");
 }
 
-/// Returns `false` if the machine was too busy to renew the lease in time.
-async fn outlives_three_ttls(context: &CaseContext, [one, two]: [&Client; 2], key: &str, ttl: Duration) -> bool {
-    let mut renewed = now();
-    let lease = acquire_now(one, &context.request_for(key, ttl)).await;
-    let end = renewed + 3 * lease.ttl() + lease.ttl() / 2;
-    let is_late = |renewed: Moment| now().since(renewed) > lease.ttl().mul_f64(0.7);
+async fn renewed_lease_outlives_three_ttls(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let lease = acquire_now(&one, &context.request_for("a", context.steady_ttl())).await;
+    let end = now() + 3 * lease.ttl();
     while now() < end {
-        sleep(lease.ttl() / 4).await;
+        sleep(lease.ttl() / 8).await;
         let sent = now();
-        match renew(&lease).await {
-            Ok(()) => {}
-            Err(_) if is_late(renewed) => return false,
-            Err(error) => panic!("a renewal in time failed: {}", error.chain()),
-        }
-        renewed = sent;
+        renew_in_time(&lease).await;
         let left = lease.deadline().at().since(sent);
         assert!(left > lease.ttl() / 2, "after a renewal, only {left:.1?} of the TTL of {:?} are left", lease.ttl());
-        match two.try_acquire(&context.request_for(key, ttl)).or_fail("try_acquire").await {
-            Attempt::Held(_) => {}
-            Attempt::Acquired(_) if is_late(renewed) => return false,
-            Attempt::Acquired(_) => panic!("another client got the lock, although it was renewed in time"),
-        }
+        let attempt = two.try_acquire(&context.request("a")).or_fail("try_acquire").await;
+        let mark = if now() >= lease.deadline().at() { DELAY } else { "" };
+        assert!(matches!(attempt, Attempt::Held(_)), "{mark}another client got the lock, although it was renewed");
     }
-    let released = release(&lease).await;
-    assert!(released == Release::Released || is_late(renewed), "the release of a renewed lease answered {released:?}");
-    true
+    assert_eq!(release(&lease).await, Release::Released, "the release of a renewed lease");
 }
 
 async fn lock_of_a_dead_holder_is_free_after_many_renewals(context: CaseContext) {
     let [one, two] = context.clients().await;
-    let renew_often = async {
-        loop {
-            let lease = wait_for(&one, &context.short_request("a")).granted("the lock is free").await.lease;
-            let mut renewals = 0;
-            while renewals < 30 && renew(&lease).await.is_ok() {
-                renewals += 1;
-            }
-            if renewals == 30 {
-                return lease;
-            }
-            // On a busy machine, the lease may expire between two renewals.
-            release(&lease).await;
-        }
-    };
-    let lease = within(2 * PATIENCE, "a lease is renewed 30 times", renew_often).await;
-    let renewed = Stopwatch::start();
+    let lease = acquire_now(&one, &context.request_for("a", context.steady_ttl())).await;
+    for _ in 0..30 {
+        renew_in_time(&lease).await;
+    }
+    let renewed = now();
     let next = wait_for(&two, &context.request("a")).granted("the lease expires").await;
-    renewed.check(context.expiry_limit(lease.ttl()), next.at, "the expiry of a lease that was renewed 30 times");
+    check_time(
+        next.at.since(renewed),
+        context.expiry_limit(lease.ttl()),
+        "the expiry of a lease that was renewed 30 times",
+    );
     release(&next.lease).await;
 }
 
@@ -191,7 +177,7 @@ async fn delayed_release_does_not_affect_the_next_holder(context: CaseContext) {
         let held_back = proxy.on(Requests::with(&context.name(&part)), nth, Action::Hold);
         let releasing = tokio::spawn({
             let old = old.clone();
-            async move { old.release(now() + OP_TIMEOUT).await }
+            async move { old.release(now() + PATIENCE).await }
         });
         tokio::select! {
             () = held_back.triggered() => {}
@@ -228,21 +214,26 @@ async fn renewal_during_a_release_does_not_restore_the_lock(context: CaseContext
 
 async fn release_does_not_wait_for_a_renewal(context: CaseContext) {
     let proxy = context.proxy().await;
-    let client = context.client_through(&proxy).await;
-    let lease = acquire_now(&client, &context.request("a")).await;
+    let client = context.impatient_client(&proxy).await;
+    let lease = acquire_now(&client, &context.impatient_request("a")).await;
     let unanswered = proxy.on(Requests::with(&context.name("a")), 0, Action::Stall);
     let renewing = tokio::spawn({
         let lease = lease.clone();
-        async move { lease.renew(now() + 4 * OP_TIMEOUT).await }
+        let unanswered = unanswered.clone();
+        async move {
+            while lease.renew(now() + 2 * STEADY).await.is_err() && !unanswered.is_triggered() {
+                sleep(NOTICED).await;
+            }
+        }
     });
     within(PATIENCE, "a renewal is sent", unanswered.triggered()).await;
     let released = lease.release(now() + OP_TIMEOUT);
-    let released = in_time(OP_TIMEOUT + NOTICED, "a release during a renewal without a reply", released).await;
+    let released = in_time(OP_TIMEOUT, "a release during a renewal without a reply", released).await;
     if let Err(error) = released {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
         release_after_fault(&lease).await;
     }
-    let _ = joined(within(PATIENCE, "the renewal ends", renewing).await);
+    joined(within(PATIENCE, "the renewal ends", renewing).await);
 }
 
 async fn ttl_is_rounded_up_and_limits_are_checked(context: CaseContext) {
@@ -314,8 +305,7 @@ async fn renewal_after_the_deadline_fails(context: CaseContext) {
     // The store may keep the lease for slightly longer than the deadline.
     Clock::system().sleep_until(lease.deadline().at()).await;
     let error = renew(&lease).await.expect_err("a lease was renewed after its deadline");
-    assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
-    assert_eq!(error.lost_cause(), Some(LostCause::Expired), "the cause of the loss");
+    expect_loss(&error, LostCause::Expired, "a renewal after the deadline");
     assert!(lease.deadline().at() <= now(), "the failed renewal moved the deadline");
     release(&lease).await;
     release(&acquire_now(&client, &context.short_request("a")).await).await;
@@ -323,10 +313,10 @@ async fn renewal_after_the_deadline_fails(context: CaseContext) {
 
 async fn holder_is_notified_that_its_session_ended(context: CaseContext) {
     let [one, two] = context.clients().await;
-    let locks = Locks::builder(one.clone()).ttl(context.short_ttl()).build().expect("a client");
+    let locks = context.builder(one.clone()).ttl(context.steady_ttl()).build().expect("a client");
     let guard = locks.lock(context.name("a")).acquire().or_fail("acquire").await;
     context.harness.end_session(&one).await.expect("the harness ends the session");
-    let cause = in_time(guard.ttl() + NOTICED, "the holder is notified that its session ended", guard.lost()).await;
+    let cause = in_time(guard.ttl(), "the holder is notified that its session ended", guard.lost()).await;
     assert!(
         matches!(cause, LostCause::SessionEnded | LostCause::Revoked | LostCause::Expired),
         "the session ended, but the guard reported another cause: {cause}"

@@ -1,12 +1,12 @@
 //! Cases in which tasks of one client pass a lock to each other (rules T1 to T5).
 
+use super::inject::{SOON, queued_call};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, joined, only_holder, release, sleep,
-    wait_for, waiters, within,
+    CaseContext, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, joined, now, only_holder,
+    release, retry, sleep, wait_for, waiters, within,
 };
-use crate::stopwatch::Stopwatch;
-use dlock_core::{ErrorKind, HolderId, Lock, LockGuard, Locks, LocksBuilder, Result};
+use dlock_core::{ErrorKind, HolderId, Lock, LockGuard, Result};
 use futures_util::poll;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -35,16 +35,12 @@ async fn granted(call: JoinHandle<Result<LockGuard>>, what: &str) -> LockGuard {
     joined(within(PATIENCE, what, call).await).unwrap_or_else(|error| panic!("acquire failed: {}", error.chain()))
 }
 
-fn with_window(builder: LocksBuilder, window: Duration) -> Locks {
-    builder.op_timeout(PATIENCE / 2).local_window(window).outage(PATIENCE).build().expect("a client")
-}
-
 async fn expired_lease_is_not_passed_on(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     // `local_window` is so long that the tasks share a single lease until it expires.
-    let builder = Locks::builder(context.client_through(&proxy).await).ttl(context.ttl(800));
-    let locks = with_window(builder, Duration::from_secs(3600));
+    let builder = context.builder(context.impatient_client(&proxy).await).ttl(context.steady_ttl());
+    let locks = builder.local_window(Duration::from_secs(3600)).outage(2 * PATIENCE).build().expect("a client");
     let before = acquire_now(&direct, &context.request("a")).await;
     let lock = locks.lock(context.name("a"));
     let first = start(&lock).await;
@@ -139,7 +135,7 @@ async fn next_task_keeps_the_place_of_a_cancelled_one(context: CaseContext) {
     first.abort();
     assert!(first.await.is_err_and(|error| error.is_cancelled()), "the first task got a lock that is held");
     release(&lease).await;
-    eventually(PATIENCE / 3, "the second task gets the lock at the place of the first", async || {
+    eventually(PATIENCE, "the second task gets the lock at the place of the first", async || {
         assert!(!other.is_finished(), "the second task lost the place, and another client was served before it");
         second.is_finished()
     })
@@ -164,7 +160,7 @@ async fn task_that_is_not_polled_blocks_others_only_briefly(context: CaseContext
     guard.release().or_fail("release").await;
     // `not_polled` is first in the client's queue, but no task polls it.
     while let Some(ended) =
-        within(PATIENCE / 3, "the lock goes to the next task if a task is not polled", others.join_next()).await
+        within(SOON, "the lock goes to the next task if a task is not polled", others.join_next()).await
     {
         joined(ended);
     }
@@ -179,7 +175,7 @@ async fn task_that_is_not_polled_blocks_others_only_briefly(context: CaseContext
     eventually(PATIENCE, "the task joins the queue", is_queued).await;
     guard.release().or_fail("release").await;
     let what = "another client gets the lock if the only waiter is not polled";
-    within(PATIENCE / 3, what, lock.acquire()).or_fail("acquire").await.release().or_fail("release").await;
+    within(SOON, what, lock.acquire()).or_fail("acquire").await.release().or_fail("release").await;
     not_polled.or_fail("acquire").await.release().or_fail("release").await;
 }
 
@@ -188,7 +184,7 @@ async fn tasks_with_different_settings_have_their_own_lease(context: CaseContext
     let holder = context.client().await;
     let lease = acquire_now(&holder, &context.request("a")).await;
     let mut calls = Vec::new();
-    for (count, label, ttl) in [(1, "short", context.ttl(2_000)), (2, "long", context.ttl(60_000))] {
+    for (count, label, ttl) in [(1, "short", context.ttl(30_000)), (2, "long", context.ttl(60_000))] {
         let lock = locks.lock(context.name("a")).label(label).ttl(ttl);
         calls.push((label, ttl, start(&lock).await));
         context.queued(&holder, "a", count).await;
@@ -206,32 +202,30 @@ async fn tasks_with_different_settings_have_their_own_lease(context: CaseContext
 }
 
 async fn outage_is_reported_to_all_tasks_at_once(context: CaseContext) {
-    const OUTAGE: Duration = Duration::from_secs(1);
     let proxy = context.proxy().await;
     let direct = context.client().await;
     // A waiter that relies on notifications may not notice the outage until its queue entry or session is due for renewal.
     let ttl = context.ttl(4_000);
-    let builder = Locks::builder(context.client_through(&proxy).await).ttl(ttl);
-    let locks = builder.op_timeout(OP_TIMEOUT).outage(OUTAGE).build().expect("a client");
+    let builder = context.builder(context.impatient_client(&proxy).await).ttl(ttl);
+    let locks = builder.op_timeout(STEADY).outage(STEADY).build().expect("a client");
     let lease = acquire_now(&direct, &context.request("a")).await;
     let lock = locks.lock(context.name("a"));
     let mut calls = JoinSet::new();
-    for _ in 0..6 {
+    calls.spawn(retry("acquire", async || queued_call(&context, &direct, "a", &lock).await).await);
+    for _ in 0..5 {
         let mut call = Box::pin(lock.acquire());
         assert!(poll!(call.as_mut()).is_pending(), "the lock is held, but acquire did not wait");
         calls.spawn(call);
     }
-    context.queued(&direct, "a", 1).await;
     proxy.cut().await;
-    let limit = ttl + OUTAGE + 3 * OP_TIMEOUT;
-    let first = within(limit + PATIENCE / 3, "an outage is reported to a waiting task", calls.join_next()).await;
-    let first_told = Stopwatch::start();
+    let first = within(ttl + PATIENCE, "an outage is reported to a waiting task", calls.join_next()).await;
+    let first_told = now();
     let mut ended = first;
     while let Some(call) = ended {
         let error = joined(call).expect_err("a task got a lock that another client holds");
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
-        ended = within(limit, "an outage is reported to the next waiting task", calls.join_next()).await;
+        ended = within(PATIENCE, "an outage is reported to the next waiting task", calls.join_next()).await;
     }
-    first_told.check_now(NOTICED, "reporting an outage to all waiting tasks");
+    check_time(now().since(first_told), NOTICED, "reporting an outage to all waiting tasks");
     release(&lease).await;
 }

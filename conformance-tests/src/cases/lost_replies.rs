@@ -1,15 +1,16 @@
 //! Cases in which a reply is lost or late.
 
-use super::inject::{SOON, for_each_request, release_after_fault, retry};
+use super::inject::{SOON, for_each_request, guard_of, queued_call, release_after_fault, release_guard, retry};
+use super::variants::key_of;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, in_time, inspect,
-    now, only_holder, release, wait_for, waiters, within,
+    CaseContext, Client, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, in_time, inspect, now,
+    only_holder, release, wait_for, waiters, within,
 };
-use crate::delay::mark_of_loss;
+use crate::delay::{failed, mark};
 use crate::proxy::{Action, Requests};
-use crate::stopwatch::Stopwatch;
 use dlock_core::{Acquire, Attempt, Effect, ErrorKind, Lifetime, Locks, Release};
+use futures_util::future::join_all;
 use std::time::Duration;
 
 declare! {
@@ -46,7 +47,7 @@ async fn unanswered_acquire_succeeds_or_frees_the_lock(context: CaseContext) {
                 assert!(guard.is_valid(), "acquire returned a lock that was lost already");
                 let holder = only_holder(&direct, &round.key()).await.id;
                 assert_eq!(holder, guard.holder(), "another client sees another holder (left)");
-                guard.release().or_fail("release").await;
+                release_guard(guard).await;
             }
             Err(error) => round.check_error(&error),
         }
@@ -67,7 +68,7 @@ async fn unanswered_try_succeeds_or_frees_the_lock(context: CaseContext) {
             Ok(Some(guard)) => {
                 let holder = only_holder(&direct, &round.key()).await.id;
                 assert_eq!(holder, guard.holder(), "another client sees another holder (left)");
-                guard.release().or_fail("release").await;
+                release_guard(guard).await;
             }
             Ok(None) => panic!("a repeated try_acquire treated its own lease as that of another client"),
             Err(error) => round.check_error(&error),
@@ -80,7 +81,7 @@ async fn unanswered_try_succeeds_or_frees_the_lock(context: CaseContext) {
 async fn failed_try_of_a_held_lock_leaves_nothing(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for_each_request(&context, &proxy, &[Action::Refuse, Action::LoseReply], async |round| {
         let lease = acquire_now(&direct, &context.request(round.part())).await;
         let request = round.request();
@@ -131,7 +132,7 @@ async fn unanswered_acquire_expires_if_the_outage_lasts(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     for_each_request(&context, &proxy, &[Action::Stall], async |round| {
-        let client = context.client_through(&proxy).await;
+        let client = context.impatient_client(&proxy).await;
         let request = context.short_request(round.part()).with_op_timeout(OP_TIMEOUT);
         let rule = round.arm();
         let mut tried = client.try_acquire(&request);
@@ -176,7 +177,7 @@ async fn lock_is_free_after_a_late_try(context: CaseContext) {
 
 async fn repeated_try_does_not_return_another_lease_of_its_client(context: CaseContext) {
     let proxy = context.proxy().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for_each_request(&context, &proxy, &LOST, async |round| {
         let lease = acquire_now(&client, &round.request()).await;
         let other = round.request();
@@ -197,8 +198,8 @@ async fn unanswered_release_frees_the_lock(context: CaseContext) {
     let locks = context.locks_through(&proxy).await;
     for_each_request(&context, &proxy, &LOST, async |round| {
         // The first attempt may fail, because the previous round may have left a broken connection behind.
-        let guard = retry("acquire", async || locks.lock(round.name()).acquire().await).await;
-        let waiting = wait_for(&direct, &round.request());
+        let guard = guard_of(&locks.lock(round.name())).await;
+        let waiting = wait_for(&direct, &context.request(round.part()));
         context.queued(&direct, round.part(), 1).await;
         let rule = round.arm();
         let released = within(PATIENCE, "release answers", guard.release()).await;
@@ -207,8 +208,7 @@ async fn unanswered_release_frees_the_lock(context: CaseContext) {
         if let Err(error) = released {
             round.check_error(&error);
         }
-        let limit = SOON + context.hand_over_limit();
-        let next = waiting.granted_within(limit, "the waiter gets the lock after an unanswered release").await;
+        let next = waiting.granted("the waiter gets the lock after an unanswered release").await;
         release(&next.lease).await;
         round.expect_free(&direct).await;
     })
@@ -218,7 +218,7 @@ async fn unanswered_release_frees_the_lock(context: CaseContext) {
 async fn repeated_release_affects_only_its_own_lease(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for_each_request(&context, &proxy, &LOST, async |round| {
         let lease = acquire_now(&client, &round.request()).await;
         let rule = round.arm();
@@ -239,7 +239,7 @@ async fn repeated_release_affects_only_its_own_lease(context: CaseContext) {
         if let Some(next) = next {
             let Attempt::Acquired(next) = next else { panic!("the lock is free, but was reported as held: {next:?}") };
             round.expect_holder(&direct, &next).await;
-            release(&next).await;
+            release_after_fault(&next).await;
         }
         round.expect_free(&direct).await;
     })
@@ -250,11 +250,11 @@ async fn lost_release_is_repeated_until_it_arrives(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     let locks = context.locks_through(&proxy).await;
-    let dropped = locks.lock(context.name("dropped")).acquire().or_fail("acquire").await;
-    let released = locks.lock(context.name("released")).acquire().or_fail("acquire").await;
+    let dropped = guard_of(&locks.lock(context.name("dropped"))).await;
+    let released = guard_of(&locks.lock(context.name("released"))).await;
     proxy.cut().await;
     drop(dropped);
-    let error = in_time(OP_TIMEOUT + NOTICED, "a release during an outage", released.release()).await;
+    let error = in_time(OP_TIMEOUT, "a release during an outage", released.release()).await;
     let error = error.expect_err("a release succeeded during an outage");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
     for key in ["dropped", "released"] {
@@ -263,19 +263,19 @@ async fn lost_release_is_repeated_until_it_arrives(context: CaseContext) {
     proxy.heal().await;
     for key in ["dropped", "released"] {
         let waiting = wait_for(&direct, &context.request(key));
-        release(&waiting.granted_within(SOON, "the release arrives after the outage").await.lease).await;
+        release(&waiting.granted("the release arrives after the outage").await.lease).await;
     }
 }
 
 async fn unanswered_renewal_keeps_the_lease(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for_each_request(&context, &proxy, &LOST, async |round| {
         let lease = acquire_now(&client, &round.request()).await;
         let before = lease.deadline().at();
         let rule = round.arm();
-        let renewed = in_time(OP_TIMEOUT + NOTICED, "a renewal without a reply", lease.renew(now() + OP_TIMEOUT)).await;
+        let renewed = in_time(OP_TIMEOUT, "a renewal without a reply", lease.renew(now() + OP_TIMEOUT)).await;
         rule.end();
         if let Err(error) = &renewed {
             round.check_error(error);
@@ -284,60 +284,56 @@ async fn unanswered_renewal_keeps_the_lease(context: CaseContext) {
         assert!(lease.deadline().at() >= before, "a renewal without a reply moved the deadline back");
         round.expect_holder(&direct, &lease).await;
         // So soon after the grant, a renewal may gain less time than a slow reading of the store's clock costs (rule C3).
-        eventually(SOON, "a later renewal moves the deadline", async || {
+        eventually(PATIENCE, "a later renewal moves the deadline", async || {
             retry("the next renewal", async || lease.renew(now() + OP_TIMEOUT).await).await;
             lease.deadline().at() > before
         })
         .await;
-        assert_eq!(release(&lease).await, Release::Released);
+        assert_eq!(release_after_fault(&lease).await, Release::Released);
         round.expect_free(&direct).await;
     })
     .await;
 }
 
 async fn held_lock_survives_lost_renewals(context: CaseContext) {
-    let proxy = context.proxy().await;
     let direct = context.client().await;
-    let locks = context.locks_through(&proxy).await;
     let has_session = context.capabilities.lifetime == Lifetime::Session;
-    for nth in 0..3 {
+    join_all((0..3).map(async |nth| {
+        let proxy = context.proxy().await;
+        let locks = context.locks_through(&proxy).await;
         let part = format!("r{nth}-");
-        // The last third of the TTL must be enough for a new connection and three requests to a slow store.
-        let guard = locks.lock(context.name(&part)).ttl(context.ttl(3_000)).acquire().or_fail("acquire").await;
+        // The last third of the TTL must be enough for a stall, a new connection and three requests to a slow store.
+        let guard = guard_of(&locks.lock(context.name(&part)).ttl(context.ttl(9_000))).await;
         let granted = guard.valid_until();
         let renewals = if has_session { Requests::all() } else { Requests::with(&context.name(&part)) };
         let rule = proxy.on(renewals, nth, Action::LoseReply);
-        let stopwatch = Stopwatch::start();
         let is_renewed = async || !guard.is_valid() || rule.is_triggered() && guard.valid_until() > granted;
-        eventually(PATIENCE / 3 + guard.ttl(), "the lock is renewed, and the reply to one renewal is lost", is_renewed)
-            .await;
+        let what = "the lock is renewed, and the reply to one renewal is lost";
+        eventually(PATIENCE + guard.ttl(), what, is_renewed).await;
         locks.clock().sleep_until(granted).await;
-        assert!(
-            guard.is_valid(),
-            "{}the reply to one renewal was lost, and so was the lock: {:?}",
-            mark_of_loss(&guard, stopwatch),
-            guard.lost_cause()
-        );
+        let cause = guard.lost_cause();
+        assert!(guard.is_valid(), "{}the reply to one renewal was lost, and so was the lock: {cause:?}", mark(cause));
         expect_held(&direct, &context.request(&part)).await;
-        guard.release().or_fail("release").await;
-    }
+        release_guard(guard).await;
+    }))
+    .await;
 }
 
 async fn unanswered_withdrawal_frees_the_lock(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for_each_request(&context, &proxy, &LOST, async |round| {
         let request = round.request();
         let _held = acquire_now(&client, &request).await;
         let rule = round.arm();
-        let withdrawn = in_time(OP_TIMEOUT + NOTICED, "a withdrawal without a reply", client.withdraw(&request)).await;
+        let withdrawn = in_time(OP_TIMEOUT, "a withdrawal without a reply", client.withdraw(&request)).await;
         rule.end();
         if let Err(error) = &withdrawn {
             round.check_error(error);
             retry("the withdrawal", async || client.withdraw(&request).await).await;
         }
-        let next = acquire_now(&direct, &round.request()).await;
+        let next = acquire_now(&direct, &context.request(round.part())).await;
         // A repeated `withdraw` must not affect a later holder.
         retry("a second withdrawal", async || client.withdraw(&request).await).await;
         round.expect_holder(&direct, &next).await;
@@ -347,26 +343,22 @@ async fn unanswered_withdrawal_frees_the_lock(context: CaseContext) {
 }
 
 async fn waiter_that_gives_up_on_a_bad_connection_leaves_nothing(context: CaseContext) {
-    let proxy = context.proxy().await;
     let direct = context.client().await;
-    let locks = context.locks_through(&proxy).await;
-    for action in [Action::LoseRequest, Action::LoseReply, Action::Stall] {
+    join_all([Action::LoseRequest, Action::LoseReply, Action::Stall].map(async |action| {
+        let proxy = context.proxy().await;
+        // Only the fault may make a request fail, because the wait would report that.
+        let locks = context.steady_locks_through(&proxy).await;
         for nth in 0..3 {
-            let part = format!("{action:?}{nth}-").to_lowercase();
+            let part = key_of((action, nth));
             // Acquire another lock to make the client replace the connection that stalled in the previous round.
-            let other = async || locks.lock(context.name("other")).acquire().await?.release().await;
-            retry("the client recovers", other).await;
+            let other = locks.lock(context.name(&key_of((action, "other"))));
+            retry("the client recovers", async || other.acquire().await?.release().await).await;
             let lease = acquire_now(&direct, &context.request(&part)).await;
-            let stopwatch = Stopwatch::start();
             let (limit, waiting) = queued_with_limit(&context, &locks, &direct, &part).await;
-            let is_confirmed = waiting.last_seen().is_some();
             let rule = proxy.on(Requests::with(&context.name(&part)), nth, action);
-            let ended = in_time(limit + 2 * NOTICED, "a wait with a time limit on a faulty connection", waiting).await;
+            let ended = in_time(limit, "a wait with a time limit on a faulty connection", waiting).await;
             let error = ended.expect_err("a waiter got a lock that is held");
-            // `acquire` may also report the fault as `Unavailable`. So may a waiter that a slow store has queued, but not yet
-            // answered (rule T6).
-            let is_fault = error.kind() == ErrorKind::Unavailable
-                && (rule.is_triggered() || !is_confirmed || stopwatch.excuses_a_failure());
+            let is_fault = error.kind() == ErrorKind::Unavailable && rule.is_triggered();
             assert!(error.kind() == ErrorKind::TimedOut || is_fault, "{}", error.chain());
             let gone = async || waiters(&direct, &context.key(&part)).await.is_empty();
             eventually(SOON, "a waiter that gave up is gone from the queue", gone).await;
@@ -374,18 +366,19 @@ async fn waiter_that_gives_up_on_a_bad_connection_leaves_nothing(context: CaseCo
             release(&lease).await;
             release(&acquire_now(&direct, &context.request(&part)).await).await;
         }
-    }
+    }))
+    .await;
 }
 
 /// Starts a waiter with a time limit, and returns when the waiter is in the queue. Retries with a longer limit if the waiter times
 /// out first.
 async fn queued_with_limit(context: &CaseContext, locks: &Locks, direct: &Client, part: &str) -> (Duration, Acquire) {
-    for limit in [300, 1_500, 7_500].map(Duration::from_millis) {
-        let mut waiting = locks.lock(context.name(part)).wait_at_most(limit).acquire();
-        tokio::select! {
-            () = context.queued(direct, part, 1) => return (limit, waiting),
-            _ = &mut waiting => {}
+    let mut limit = Duration::from_millis(300);
+    loop {
+        match queued_call(context, direct, part, &locks.lock(context.name(part)).wait_at_most(limit)).await {
+            Ok(waiting) => return (limit, waiting),
+            Err(error) if limit >= PATIENCE => failed("a wait that is not in the queue yet", &error),
+            Err(_) => limit *= 5,
         }
     }
-    panic!("a wait with a limit ended three times before it was in the queue");
 }

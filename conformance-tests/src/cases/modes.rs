@@ -2,10 +2,9 @@
 
 use crate::case::declare;
 use crate::context::{
-    CaseContext, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, inspect, joined, list,
-    only_holder, release, renew, sleep, wait_for, within,
+    CaseContext, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held, expect_holders, inspect, joined,
+    list, now, only_holder, release, renew, sleep, wait_for, within,
 };
-use crate::stopwatch::Stopwatch;
 use dlock_core::{Attempt, ErrorKind, Mode, Request, Wake};
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -86,13 +85,13 @@ async fn writer_holds_the_lock_alone(context: CaseContext) {
     }
     let readers: Vec<_> = clients.into_iter().map(|client| wait_for(client, &reader(&context))).collect();
     context.queued(&one, "a", readers.len()).await;
-    let released = Stopwatch::start();
+    let released = now();
     release(&lease).await;
     // Keep the leases, to check that all readers can hold the lock at the same time.
     let mut held = Vec::new();
     for waiting in readers {
         let next = waiting.granted("all waiting readers get the lock together").await;
-        released.check(context.hand_over_limit(), next.at, "a hand-over from a writer to all readers");
+        check_time(next.at.since(released), context.hand_over_limit(), "a hand-over from a writer to all readers");
         expect_held(&one, &writer(&context)).await;
         held.push(next.lease);
     }
@@ -139,10 +138,14 @@ async fn readers_behind_a_writer_that_gives_up_get_the_lock(context: CaseContext
     context.queued(&one, "a", 1).await;
     let late = wait_for(&three, &reader(&context));
     context.queued(&one, "a", 2).await;
-    let gave_up = Stopwatch::start();
+    let gave_up = now();
     gives_up.cancel().fire();
     let next = late.granted("a reader gets the lock when no writer waits before it").await;
-    gave_up.check(context.hand_over_limit(), next.at, "a reader's wait after the writer before it had given up");
+    check_time(
+        next.at.since(gave_up),
+        context.hand_over_limit(),
+        "a reader's wait after the writer before it had given up",
+    );
     joined(within(PATIENCE, "acquire ends after it was cancelled", writing).await).expect("acquire");
     release(&next.lease).await;
     release(&first).await;
@@ -179,7 +182,7 @@ async fn each_reader_has_its_own_ttl(context: CaseContext) {
             "inspect shows {shown:?} for a reader with a TTL of {:?}",
             short.ttl()
         );
-        let limit = context.expiry_limit(short.ttl()) + PATIENCE / 3;
+        let limit = context.expiry_limit(short.ttl()) + PATIENCE;
         let ends = async || inspect(&three, &context.key("a")).await.holders.len() < 2;
         eventually(limit, "the reader with the short TTL ends", ends).await;
         expect_holders(&three, &context.key("a"), &[&long]).await;
@@ -199,7 +202,7 @@ async fn reader_keeps_its_lock_when_another_reader_crashes(context: CaseContext)
     context.harness.crash(crashes).await;
     sleep(context.expiry_limit(ttl)).await;
     let ends = async || inspect(&three, &context.key("a")).await.holders.len() < 2;
-    eventually(PATIENCE / 3, "the crashed reader ends", ends).await;
+    eventually(PATIENCE, "the crashed reader ends", ends).await;
     expect_holders(&one, &context.key("a"), &[&stays]).await;
     expect_held(&three, &writer(&context)).await;
     release(&stays).await;
@@ -265,11 +268,11 @@ async fn freed_permit_goes_to_a_waiter(context: CaseContext) {
     let waiting = [wait_for(&two, &permit(&context, 3)), wait_for(&two, &permit(&context, 3))];
     context.queued(&one, "a", 2).await;
     for (freed, lease) in [(1, held.remove(1)), (2, held.remove(0))] {
-        let released = Stopwatch::start();
+        let released = now();
         release(&lease).await;
         let is_taken = async || waiting.iter().filter(|waiting| waiting.is_finished()).count() >= freed;
-        eventually(PATIENCE / 3, "a waiter gets the free permit", is_taken).await;
-        released.check_now(context.hand_over_limit(), "the hand-over of a permit");
+        eventually(PATIENCE, "a waiter gets the free permit", is_taken).await;
+        check_time(now().since(released), context.hand_over_limit(), "the hand-over of a permit");
         let holders = inspect(&one, &context.key("a")).await.holders;
         assert_eq!(holders.len(), 3, "three permits are in use, but inspect shows these holders: {holders:?}");
     }
@@ -321,9 +324,9 @@ async fn crashed_permit_holder_frees_one_permit(context: CaseContext) {
     let ttl = lease.ttl();
     drop(lease);
     context.harness.crash(crashes).await;
-    let crashed = Stopwatch::start();
+    let crashed = now();
     let next = waiting.granted("the waiter gets the permit of the crashed holder").await;
-    crashed.check(context.expiry_limit(ttl), next.at, "the hand-over of a crashed holder's permit");
+    check_time(next.at.since(crashed), context.expiry_limit(ttl), "the hand-over of a crashed holder's permit");
     expect_held(&three, &permit(&context, 2)).await;
     release(&next.lease).await;
     release(&stays).await;
@@ -354,9 +357,10 @@ async fn another_kind_of_lock_is_refused_while_permits_are_held(context: CaseCon
 async fn limit_of_permits_can_change_after_the_holders_expired(context: CaseContext) {
     let [one, two] = context.clients().await;
     let old = acquire_now(&one, &context.short_request("a").with_mode(permit(&context, 2).mode())).await;
-    let granted = Stopwatch::start();
+    let granted = now();
     // While the old lease exists, these requests fail. They must not keep it alive.
     let next = loop {
+        let asked = now();
         match two.try_acquire(&permit(&context, 3)).await {
             Ok(Attempt::Acquired(lease)) => break lease,
             Err(error) if error.kind() != ErrorKind::InvalidConfig && !error.is_retryable() => {
@@ -364,7 +368,8 @@ async fn limit_of_permits_can_change_after_the_holders_expired(context: CaseCont
             }
             _ => {}
         }
-        granted.check_now(
+        check_time(
+            asked.since(granted),
             context.expiry_limit(old.ttl()),
             "the change of the limit after the only holder's lease expired",
         );

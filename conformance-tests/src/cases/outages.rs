@@ -1,14 +1,13 @@
 //! Cases in which the store can't be reached, does not reply, restarts, or resets connections.
 
-use super::inject::{SOON, for_each_request, release_after_fault, retry};
+use super::inject::{RECOVERY, for_each_request, guard_of, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time,
-    joined, now, release, sleep, wait_for, wait_through_faults, within,
+    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, expect_held,
+    expect_holders, in_time, joined, now, release, sleep, wait_for, wait_through_faults, within,
 };
 use crate::delay::DELAY;
 use crate::proxy::{Action, Direction, Proxy, Requests};
-use crate::stopwatch::Stopwatch;
 use crate::unchecked::{not_checked, testing};
 use dlock_core::{Attempt, Clock, Effect, ErrorKind, Lifetime, LocksBuilder, LostCause, Release, Result};
 use futures_util::TryStreamExt;
@@ -32,9 +31,6 @@ declare! {
     every_operation_survives_a_reset_connection Slow [Can(Proxy)];
 }
 
-/// How soon after a lease's deadline the client must report the loss.
-const REPORTED: Duration = Duration::from_millis(50);
-
 #[derive(Clone, Copy, Debug)]
 enum Outage {
     /// The server does not accept connections.
@@ -54,7 +50,7 @@ impl Outage {
 
 async fn fails<T>(what: &str, call: impl Future<Output = Result<T>>) {
     testing(|| Some(what.to_owned()), async {
-        match in_time(OP_TIMEOUT + NOTICED, what, call).await {
+        match in_time(OP_TIMEOUT, what, call).await {
             Ok(_) => panic!("{what} succeeded without the store"),
             Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable, "{what}: {}", error.chain()),
         }
@@ -65,9 +61,9 @@ async fn fails<T>(what: &str, call: impl Future<Output = Result<T>>) {
 async fn calls_fail_in_time(context: &CaseContext, outage: Outage) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     let locks = context.locks_through(&proxy).await;
-    let request = |key: &str| context.request(key).with_op_timeout(OP_TIMEOUT);
+    let request = |key: &str| context.impatient_request(key);
     let renewed = acquire_now(&client, &request("renewed")).await;
     let released = acquire_now(&client, &request("released")).await;
     let withdrawn = request("withdrawn");
@@ -93,7 +89,7 @@ async fn calls_fail_in_time(context: &CaseContext, outage: Outage) {
         },
         async {
             let broken = async { client.break_lock(&key, &renewed.holder()).await };
-            let error = in_time(LocksBuilder::OP_TIMEOUT + NOTICED, "break_lock", broken).await;
+            let error = in_time(LocksBuilder::OP_TIMEOUT, "break_lock", broken).await;
             assert_eq!(error.expect_err("break_lock succeeded without the store").kind(), ErrorKind::Unavailable);
         },
         fails("inspect", locks.inspect(&seen)),
@@ -111,7 +107,7 @@ async fn calls_fail_in_time(context: &CaseContext, outage: Outage) {
     for key in ["c", "d", "withdrawn", "released"] {
         let waiting = wait_for(&direct, &context.request(key));
         let what = format!("the lock {key:?}, which was given up during an outage, is free");
-        release(&waiting.granted_within(SOON, &what).await.lease).await;
+        release(&waiting.granted(&what).await.lease).await;
     }
 }
 
@@ -119,7 +115,7 @@ async fn lock_is_lost_in_time(context: &CaseContext, outage: Outage) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     let locks = context.locks_through(&proxy).await;
-    let guard = locks.lock(context.name("a")).ttl(context.short_ttl()).acquire().or_fail("acquire").await;
+    let guard = guard_of(&locks.lock(context.name("a")).ttl(context.steady_ttl())).await;
     let waiting = wait_for(&direct, &context.request("a"));
     let lost = tokio::spawn({
         let held = guard.held();
@@ -127,7 +123,7 @@ async fn lock_is_lost_in_time(context: &CaseContext, outage: Outage) {
     });
     outage.begin(&proxy).await;
     // A renewal sent before the outage may still extend the deadline.
-    let ends = async {
+    let ends = async || {
         loop {
             let until = guard.valid_until();
             Clock::system().sleep_until(until).await;
@@ -137,28 +133,30 @@ async fn lock_is_lost_in_time(context: &CaseContext, outage: Outage) {
         }
     };
     let deadline = tokio::select! {
-        biased;
-        deadline = ends => deadline,
-        () = waiting.finished() => panic!("another client got the lock while its first holder still treated it as valid"),
+        deadline = ends() => deadline,
+        () = waiting.finished() => {
+            assert!(!guard.is_valid(), "another client got the lock while its first holder still treated it as valid");
+            ends().await
+        }
     };
-    let ended = Stopwatch::start();
+    let ended = now();
     let (cause, reported) = joined(within(PATIENCE, "the holder is notified of the loss", lost).await);
     assert_eq!(cause, LostCause::Expired, "the cause that the guard reports after an outage");
     assert!(reported >= deadline, "the loss was reported {:.1?} before the deadline", deadline.since(reported));
-    ended.check(REPORTED, reported, "the report of a loss");
+    check_time(reported.since(ended), Duration::ZERO, "the report of a loss");
     assert!(!guard.is_valid(), "is_valid returned true after the loss of the lock was reported");
     assert_eq!(guard.remaining(), Duration::ZERO, "a lost lock has time left");
     let next = waiting.granted("another client gets the lock after the deadline").await;
     let overlap = deadline.since(next.at);
     assert!(overlap.is_zero(), "another client got the lock {overlap:.1?} before the deadline of its holder");
-    let released = in_time(OP_TIMEOUT + NOTICED, "the release of a lost lock", guard.release()).await;
+    let released = in_time(OP_TIMEOUT, "the release of a lost lock", guard.release()).await;
     let error = released.expect_err("the release of a lost lock succeeded");
     assert!(matches!(error.kind(), ErrorKind::LeaseLost | ErrorKind::Unavailable), "{}", error.chain());
     let requests = proxy.count(Requests::all());
     proxy.heal().await;
     // The late release of the lost lock must not free the next holder's lock. If the client's session has ended, no release request
     // is sent.
-    let last = now() + context.short_ttl() + OP_TIMEOUT;
+    let last = now() + 2 * OP_TIMEOUT;
     while context.capabilities.lifetime != Lifetime::Session && requests.seen() == 0 && now() < last {
         sleep(Duration::from_millis(5)).await;
     }
@@ -183,19 +181,22 @@ async fn lock_is_lost_in_time_when_the_server_is_silent(context: CaseContext) {
     lock_is_lost_in_time(&context, Outage::Silent).await;
 }
 
+/// Two replies that take most of this time each exceed it by more than a stall does.
+const SLOW_LIMIT: Duration = Duration::from_secs(5);
+
 /// Each reply uses up most of the time limit, so a call that needs several requests can't succeed.
 async fn calls_end_in_time_on_a_slow_connection(context: CaseContext) {
     let proxy = context.proxy().await;
     let client = context.client_through(&proxy).await;
-    let request = |key: &str| context.request(key).with_op_timeout(OP_TIMEOUT);
+    let request = |key: &str| context.request(key).with_op_timeout(SLOW_LIMIT);
     let renewed = acquire_now(&client, &request("renewed")).await;
     let released = acquire_now(&client, &request("released")).await;
     let withdrawn = request("withdrawn");
     let _held = acquire_now(&client, &withdrawn).await;
     // Once another client has used the lock, many backends need two requests to acquire it.
     release(&acquire_now(&context.client().await, &request("a")).await).await;
-    proxy.delay(Direction::Down, OP_TIMEOUT.mul_f64(0.8));
-    let answer_by = now() + OP_TIMEOUT;
+    proxy.delay(Direction::Down, SLOW_LIMIT.mul_f64(0.8));
+    let answer_by = now() + SLOW_LIMIT;
     let tried = request("a");
     tokio::join!(
         ends("try_acquire", client.try_acquire(&tried)),
@@ -207,7 +208,7 @@ async fn calls_end_in_time_on_a_slow_connection(context: CaseContext) {
 }
 
 async fn ends<T>(what: &str, call: impl Future<Output = Result<T>>) {
-    if let Err(error) = in_time(OP_TIMEOUT + NOTICED, &format!("{what} on a slow connection"), call).await {
+    if let Err(error) = in_time(SLOW_LIMIT, &format!("{what} on a slow connection"), call).await {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{what}: {}", error.chain());
     }
 }
@@ -220,21 +221,21 @@ async fn renewal_and_release_keep_their_own_time_limit(context: CaseContext) {
     let limit = OP_TIMEOUT / 4;
     // The second renewal may have to connect again, which must also fit into its time limit.
     for _ in 0..2 {
-        let _ = in_time(limit + NOTICED, "a renewal with a short time limit", lease.renew(now() + limit)).await;
+        let _ = in_time(limit, "a renewal with a short time limit", lease.renew(now() + limit)).await;
     }
-    let _ = in_time(limit + NOTICED, "a release with a short time limit", lease.release(now() + limit)).await;
+    let _ = in_time(limit, "a release with a short time limit", lease.release(now() + limit)).await;
     proxy.heal().await;
 }
 
 async fn silent_connections_are_replaced(context: CaseContext) {
     let proxy = context.proxy().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for round in 0..8 {
         let part = format!("r{round}-");
         let rule = proxy.on(Requests::with(&context.name(&part)), 0, Action::Stall);
         // A client may reuse a connection after one call has timed out.
         let is_first = AtomicBool::new(true);
-        eventually(SOON, "a request succeeds after a connection stopped responding", async || {
+        eventually(PATIENCE, "a request succeeds after a connection stopped responding", async || {
             let request = context.request(&part).with_op_timeout(OP_TIMEOUT / 4);
             let tried = within(PATIENCE, "try_acquire answers", client.try_acquire(&request)).await;
             // The fault may have gone to an earlier call that had given up. Its reply, which triggers the rule, may never come.
@@ -250,16 +251,16 @@ async fn silent_connections_are_replaced(context: CaseContext) {
     // The store must also notify the client on its new connection.
     let direct = context.client().await;
     let lease = acquire_now(&direct, &context.request("b")).await;
-    let waiting = wait_for(&client, &context.request("b"));
+    let waiting = wait_through_faults(&client, &context.request("b"));
     context.queued(&direct, "b", 1).await;
-    let released = Stopwatch::start();
+    let released = now();
     release(&lease).await;
     let next = waiting.granted("the waiter gets the lock").await;
-    released.check(context.hand_over_limit(), next.at, "a hand-over after eight silent connections");
+    check_time(next.at.since(released), context.hand_over_limit(), "a hand-over after eight silent connections");
 }
 
 async fn clients_survive_a_restart_of_the_server(context: CaseContext) {
-    // The restart must take less time than the TTL, so retry with a longer TTL on a slow machine.
+    // The restart must take less time than the TTL, but the case waits for a third of the TTL. So try a short one first.
     for longer in [1, 4, 12] {
         if survives_a_restart(&context, &format!("{longer}-"), context.ttl(4_000 * longer)).await {
             return;
@@ -268,14 +269,14 @@ async fn clients_survive_a_restart_of_the_server(context: CaseContext) {
     panic!("{DELAY}each restart took about as long as the lease lasts");
 }
 
-/// Returns `false` if a slow restart made the holder lose the lock or the waiter give up.
+/// Returns `false` if a slow restart made the holder lose the lock .
 async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) -> bool {
     let one = context.locks().await;
     let two = context.locks().await;
     let name = context.name(part);
     let other = context.name(&format!("{part}other"));
     let guard = one.lock(&name).ttl(ttl).acquire().or_fail("acquire").await;
-    let waiting = tokio::spawn(two.lock(&name).ttl(ttl).acquire());
+    let waiting = tokio::spawn(two.lock(&name).ttl(ttl).wait_at_most(10 * PATIENCE).acquire());
     context.queued(two.backend(), part, 1).await;
     let start = now();
     context.harness.restart().await.expect("the harness restarts the server");
@@ -302,16 +303,13 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
                     next.token(),
                     guard.token()
                 ),
-                // A waiter gives up if the store does not reply for about one TTL.
-                Err(error) if error.is_retryable() && restart > ttl / 3 => return false,
                 Err(error) => panic!("a restart of {restart:.1?} made a waiter fail: {}", error.chain()),
             }
         }
         guard.release().or_fail("release").await;
     } else {
         // The next renewal detects that the store has lost the lock.
-        let cause =
-            in_time(ttl + NOTICED, "the holder is notified that it lost its lock in a restart", guard.lost()).await;
+        let cause = in_time(ttl, "the holder is notified that it lost its lock in a restart", guard.lost()).await;
         let is_plausible = matches!(cause, LostCause::Revoked | LostCause::SessionEnded | LostCause::Expired);
         assert!(is_plausible, "the holder lost its lock in a restart, but the guard reported another cause: {cause}");
     }
@@ -335,9 +333,10 @@ async fn request_that_a_restart_interrupts_is_in_doubt(context: CaseContext) {
         senders.spawn(async move {
             let mut key = format!("{number}-");
             while !is_over.load(Ordering::SeqCst) {
-                let request = context.request(&key);
+                // A request that the restart swallows fails only at its time limit.
+                let request = context.request(&key).with_op_timeout(STEADY);
                 match client.try_acquire(&request).await {
-                    Ok(Attempt::Acquired(lease)) => drop(lease.release(now() + SOON).await),
+                    Ok(Attempt::Acquired(lease)) => drop(lease.release(now() + STEADY).await),
                     // The previous release has failed, so continue with another lock.
                     Ok(Attempt::Held(_)) => key.push('x'),
                     Err(error) => return Some((request, error)),
@@ -370,20 +369,20 @@ async fn request_that_a_restart_interrupts_is_in_doubt(context: CaseContext) {
 async fn release_just_after_a_restart_is_noticed(context: CaseContext) {
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &context.request("a")).await;
-    let waiting = wait_through_faults(&two, &context.request("a"));
+    let waiting = wait_through_faults(&two, &context.request("a").with_op_timeout(STEADY));
     context.queued(&one, "a", 1).await;
     context.harness.restart().await.expect("the harness restarts the server");
     // The waiter's client has probably not reconnected yet.
-    retry("a release after a restart", async || lease.release(now() + SOON).await).await;
+    retry("a release after a restart", async || lease.release(now() + STEADY).await).await;
     let what = "a waiter notices a release that it missed during a restart";
-    release(&in_time(SOON + context.hand_over_limit(), what, waiting.granted(what)).await.lease).await;
+    release(&in_time(RECOVERY + context.hand_over_limit(), what, waiting.granted(what)).await.lease).await;
 }
 
 async fn every_operation_survives_a_reset_connection(context: CaseContext) {
     const RESETS: [Action; 4] = [Action::LoseRequest, Action::CutRequest, Action::LoseReply, Action::CutReply];
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for_each_request(&context, &proxy, &RESETS, async |round| {
         // Each operation is retried until it succeeds, and must take effect exactly once.
         let request = round.request();
@@ -400,7 +399,7 @@ async fn every_operation_survives_a_reset_connection(context: CaseContext) {
         let released = round.succeeds("release", async || lease.release(now() + OP_TIMEOUT).await).await;
         assert_eq!(released, Release::Released, "a release that was repeated");
         round.expect_free(&direct).await;
-        let other = acquire_now(&direct, &round.request()).await;
+        let other = acquire_now(&direct, &context.request(round.part())).await;
         round.succeeds("break_lock", async || client.break_lock(&round.key(), &other.holder()).await).await;
         round.expect_free(&direct).await;
         let waiter = round.request();

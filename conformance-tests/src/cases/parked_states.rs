@@ -1,17 +1,17 @@
 //! The cases of the group `parking` that try each call in each state of a lock, and with faults.
 
-use super::inject::{SOON, for_first_requests, retry};
+use super::inject::{for_first_requests, retry};
 use super::parking::parks_behind;
 use super::variants::key_of;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, acquire_now, eventually, in_time, inspect, is_unused, now,
-    only_holder, release, sleep,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, in_time, inspect, is_unused,
+    now, only_holder, release, sleep,
 };
 use crate::proxy::Action;
 use crate::unchecked::{ignore, testing};
 use dlock_core::backend::Parked;
-use dlock_core::{Attempt, Effect, FencingToken, HolderId, Lease, Lifetime, LockKey, Mode, Request, Ttl};
+use dlock_core::{Effect, FencingToken, HolderId, Lease, Lifetime, LockKey, Mode, Request, Ttl};
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -152,7 +152,7 @@ async fn expired_ticket_changes_nothing(context: CaseContext) {
             sleep(NOTICED).await;
             is_unused(&one, &key).await && is_unused(&two, &key).await
         };
-        eventually(context.expiry_limit(ttl) + SOON, "a parked lock expires", has_ended).await;
+        eventually(context.expiry_limit(ttl) + PATIENCE, "a parked lock expires", has_ended).await;
         // The range of a client's estimate moves by a little with each reply.
         sleep(context.capabilities.lateness).await;
         let _next = next.happen(&context, &two, &part).await;
@@ -201,17 +201,14 @@ async fn failed_call_ends_in_time_and_is_in_doubt(context: CaseContext) {
     let Some([direct, _]) = parking_clients(&context).await else { return };
     join_all(["park", "prolong", "adopt"].map(async |call| {
         let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
+        let client = context.impatient_client(&proxy).await;
         if !parks_behind(&context.with_suffix(call), &proxy, &client).await {
             return ignore("the parked locks are in a store without the proxy");
         }
         for action in [Action::LoseReply, Action::Stall] {
             for_first_requests(&context, &proxy, call, action, 2, async |round| {
                 round.begin(call);
-                let first = round.request();
-                // The previous round may have left a broken connection behind.
-                let attempt = retry("try_acquire", async || client.try_acquire(&first).await).await;
-                let Attempt::Acquired(lease) = attempt else { panic!("the lock is free, but was reported as held") };
+                let lease = acquire_now(&client, &round.request()).await;
                 let mut parked = None;
                 if call != "park" {
                     let request = round.request();
@@ -220,7 +217,7 @@ async fn failed_call_ends_in_time_and_is_in_doubt(context: CaseContext) {
                 let before = holders(&direct, &round.key()).await;
                 let request = round.request().with_label("in doubt");
                 let rule = round.arm();
-                let answer = in_time(OP_TIMEOUT + NOTICED, &format!("{call} without a reply"), async {
+                let answer = in_time(OP_TIMEOUT, &format!("{call} without a reply"), async {
                     match (call, &parked) {
                         ("park", _) => lease.park(&request).await.map(|parked| parked.is_some()),
                         ("prolong", Some(parked)) => client.prolong(&request, parked).await,

@@ -1,10 +1,10 @@
 //! Cases for locks that the store keeps without a holder: finished jobs and tickets.
 
-use super::inject::{Round, SOON, for_each_request, retry};
+use super::inject::{Round, for_each_request, guard_of, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, in_time, is_unused, now,
-    only_holder, release, sleep, wait_for, within,
+    CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_again, acquire_now, eventually, expect_held,
+    in_time, is_unused, now, only_holder, release, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Proxy, Requests};
 use crate::unchecked::ignore;
@@ -48,14 +48,15 @@ pub(super) async fn parks_behind(context: &CaseContext, proxy: &Proxy, client: &
     if !client.can_park() {
         return false;
     }
-    let lease = acquire_now(client, &context.request("behind")).await;
-    let parked = lease.park(&context.request("behind")).await.expect("park").expect("the lease is valid");
-    let requests = proxy.on(Requests::with(&context.name("behind")), usize::MAX, Action::Pass);
-    client.prolong(&context.request("behind"), &parked).await.expect("prolong");
-    requests.end();
+    let [first, parking, renewal] = [(); 3].map(|()| context.request("behind"));
+    let lease = acquire_again(client, &first).await;
+    let parked = retry("park", async || lease.park(&parking).await).await.expect("the lease is valid");
+    let requests = proxy.count(Requests::with(&context.name("behind")));
+    retry("prolong", async || client.prolong(&renewal, &parked).await).await;
     let is_behind = requests.seen() > 0;
-    let holder = only_holder(client, &context.key("behind")).await;
-    client.break_lock(&context.key("behind"), &holder.id).await.expect("break_lock");
+    for holder in retry("inspect", async || client.inspect(first.key()).await).await.holders {
+        retry("break_lock", async || client.break_lock(first.key(), &holder.id).await).await;
+    }
     is_behind
 }
 
@@ -86,8 +87,8 @@ async fn finished_job_keeps_the_lock_without_its_client(context: CaseContext) {
 
 async fn finished_job_keeps_the_lock_for_its_time(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
-    let ttl = context.ttl(1_000);
-    let least = context.expiry_limit(ttl) + Duration::from_secs(2);
+    let ttl = context.steady_ttl();
+    let least = context.expiry_limit(ttl) + Duration::from_secs(1);
     let before = now();
     let lock = context.locks().await.lock(context.name("a")).ttl(ttl).at_least(least);
     let token = lock.run(async |held| held.token()).await.expect("run");
@@ -141,7 +142,7 @@ async fn ticket_is_adopted_once_and_waiters_stay_behind(context: CaseContext) {
 async fn renewed_ticket_outlives_its_first_time(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let locks = context.locks().await;
-    let short = context.ttl(2_000);
+    let short = context.steady_ttl();
     let ticket = async |key| {
         let guard = locks.lock(context.name(key)).acquire().await.expect("acquire");
         guard.into_ticket(short).await.expect("into_ticket")
@@ -150,10 +151,10 @@ async fn renewed_ticket_outlives_its_first_time(context: CaseContext) {
     locks.renew_ticket(&renewed, LONG).await.expect("renew_ticket");
     let expired = ticket("expired").await;
     let is_free = async || is_unused(&other, &context.key("expired")).await;
-    eventually(context.expiry_limit(short) + SOON, "the lock of a ticket ends", is_free).await;
+    eventually(context.expiry_limit(short) + PATIENCE, "the lock of a ticket ends", is_free).await;
     // Each client has its own estimate of the store's clock, so the adopter may see the end later.
     let is_free = async || !locks.inspect(&context.name("expired")).await.expect("inspect").is_held();
-    eventually(SOON, "the adopter sees that the lock of a ticket has ended", is_free).await;
+    eventually(PATIENCE, "the adopter sees that the lock of a ticket has ended", is_free).await;
     let error = locks.adopt(&expired).await.expect_err("a ticket was adopted after its time");
     assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
     sleep(context.hand_over_limit()).await;
@@ -166,7 +167,7 @@ async fn late_calls_of_a_parked_lease_change_nothing(context: CaseContext) {
     let request = context.request("a");
     let lease = acquire_now(&client, &request).await;
     let parked = lease.park(&context.request("a")).await.expect("park").expect("the lease was held");
-    let _ = lease.renew(now() + PATIENCE / 2).await;
+    let _ = lease.renew(now() + PATIENCE).await;
     release(&lease).await;
     assert_eq!(only_holder(&other, &context.key("a")).await.id, parked.holder);
     let adopted =
@@ -178,7 +179,7 @@ async fn late_calls_of_a_parked_lease_change_nothing(context: CaseContext) {
 async fn unanswered_calls_can_be_repeated(context: CaseContext) {
     let Some(direct) = parking_client(&context).await else { return };
     let proxy = context.proxy().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     for_each_request(&context, &proxy, &[Action::LoseReply], async |round| {
         let request = round.request();
         let lease = acquire_now(&client, &request).await;
@@ -217,7 +218,7 @@ async fn dropped_calls_leave_nothing(context: CaseContext) {
     // `close` would end a session, and so hide what was left behind in it.
     for key in ["ticket", "adoption", "job"] {
         let is_free = async || is_unused(&other, &context.key(key)).await;
-        eventually(2 * SOON, &format!("the lock is free after a dropped {key}"), is_free).await;
+        eventually(PATIENCE, &format!("the lock is free after a dropped {key}"), is_free).await;
     }
     within(PATIENCE, "close", locks.close()).await.expect("close");
     assert!(is_unused(&other, &context.key("job")).await, "a job that never ran has kept its lock");
@@ -225,10 +226,11 @@ async fn dropped_calls_leave_nothing(context: CaseContext) {
 
 /// How long after the end of `at_least` the next client may have to wait. A session's own end does not count.
 fn job_lateness(context: &CaseContext, least: Duration) -> Duration {
-    match context.capabilities.lifetime {
-        Lifetime::Session => Duration::from_secs(1) + context.hand_over_limit(),
-        Lifetime::Lease => context.expiry_limit(least.max(context.capabilities.ttl.min)) - least,
-    }
+    STALL
+        + match context.capabilities.lifetime {
+            Lifetime::Session => Duration::from_secs(1) + context.hand_over_limit(),
+            Lifetime::Lease => context.expiry_limit(least.max(context.capabilities.ttl.min)) - least,
+        }
 }
 
 async fn finished_job_ends_at_its_time(context: CaseContext) {
@@ -273,7 +275,7 @@ async fn finished_job_is_kept_after_a_short_outage(context: CaseContext) {
     let Some(direct) = parking_client(&context).await else { return };
     let proxy = context.proxy().await;
     let locks = context.locks_through(&proxy).await;
-    let guard = locks.lock(context.name("a")).at_least(LONG).acquire().await.expect("acquire");
+    let guard = guard_of(&locks.lock(context.name("a")).at_least(LONG)).await;
     proxy.cut().await;
     let outage = async {
         sleep(2 * OP_TIMEOUT).await;
@@ -305,13 +307,13 @@ async fn with_outage<T>(round: &Round<'_>, proxy: &Proxy, time: Duration, call: 
 async fn failed_ticket_leaves_nothing(context: CaseContext) {
     let Some(direct) = parking_client(&context).await else { return };
     let proxy = context.proxy().await;
-    let locks = context.locks_through(&proxy).await;
+    let locks = context.steady_locks_through(&proxy).await;
     if !parks_behind(&context, &proxy, locks.backend()).await {
         return ignore("the parked locks are not behind the proxy");
     }
-    let ttl = context.ttl(2_000);
+    let ttl = context.steady_ttl();
     for_each_request(&context, &proxy, &[Action::LoseReply], async |round| {
-        let guard = retry("acquire", async || locks.lock(round.name()).ttl(ttl).acquire().await).await;
+        let guard = guard_of(&locks.lock(round.name()).ttl(ttl)).await;
         // The outage outlasts the lease.
         match with_outage(round, &proxy, ttl + OP_TIMEOUT, guard.into_ticket(LONG)).await {
             // The first call of `locks` after the outage may still meet the broken connection.
@@ -319,7 +321,7 @@ async fn failed_ticket_leaves_nothing(context: CaseContext) {
             Err(error) => round.check_error(&error),
         }
         let is_free = async || is_unused(&direct, &round.key()).await;
-        eventually(context.expiry_limit(ttl) + SOON, "a ticket that nobody has received ends", is_free).await;
+        eventually(context.expiry_limit(ttl) + PATIENCE, "a ticket that nobody has received ends", is_free).await;
     })
     .await;
 }
@@ -327,7 +329,7 @@ async fn failed_ticket_leaves_nothing(context: CaseContext) {
 async fn failed_adoption_leaves_nothing(context: CaseContext) {
     let Some(direct) = parking_client(&context).await else { return };
     let proxy = context.proxy().await;
-    let locks = context.locks_through(&proxy).await;
+    let locks = context.steady_locks_through(&proxy).await;
     if !parks_behind(&context, &proxy, locks.backend()).await {
         return ignore("the parked locks are not behind the proxy");
     }
@@ -351,7 +353,7 @@ async fn ticket_does_not_drop_at_least(context: CaseContext) {
     let job = locks.lock(context.name("a")).at_least(LONG);
     let error = job.acquire().await.expect("acquire").into_ticket(LONG).await.expect_err("a ticket has lost at_least");
     assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{}", error.chain());
-    eventually(SOON, "a refused ticket frees the lock", async || is_unused(&other, &context.key("a")).await).await;
+    eventually(PATIENCE, "a refused ticket frees the lock", async || is_unused(&other, &context.key("a")).await).await;
     let guard = job.acquire().await.expect("acquire");
     guard.cancel_at_least();
     let ticket = guard.into_ticket(LONG).await.expect("into_ticket");

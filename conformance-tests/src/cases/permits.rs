@@ -2,8 +2,9 @@
 
 use super::variants::{CROWDED, key_of, permit};
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, OrFail, acquire_now, expect_held, now, release, sleep, wait_for};
-use crate::stopwatch::Stopwatch;
+use crate::context::{
+    CaseContext, NOTICED, OrFail, acquire_now, check_time, expect_held, now, release, sleep, wait_for,
+};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ async fn permits_that_are_freed_together_go_to_as_many_waiters(context: CaseCont
         }
         // Let the waiters start their watches.
         sleep(NOTICED / 5).await;
-        let freed = Stopwatch::start();
+        let freed = now();
         join_all(leases.iter().map(async |lease| match end {
             "release" => drop(release(lease).await),
             _ => drop(holds.break_lock(&context.key(&part), &lease.holder()).or_fail("break_lock").await),
@@ -37,7 +38,7 @@ async fn permits_that_are_freed_together_go_to_as_many_waiters(context: CaseCont
         // No waiter releases its permit before both have one, because that would wake the other.
         let what = format!("the hand-over of two permits to two waiters after two simultaneous calls of {end}");
         for next in join_all(calls.into_iter().map(|waiting| waiting.granted(&what))).await {
-            freed.check(context.hand_over_limit() + CROWDED, next.at, &what);
+            check_time(next.at.since(freed), context.hand_over_limit() + CROWDED, &what);
             release(&next.lease).await;
         }
     }

@@ -3,8 +3,8 @@
 use super::inject::{SOON, for_each_request};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, PATIENCE, acquire_now, eventually, expect_held, inspect, is_unused, only_holder, release, sleep,
-    within,
+    CaseContext, PATIENCE, STALL, STEADY, acquire_now, eventually, expect_held, inspect, is_unused, only_holder,
+    release, sleep, within,
 };
 use crate::proxy::{Action, Direction};
 use crate::unchecked::ignore;
@@ -41,12 +41,7 @@ async fn all_locks_are_held_or_none(context: CaseContext) {
     let all = locks.all([c, a.clone().shared(), b.shared(), a]);
     let lease = acquire_now(&other, &context.request("b")).await;
     assert!(all.try_acquire().await.expect("try_acquire").is_none(), "all locks were granted, although one is held");
-    let wait = async |limit| all.clone().wait_at_most(limit).acquire().await.expect_err("one lock is held");
-    let mut error = wait(Duration::from_millis(300)).await;
-    // A slow store may not have answered within that time (rule T6).
-    if error.kind() == ErrorKind::Unavailable {
-        error = wait(SOON).await;
-    }
+    let error = all.clone().wait_at_most(STEADY).acquire().await.expect_err("one lock is held");
     assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
     for key in ["a", "c"] {
         assert!(is_unused(&other, &context.key(key)).await, "a call that failed has kept the lock {key}");
@@ -106,7 +101,7 @@ async fn many_locks_are_taken_together(context: CaseContext) {
 
 async fn loss_of_one_lock_is_the_loss_of_all(context: CaseContext) {
     let other = context.client().await;
-    let all = context.locks().await.all([context.name("a"), context.name("b")]).ttl(context.ttl(3_000));
+    let all = context.locks().await.all([context.name("a"), context.name("b")]).ttl(context.ttl(6_000));
     let work = all.run(async |held| {
         let holder = held.get(&context.name("b")).expect("the lock of a key").holder();
         assert!(other.break_lock(&context.key("b"), &holder).await.expect("break_lock"));
@@ -186,7 +181,7 @@ async fn permits_change_in_two_rollouts(context: CaseContext) {
 async fn broken_leader_is_stopped_and_campaigns_again(context: CaseContext) {
     let observer = context.locks().await;
     let election =
-        |locks: &Locks| locks.election(context.name("a")).ttl(context.ttl(3_000)).poll_every(Duration::from_millis(50));
+        |locks: &Locks| locks.election(context.name("a")).ttl(context.ttl(6_000)).poll_every(Duration::from_millis(50));
     let mut changes = election(&observer).changes();
     assert_eq!(changes.next().await.expect("the present leader").expect("leader"), None);
     let mut next_leader = async || loop {
@@ -242,7 +237,7 @@ async fn scope_takes_its_own_lock_again(context: CaseContext) {
 /// With the prefix, the announcements of the scopes are among the keys of this case.
 async fn with_own_prefix(context: &CaseContext) -> Locks {
     let prefix = context.name("p").replace('/', "-");
-    Locks::builder(context.client().await).ttl(context.ttl(10_000)).prefix(prefix).build().expect("a client")
+    context.builder(context.client().await).prefix(prefix).build().expect("a client")
 }
 
 async fn one_scope_of_a_cycle_gets_the_error(context: CaseContext) {
@@ -267,7 +262,7 @@ async fn one_scope_of_a_cycle_gets_the_error(context: CaseContext) {
 }
 
 async fn extended_max_hold_keeps_the_lock(context: CaseContext) {
-    let limit = Duration::from_secs(1);
+    let limit = STALL;
     let guard = context.locks().await.lock(context.name("a")).max_hold(limit).acquire().await.expect("acquire");
     guard.extend_max_hold(2 * limit).expect("extend_max_hold");
     let extended = guard.valid_until();
@@ -284,8 +279,7 @@ async fn extended_max_hold_keeps_the_lock(context: CaseContext) {
 
 async fn finished_work_on_many_busy_locks_is_no_loss(context: CaseContext) {
     let proxy = context.proxy().await;
-    let locks = Locks::builder(context.client_with_timeout(&proxy, PATIENCE / 3).await).op_timeout(PATIENCE / 3);
-    let locks = locks.ttl(context.ttl(60_000)).build().expect("a client");
+    let locks = context.builder(context.client_through(&proxy).await).build().expect("a client");
     let other = context.locks().await;
     proxy.delay(Direction::Down, Duration::from_millis(20));
     for round in 0..2 {
@@ -315,7 +309,7 @@ async fn expiry_after_the_body_is_no_loss(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
     // The release must still be waiting when the store is back.
-    let locks = Locks::builder(context.client_through(&proxy).await).ttl(context.ttl(2_000)).op_timeout(PATIENCE);
+    let locks = context.builder(context.impatient_client(&proxy).await).ttl(context.steady_ttl());
     let locks = locks.build().expect("a client");
     for key in ["run", "election"] {
         let has_ended = Cancel::new();
@@ -336,7 +330,7 @@ async fn expiry_after_the_body_is_no_loss(context: CaseContext) {
         };
         let outage = async {
             has_ended.fired().await;
-            sleep(context.ttl(2_000)).await;
+            sleep(context.steady_ttl()).await;
             eventually(PATIENCE, "the lease expires", async || is_unused(&direct, &context.key(key)).await).await;
             proxy.heal().await;
         };
@@ -349,7 +343,7 @@ async fn broken_leader_whose_body_has_returned_is_done(context: CaseContext) {
     let other = context.client().await;
     let terms = Mutex::new(0);
     let first_holder = std::sync::OnceLock::new();
-    let election = context.locks().await.election(context.name("a")).ttl(context.ttl(60_000));
+    let election = context.locks().await.election(context.name("a"));
     let lead = election.run("host", async |held| {
         // If the store reports the break at once, this body is dropped, and the second term counts.
         if first_holder.set(held.holder()).is_ok() {
@@ -370,7 +364,7 @@ async fn unpolled_wait_for_all_keeps_nothing(context: CaseContext) {
         acquired = &mut acquire => panic!("the wait has ended: {acquired:?}"),
         () = context.queued(&other, "b", 1) => {}
     }
-    eventually(2 * SOON, "a call that is not polled frees its locks", async || {
+    eventually(PATIENCE, "a call that is not polled frees its locks", async || {
         is_unused(&other, &context.key("a")).await
     })
     .await;

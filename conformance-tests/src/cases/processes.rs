@@ -1,16 +1,14 @@
 //! Cases in which several processes use the same store.
 
 use crate::case::declare;
-#[cfg(target_os = "linux")]
-use crate::context::expect_held;
 use crate::context::{CaseContext, joined};
 #[cfg(unix)]
-use crate::context::{OrFail, PATIENCE, answered, expect_holders, release, wait_for, within};
+use crate::context::{PATIENCE, expect_held, expect_holders, release, wait_for, within};
 use crate::worker;
 #[cfg(unix)]
 use crate::worker::hold::HoldingProcess;
 #[cfg(unix)]
-use dlock_core::{Attempt, Clock, backend::valid_until};
+use dlock_core::Clock;
 #[cfg(unix)]
 use std::time::Duration;
 
@@ -42,16 +40,9 @@ async fn other_process(context: &CaseContext, variables: &[(&str, &str)], key: &
 #[cfg(unix)]
 async fn paused_holder_notices_the_loss_of_its_lock(context: CaseContext) {
     let client = context.client().await;
-    let ttl = context.ttl(700);
-    let held_until = valid_until(Clock::system().now(), ttl);
+    let ttl = context.steady_ttl();
     let holder = other_process(&context, &[], "a", ttl).await;
-    let request = context.request("a");
-    let attempt = answered("try_acquire", || client.try_acquire(&request)).or_fail("try_acquire of a held lock").await;
-    if let Attempt::Acquired(lease) = attempt {
-        assert!(Clock::system().now() >= held_until, "try_acquire granted a lock that another process holds");
-        release(&lease).await;
-        return crate::unchecked::too_busy("the other process's lease ended before the pause");
-    }
+    expect_held(&client, &context.request("a")).await;
     let paused = holder.pause();
     let next = wait_for(&client, &context.request("a")).granted("the lease of a paused process expires").await;
     // The process may treat its lock as valid until one TTL after the pause began.

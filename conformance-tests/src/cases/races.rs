@@ -2,14 +2,14 @@
 
 use super::inject::{MOST_REQUESTS, deliver, for_first_requests, interrupted};
 use super::parking::parks_behind;
-use super::variants::{CROWDED, key_of, modes, permit, rival};
+use super::variants::{key_of, modes, permit, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, acquire_now, expect_holders, in_time, inspect, now, release,
-    renew, wait_for, wait_through_faults, with_retries,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, expect_holders, in_time, inspect, now,
+    release, renew, wait_for, wait_through_faults,
 };
 use crate::proxy::{Action, Direction, Proxy};
-use dlock_core::{Attempt, Lifetime, LocksBuilder, Mode};
+use dlock_core::{Attempt, Lifetime, Mode};
 use futures_util::future::join_all;
 
 declare! {
@@ -24,7 +24,7 @@ declare! {
 /// Connects a client whose calls do not time out while the proxy briefly holds back a request.
 pub(super) async fn patient_client(context: &CaseContext) -> (Proxy, Client) {
     let proxy = context.proxy().await;
-    let client = context.client_with_timeout(&proxy, LocksBuilder::OP_TIMEOUT).await;
+    let client = context.client_through(&proxy).await;
     release(&wait_for(&client, &context.request("once")).granted("a client gets a lock").await.lease).await;
     (proxy, client)
 }
@@ -43,8 +43,8 @@ async fn one_of_two_competing_requests_succeeds(context: CaseContext) {
             }
             let room = leases.len() + 1;
             let (first, second) = (request(delayed), request(other));
-            let competes = with_retries(|| direct.try_acquire(&second));
-            let attempts = interrupted(&round.arm(), with_retries(|| client.try_acquire(&first)), competes).await;
+            let competes = direct.try_acquire(&second);
+            let attempts = interrupted(&round.arm(), client.try_acquire(&first), competes).await;
             for attempt in <[_; 2]>::from(attempts) {
                 if let Attempt::Acquired(lease) = attempt.expect("try_acquire") {
                     leases.push(lease);
@@ -111,7 +111,7 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
                 Call::Prolong | Call::Adopt => old.park(&context.request(round.part())).or_fail("park").await,
                 _ => None,
             };
-            let answer_by = now() + LocksBuilder::OP_TIMEOUT;
+            let answer_by = now() + PATIENCE;
             let delayed = async {
                 match (call, &parked) {
                     (Call::Renew, _) => drop(old.renew(answer_by).await),
@@ -148,7 +148,7 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
 
 async fn waiter_notices_a_release_between_any_two_requests(context: CaseContext) {
     let direct = context.client().await;
-    let limit = context.hand_over_limit() + CROWDED;
+    let limit = context.hand_over_limit();
     join_all(modes(&context, 2).into_iter().map(async |mode| {
         let (proxy, client) = patient_client(&context).await;
         let hold = async |part: &str| {
@@ -197,7 +197,7 @@ async fn waiter_that_joins_during_a_release_gets_the_lock(context: CaseContext) 
         };
         let (_, waiting) = interrupted(&round.arm(), release(&lease), joins).await;
         let what = format!("the hand-over to a waiter that joined during a release ({})", round.fault());
-        let next = in_time(context.hand_over_limit() + CROWDED, &what, waiting.granted(&what)).await.lease;
+        let next = in_time(context.hand_over_limit(), &what, waiting.granted(&what)).await.lease;
         round.expect_holder(&direct, &next).await;
         release(&next).await;
     })
@@ -210,7 +210,7 @@ async fn waiter_that_gives_up_during_a_hand_over_passes_the_lock_on(context: Cas
     for_first_requests(&context, &proxy, "", Action::Hold, 3, async |round| {
         let lease = acquire_now(&direct, &context.request(round.part())).await;
         let [request, behind] = [(); 2].map(|()| context.request(round.part()));
-        let (attempt, waiting) = tokio::join!(with_retries(|| client.acquire(&request)), async {
+        let (attempt, waiting) = tokio::join!(client.acquire(&request), async {
             context.queued(&direct, round.part(), 1).await;
             let waiting = wait_for(&direct, &behind);
             waiting.queued(&behind).await;
@@ -225,7 +225,7 @@ async fn waiter_that_gives_up_during_a_hand_over_passes_the_lock_on(context: Cas
             release(&lease).await;
         }
         let what = format!("the hand-over past a waiter that gave up during a release ({})", round.fault());
-        release(&in_time(context.hand_over_limit() + CROWDED, &what, waiting.granted(&what)).await.lease).await;
+        release(&in_time(context.hand_over_limit(), &what, waiting.granted(&what)).await.lease).await;
     })
     .await;
 }

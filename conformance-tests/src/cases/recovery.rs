@@ -1,18 +1,17 @@
 //! Checks that waiters and holders carry on correctly after a fault, a restart or a loss of data.
 
-use super::inject::{Round, SOON, deliver, for_first_requests, release_after_fault, retry};
+use super::inject::{RECOVERY, Round, SOON, deliver, for_first_requests, release_after_fault, retry};
 use super::tokens::clock_passes;
 use super::variants::{Origin, expect_stored, key_of, modes, permit, rival};
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders,
-    in_time, inspect, is_unused, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
+    expect_holders, in_time, inspect, is_unused, now, release, renew, sleep, wait_for, wait_through_faults, waiters,
+    within,
 };
-use crate::delay::DELAY;
 use crate::proxy::{Action, Direction};
-use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, LocksBuilder, Mode};
+use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, Mode};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -35,7 +34,7 @@ async fn waiter_keeps_its_place_after_a_fault_in_any_request(context: CaseContex
     actions.extend(context.can(Fault::Twice).then_some(Action::Twice));
     join_all(actions.into_iter().map(async |action| {
         let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
+        let client = context.impatient_client(&proxy).await;
         for_first_requests(&context, &proxy, "", action, 4, async |round| {
             wait_through_a_fault(&context, round, [&client, &direct]).await;
         })
@@ -69,25 +68,24 @@ async fn wait_through_a_fault(context: &CaseContext, round: &Round<'_>, [client,
     );
     release(&lease).await;
     let what = format!("the hand-over to the first waiter after {fault}");
-    let next = in_time(SOON + context.hand_over_limit(), &what, first.granted(&what)).await.lease;
+    let next = in_time(RECOVERY + context.hand_over_limit(), &what, first.granted(&what)).await.lease;
     rule.end();
     round.expect_holder(direct, &next).await;
     expect_stored(context, direct, &round.key(), &next, &fault).await;
     assert!(next.token() > lease.last_token(), "the token did not increase after {fault}");
     release_after_fault(&next).await;
     let what = format!("the hand-over to the second waiter after {fault} of the first one");
-    release(&in_time(SOON + context.hand_over_limit(), &what, second.granted(&what)).await.lease).await;
+    release(&in_time(RECOVERY + context.hand_over_limit(), &what, second.granted(&what)).await.lease).await;
     round.expect_free(direct).await;
 }
 
 /// The holder releases some locks while the waiters' client is reconnecting, and the other locks after it has reconnected.
 async fn waiters_are_notified_after_each_outage(context: CaseContext) {
     // A waiter that has missed the notification repeats its request only after five seconds (rule E5).
-    let limit = Duration::from_secs(3) + context.hand_over_limit();
+    let limit = Duration::from_secs(2) + context.hand_over_limit();
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
-    let mut late = Vec::new();
+    let client = context.impatient_client(&proxy).await;
     for outage in 1..=2 {
         let locks = join_all([0, 10, 30, 80, 200, 800].map(async |millis| {
             let part = key_of((outage, millis));
@@ -102,32 +100,22 @@ async fn waiters_are_notified_after_each_outage(context: CaseContext) {
         proxy.cut().await;
         sleep(NOTICED / 5).await;
         proxy.heal().await;
-        let healed = now();
-        let took = join_all(locks.into_iter().map(async |(delay, lease, waiting)| {
+        join_all(locks.into_iter().map(async |(delay, lease, waiting)| {
             sleep(delay).await;
             release(&lease).await;
             let what = format!("the hand-over of a lock that was released {delay:?} after outage {outage}");
             let next = in_time(limit, &what, waiting.granted(&what)).await;
             release_after_fault(&next.lease).await;
-            next.at.since(healed + delay)
         }))
         .await;
-        // On a busy machine, `in_time` extends its limit and may overlook a missed notification. So also compare the slowest
-        // hand-over with the last one, which happens after the client has reconnected. One slow outage may be chance, so allow it.
-        let last = took[took.len() - 1];
-        late.extend(took.into_iter().max().filter(|slowest| *slowest > limit + 4 * last));
     }
-    assert!(
-        late.len() < 2,
-        "{DELAY}a lock was released while the client reconnected, and its hand-over was too slow after each of two outages: {late:.1?}"
-    );
 }
 
 async fn failed_call_that_changed_the_store_is_in_doubt(context: CaseContext) {
     let direct = context.client().await;
     join_all([Action::Refuse, Action::LoseReply, Action::Stall].map(async |action| {
         let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
+        let client = context.impatient_client(&proxy).await;
         for call in ["try_acquire", "acquire", "release", "withdraw", "break_lock"] {
             // Skip this combination, because a stalled `break_lock` takes five seconds to time out.
             if (call, action) == ("break_lock", Action::Stall) {
@@ -138,8 +126,7 @@ async fn failed_call_that_changed_the_store_is_in_doubt(context: CaseContext) {
                 let request = round.request();
                 // The previous round may have left a broken connection behind.
                 let earlier = round.request();
-                let attempt = retry("try_acquire", async || client.try_acquire(&earlier).await).await;
-                let Attempt::Acquired(lease) = attempt else { panic!("the lock is free, but was reported as held") };
+                let lease = acquire_now(&client, &earlier).await;
                 let adds = call.ends_with("acquire");
                 if adds {
                     release_after_fault(&lease).await;
@@ -185,7 +172,7 @@ async fn each_call_keeps_its_own_time_limit(context: CaseContext) {
     let limit = OP_TIMEOUT / 2;
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_with_timeout(&proxy, LocksBuilder::OP_TIMEOUT).await;
+    let client = context.client_through(&proxy).await;
     let mut leases = Vec::new();
     for number in 0..6 {
         leases.push(acquire_now(&client, &context.request(&number.to_string())).await);
@@ -202,7 +189,7 @@ async fn each_call_keeps_its_own_time_limit(context: CaseContext) {
     let others = async {
         eventually(PATIENCE, "the waiter joins the queue", async || waiter.was_queued()).await;
         proxy.freeze(Direction::Down);
-        let cancelled = Stopwatch::start();
+        let cancelled = now();
         waiter.cancel().fire();
         // In the second round, the client may have to connect again.
         for round in ["a silent connection", "a second timeout"] {
@@ -212,10 +199,10 @@ async fn each_call_keeps_its_own_time_limit(context: CaseContext) {
             let [a, b, c] = ["a", "b", "c"].map(request);
             let _ = tokio::join!(
                 // The client may send these renewals in one batch.
-                in_time(limit + NOTICED, &renewals, join_all(leases.iter().map(|lease| lease.renew(now() + limit)))),
-                in_time(limit + NOTICED, &tried, client.try_acquire(&a)),
-                in_time(limit + NOTICED, &waited, client.acquire(&b)),
-                in_time(limit + NOTICED, &withdrawn, client.withdraw(&c)),
+                in_time(limit, &renewals, join_all(leases.iter().map(|lease| lease.renew(now() + limit)))),
+                in_time(limit, &tried, client.try_acquire(&a)),
+                in_time(limit, &waited, client.acquire(&b)),
+                in_time(limit, &withdrawn, client.withdraw(&c)),
             );
         }
         cancelled
@@ -223,7 +210,7 @@ async fn each_call_keeps_its_own_time_limit(context: CaseContext) {
     let (returned, cancelled) =
         within(PATIENCE, "a cancelled acquire returns", async { tokio::join!(waits, others) }).await;
     // One request may be in flight, and a second one removes the queue entry.
-    cancelled.check(2 * limit + NOTICED, returned, "a cancelled acquire on a silent connection");
+    check_time(returned.since(cancelled), 2 * limit + NOTICED, "a cancelled acquire on a silent connection");
     proxy.heal().await;
 }
 
@@ -249,7 +236,7 @@ async fn every_change_survives_a_restart(context: CaseContext) {
     }
     if context.capabilities.lifetime == Lifetime::Lease {
         // Wait before renewing, so that a lost renewal changes the expiry time by more than the tolerance of the check below.
-        sleep(context.capabilities.lateness.min(2 * SOON) + NOTICED).await;
+        sleep(context.capabilities.lateness.min(SOON) + NOTICED).await;
     }
     let renewed = now();
     for (_, _, lease) in &held {
@@ -315,7 +302,7 @@ async fn old_leases_are_lost_after_a_loss_of_data(context: CaseContext) {
 async fn waiter_whose_entry_vanished_in_an_outage_queues_again(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     let mut locks = Vec::new();
     for (cause, request) in [("removed", context.request("removed")), ("expired", context.short_request("expired"))] {
         let lease = acquire_now(&direct, &context.request(cause)).await;
@@ -330,14 +317,14 @@ async fn waiter_whose_entry_vanished_in_an_outage_queues_again(context: CaseCont
     proxy.heal().await;
     for (cause, lease, old_id, waiting) in locks {
         let is_back = async || waiting.is_finished() || !waiters(&direct, &context.key(cause)).await.is_empty();
-        eventually(2 * SOON, &format!("a waiter whose entry was {cause} rejoins the queue"), is_back).await;
+        eventually(PATIENCE, &format!("a waiter whose entry was {cause} rejoins the queue"), is_back).await;
         if waiting.is_finished() {
             waiting.granted("acquire returns").await;
             panic!("a waiter whose entry was {cause} got a lock that another client holds");
         }
         release(&lease).await;
         let what = format!("the hand-over to a waiter whose entry was {cause}");
-        let next = in_time(SOON + context.hand_over_limit(), &what, waiting.granted(&what)).await.lease;
+        let next = in_time(RECOVERY + context.hand_over_limit(), &what, waiting.granted(&what)).await.lease;
         // Clients may disagree about whether an entry has just expired, so only a removed entry is certain to be gone.
         let needs_new_id = cause == "removed" && context.capabilities.lifetime == Lifetime::Lease;
         assert!(!needs_new_id || next.holder() != old_id, "a waiter whose entry was removed kept its holder id");
@@ -349,7 +336,7 @@ async fn waiter_whose_entry_vanished_in_an_outage_queues_again(context: CaseCont
 async fn repeated_try_leaves_no_queue_entry(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.impatient_client(&proxy).await;
     let mut variants = vec![(Mode::Exclusive, false), (Mode::Exclusive, true)];
     variants.extend(context.capabilities.permits.then_some((permit(2), false)));
     for ((mode, is_released), action) in

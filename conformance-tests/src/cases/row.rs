@@ -1,13 +1,13 @@
 //! [`Row`], and the other helpers for cases that call a record store directly.
 
 use crate::any_store::{AnyRecordStore, AnyVersion};
-use crate::context::{CaseContext, Client, NOTICED, OrFail, acquire_now, now, sleep};
+use crate::context::{CaseContext, Client, NOTICED, OrFail, PATIENCE, acquire_now, now, sleep};
 use dlock_core::LockKey;
 use dlock_core::record::{Change, Record, SwapOutcome};
 use std::time::Duration;
 
 /// How long the store may take to reply.
-pub(super) const LIMIT: Duration = Duration::from_secs(5);
+pub(super) const LIMIT: Duration = PATIENCE;
 
 /// A key and its stored record.
 pub(super) struct Row {

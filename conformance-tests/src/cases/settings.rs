@@ -1,10 +1,9 @@
 //! Cases in which a healthy store must grant the lock with any legal settings, and in which a failed wait must name its true cause.
 
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, joined, release, sleep, within};
+use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, joined, release, sleep, within};
 use crate::proxy::Direction;
-use crate::stopwatch::Stopwatch;
-use dlock_core::{ErrorKind, Locks};
+use dlock_core::ErrorKind;
 use futures_util::poll;
 use std::pin::pin;
 use std::time::Duration;
@@ -36,8 +35,7 @@ async fn waiter_with_a_large_margin_gets_the_lock(context: CaseContext) {
 
 async fn wait_of_zero_is_one_attempt_on_a_slow_connection(context: CaseContext) {
     let proxy = context.proxy().await;
-    let builder = Locks::builder(context.client_with_timeout(&proxy, PATIENCE / 2).await);
-    let locks = builder.ttl(context.ttl(60_000)).op_timeout(PATIENCE / 2).build().expect("a client");
+    let locks = context.builder(context.client_through(&proxy).await).build().expect("a client");
     let lock = locks.lock(context.name("a")).wait_at_most(Duration::ZERO);
     locks.lock(context.name("once")).run(async |_| ()).or_fail("acquire").await;
     proxy.delay(Direction::Down, NOTICED + NOTICED / 5);
@@ -67,8 +65,7 @@ async fn tries_that_are_not_polled_do_not_block_other_keys(context: CaseContext)
 
 async fn silent_store_is_not_reported_as_contention(context: CaseContext) {
     let proxy = context.proxy().await;
-    let builder = Locks::builder(context.client_with_timeout(&proxy, PATIENCE / 2).await);
-    let locks = builder.ttl(context.ttl(60_000)).op_timeout(PATIENCE / 2).build().expect("a client");
+    let locks = context.builder(context.client_through(&proxy).await).build().expect("a client");
     let reader = locks.lock(context.name("a")).shared();
     let guard = reader.acquire().or_fail("acquire").await;
     proxy.freeze_both();
@@ -83,9 +80,8 @@ async fn contention_is_not_reported_as_an_outage(context: CaseContext) {
     let writer = context.client().await;
     let lease = acquire_now(&writer, &context.request("a")).await;
     let locks = context.locks().await;
-    let reader = locks.lock(context.name("a")).shared().wait_at_most(Duration::from_secs(2));
+    let reader = locks.lock(context.name("a")).shared().wait_at_most(2 * STEADY);
     // Each time a reader gives up, the later readers need a new request, which the store has not answered yet.
-    let stopwatch = Stopwatch::start();
     let mut readers = JoinSet::new();
     for _ in 0..200 {
         readers.spawn(reader.acquire());
@@ -93,7 +89,7 @@ async fn contention_is_not_reported_as_an_outage(context: CaseContext) {
     }
     for result in within(PATIENCE, "all waits end", readers.join_all()).await {
         let error = result.expect_err("a reader got a lock that a writer holds");
-        assert!(error.kind() == ErrorKind::TimedOut || stopwatch.excuses_a_failure(), "{}", error.chain());
+        assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
     }
     locks.close().or_fail("close").await;
     release(&lease).await;

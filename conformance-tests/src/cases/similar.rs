@@ -2,9 +2,7 @@
 
 use super::row::{read, store};
 use crate::case::declare;
-use crate::context::{
-    CaseContext, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, now, release, with_retries,
-};
+use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, now, release};
 use dlock_core::record::{Change, Record, SwapOutcome};
 use dlock_core::{HolderId, Request};
 use std::collections::HashMap;
@@ -39,12 +37,12 @@ async fn holder_ids_are_compared_exactly(context: CaseContext) {
         let key = first.key();
         let lease = acquire_now(&one, &first).await;
         expect_held(&two, &second).await;
-        with_retries(|| two.withdraw(&second)).or_fail("withdraw").await;
+        two.withdraw(&second).or_fail("withdraw").await;
         let id = lease.holder();
         let id = id.as_str();
         for other in [second.holder().as_str(), &id[..id.len() - 1], &id[1..], &format!("{id}0")] {
             let other = HolderId::from_store(other);
-            let broken = with_retries(|| two.break_lock(key, &other)).or_fail("break_lock").await;
+            let broken = two.break_lock(key, &other).or_fail("break_lock").await;
             assert!(!broken, "break_lock took the id {other} for that of the holder, {id}");
         }
         expect_holders(&two, key, &[&lease]).await;

@@ -3,10 +3,10 @@
 use super::row::Row;
 use crate::Fault;
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, sleep, with_retries, within};
+use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, sleep, within};
 use crate::proxy::Requests;
 use crate::unchecked::testing;
-use dlock_core::{Attempt, HolderId, LocksBuilder};
+use dlock_core::{Attempt, HolderId};
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -57,13 +57,13 @@ async fn backend_pauses(context: &CaseContext) {
     // The suite's own proxy replaces the store's pauses.
     let proxy = if context.harness.faults().contains(&Fault::Proxy) { Some(context.proxy().await) } else { None };
     let client = match &proxy {
-        Some(proxy) => context.client_with_timeout(proxy, LocksBuilder::OP_TIMEOUT).await,
+        Some(proxy) => context.client_through(proxy).await,
         None => context.client().await,
     };
     let request = context.request("a");
     let wake_ups = Cell::new(0);
     let computed = Cell::new(Duration::ZERO);
-    let mut acquire = pin!(with_retries(|| client.acquire(&request)));
+    let mut acquire = pin!(client.acquire(&request));
     let acquire = poll_fn(|task| {
         let before = cpu_time();
         let polled = acquire.as_mut().poll(task);

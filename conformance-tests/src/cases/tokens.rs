@@ -4,8 +4,8 @@ use super::inject::MOST_REQUESTS;
 use super::variants::permit;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, joined, now,
-    only_holder, release, renew, sleep, wait_for, within,
+    CaseContext, Client, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, joined, now, only_holder, release,
+    renew, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Requests};
 use dlock_core::fence::Gate;
@@ -293,13 +293,12 @@ async fn grow_past_the_whole_range_of_a_lease(context: CaseContext) {
 async fn delayed_try_gets_the_token_of_its_turn(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let patient =
-        context.harness.proxied_client(&proxy, 5 * OP_TIMEOUT).await.expect("a client connects through the proxy");
+    let patient = context.client_through(&proxy).await;
     context.warm_up(&patient).await;
     for (nth, is_free_again) in (0..MOST_REQUESTS).flat_map(|nth| [(nth, false), (nth, true)]) {
         let part = format!("r{nth}{is_free_again}-");
         let held_back = proxy.on(Requests::with(&context.name(&part)), nth, Action::Hold);
-        let request = context.short_request(&part).with_op_timeout(5 * OP_TIMEOUT);
+        let request = context.short_request(&part);
         let late = tokio::spawn({
             let patient = patient.clone();
             async move { patient.try_acquire(&request).await }

@@ -5,12 +5,12 @@ use super::parking::parks_behind;
 use super::variants::key_of;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, Granted, NOTICED, OrFail, PATIENCE, acquire_now, eventually, expect_held, joined, now,
-    only_holder, release, renew, sleep, wait_for,
+    CaseContext, Client, Granted, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held, joined, now,
+    only_holder, release, renew, renew_unless_expired, sleep, wait_for,
 };
 use crate::proxy::Direction;
-use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, Lease, Lifetime, LocksBuilder};
+use dlock_core::{Attempt, Lease, Lifetime};
+use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ async fn validity_ends_before_the_next_grant(context: CaseContext) {
     for (is_renewed, waits) in [(false, true), (true, true), (false, false)] {
         let old = acquire_now(&one, &context.short_request("a")).await;
         if is_renewed {
-            renew(&old).or_fail("a renewal in time").await;
+            renew_unless_expired(&old).await;
         }
         let next = match waits {
             true => wait_for(&two, &context.short_request("a")).granted("the lease expires").await,
@@ -83,14 +83,13 @@ async fn validity_ends_before_the_next_grant_on_a_slow_connection(context: CaseC
     let ttl = context.ttl(ttl);
     let delay = Duration::from_millis(delay);
     let mut replies = vec![Reply::Grant, Reply::Renewal, Reply::HandOver];
-    let client = context.client_with_timeout(&proxy, LocksBuilder::OP_TIMEOUT).await;
+    let client = context.client_through(&proxy).await;
     replies.extend(parks_behind(&context, &proxy, &client).await.then_some(Reply::Adoption));
     replies.extend(has_session.then_some(Reply::NewSession));
     for reply in replies {
         let key = &key_of(reply);
         let is_renewed = reply == Reply::Renewal;
-        // Opening a new connection takes several round trips, which are slow here.
-        let slow = context.client_with_timeout(&proxy, LocksBuilder::OP_TIMEOUT).await;
+        let slow = context.client_through(&proxy).await;
         if reply != Reply::NewSession {
             release(&acquire_now(&slow, &context.request_for("once", ttl)).await).await;
         }
@@ -116,8 +115,7 @@ async fn validity_ends_before_the_next_grant_on_a_slow_connection(context: CaseC
             proxy.freeze(Direction::Up);
             sleep(delay + delay / 2).await;
         } else if is_renewed {
-            // On a busy machine, the renewal may fail because the lease has expired.
-            let _ = renew(&old).await;
+            renew_unless_expired(&old).await;
         }
         proxy.cut().await;
         let next = wait_for(&direct, &context.request(key)).granted("the lease expires").await;
@@ -149,7 +147,7 @@ async fn validity_after_a_repeated_acquire_ends_before_the_next_grant(context: C
     let first = acquire_now(&one, &request).await;
     sleep(context.short_ttl() / 2).await;
     let repeated = acquire_now(&one, &request).await;
-    let next = wait_for(&two, &context.short_request("a")).granted("the lease expires").await;
+    let next = wait_for(&two, &context.request("a")).granted("the lease expires").await;
     check_validity(&first, &next);
     check_validity(&repeated, &next);
     expect_held(&one, &request).await;
@@ -166,10 +164,10 @@ async fn validity_of_a_dead_client_ends_before_the_next_grant(context: CaseConte
         lease
     });
     let old = joined(old.await);
-    let died = Stopwatch::start();
+    let died = now();
     let next = wait_for(&two, &context.short_request("a")).granted("the lease expires").await;
     check_validity(&old, &next);
-    died.check(context.expiry_limit(old.ttl()), next.at, "the expiry of a dead client's lease");
+    check_time(next.at.since(died), context.expiry_limit(old.ttl()), "the expiry of a dead client's lease");
     let before = old.token();
     let after = next.lease.token();
     assert!(after > before, "the next token {after} is not larger than {before}, the token of the dead client");
@@ -178,25 +176,26 @@ async fn validity_of_a_dead_client_ends_before_the_next_grant(context: CaseConte
 
 async fn validity_of_a_handed_over_lease_ends_before_the_next_grant(context: CaseContext) {
     let [one, two, three] = context.clients().await;
-    let ttl = context.ttl(1_000);
+    let ttl = context.steady_ttl();
     // Delay the hand-over, so that it happens well after the waiter's request (rule E6). The second delay exceeds the TTL.
-    for delay in [ttl / 4, 2 * ttl] {
-        let first = acquire_now(&one, &context.request("a")).await;
-        let waiting = wait_for(&two, &context.request_for("a", ttl));
-        context.queued(&two, "a", 1).await;
+    join_all([("short", ttl / 4), ("long", ttl + ttl / 4)].map(async |(part, delay)| {
+        let first = acquire_now(&one, &context.request(part)).await;
+        let waiting = wait_for(&two, &context.request_for(part, ttl));
+        context.queued(&two, part, 1).await;
         sleep(delay).await;
-        let released = Stopwatch::start();
+        let released = now();
         release(&first).await;
         let second = waiting.granted("the waiter gets the lock").await;
-        released.check(context.hand_over_limit() + NOTICED, second.at, "a hand-over");
+        check_time(second.at.since(released), context.hand_over_limit(), "a hand-over");
         assert!(
             second.lease.deadline().at() > second.at,
             "after a wait of {delay:.1?}, the waiter got a lease that had already expired"
         );
-        let third = wait_for(&three, &context.request_for("a", ttl)).granted("the lease expires").await;
+        let third = wait_for(&three, &context.request_for(part, ttl)).granted("the lease expires").await;
         check_validity(&second.lease, &third);
         release(&third.lease).await;
-    }
+    }))
+    .await;
 }
 
 async fn handed_over_lease_gets_its_whole_ttl(context: CaseContext) {

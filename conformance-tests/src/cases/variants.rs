@@ -1,9 +1,6 @@
 //! The modes of a lease, and the ways to get one. A backend often has separate code for each variant, so many cases try them all.
 
-use crate::context::{
-    CaseContext, Client, NOTICED, PATIENCE, acquire_now, eventually, inspect, now, release, sleep, wait_for,
-};
-use crate::delay::failed;
+use crate::context::{CaseContext, Client, NOTICED, acquire_now, inspect, now, release, retry, sleep, wait_for};
 use dlock_core::{Lease, Lifetime, LockKey, Mode, Request};
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -93,14 +90,12 @@ impl Origin {
                     context.queued(other, part, 1).await;
                     sleep(NOTICED).await;
                     if self == Origin::AfterBreak {
-                        // On a slow server, the call can lose against the refreshes of a waiter with a short TTL.
+                        // The call can lose against the refreshes of a waiter with a short TTL.
                         let holder = previous.holder();
-                        let is_broken = async || match other.break_lock(request.key(), &holder).await {
-                            Err(error) if error.is_retryable() => false,
-                            Err(error) => failed("break_lock", &error, now()),
-                            Ok(_) => true,
-                        };
-                        eventually(PATIENCE, "break_lock succeeds while a client waits", is_broken).await;
+                        retry("break_lock while a client waits", async || {
+                            other.break_lock(request.key(), &holder).await
+                        })
+                        .await;
                     } else {
                         release(&previous).await;
                     }

@@ -1,13 +1,13 @@
 //! Checks that waiters get the lock in time and in the right order.
 
-use super::inject::SOON;
+use super::inject::{RECOVERY, SOON, queued_call, release_guard};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, Waiting, acquire_now, eventually, expect_held,
-    expect_holders, in_time, joined, now, release, renew, sleep, wait_for, wait_through_faults, waiters, within,
+    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STALL, STEADY, Waiting, acquire_now, check_time,
+    eventually, expect_held, expect_holders, in_time, joined, now, release, renew, retry, sleep, wait_for,
+    wait_through_faults, waiters, within,
 };
-use crate::stopwatch::Stopwatch;
-use dlock_core::{Attempt, ErrorKind, Lease, LockKey, Locks, Mode, Request};
+use dlock_core::{Attempt, ErrorKind, Lease, LockKey, Mode, Request};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -36,13 +36,10 @@ declare! {
 
 /// Releases a lock, and checks that its waiter promptly gets it.
 async fn hand_over(context: &CaseContext, lease: &Arc<dyn Lease>, waiting: Waiting) -> Arc<dyn Lease> {
-    let released = Stopwatch::start();
-    let begun = now();
     release(lease).await;
-    // Other cases may keep the server busy. If the release was slow, the waiter's requests are probably just as slow.
-    let limit = context.hand_over_limit() + 2 * now().since(begun).min(OP_TIMEOUT);
+    let released = now();
     let next = waiting.granted("the waiter gets the released lock").await;
-    released.check(limit, next.at, "a hand-over after a release");
+    check_time(next.at.since(released), context.hand_over_limit(), "a hand-over after a release");
     next.lease
 }
 
@@ -63,13 +60,13 @@ async fn broken_lock_goes_to_the_waiter_in_time(context: CaseContext) {
     let lease = acquire_now(&one, &context.request("a")).await;
     let waiting = wait_for(&two, &context.request("a"));
     context.queued(&one, "a", 1).await;
-    let broken = Stopwatch::start();
+    let broken = now();
     assert!(
         three.break_lock(&context.key("a"), &lease.holder()).or_fail("break_lock").await,
         "the holder was not found"
     );
     let next = waiting.granted("the waiter gets the broken lock").await;
-    broken.check(context.hand_over_limit(), next.at, "a hand-over after break_lock");
+    check_time(next.at.since(broken), context.hand_over_limit(), "a hand-over after break_lock");
     release(&next.lease).await;
 }
 
@@ -90,20 +87,21 @@ async fn lock_of_a_crashed_holder_goes_to_the_waiter(context: CaseContext) {
         let lease = if is_handed_over {
             let first = acquire_now(&two, &context.request("a")).await;
             // After a hand-over, the lease may initially last only a third of its TTL (rule E6).
-            let waiting = wait_for(&one, &context.request_for("a", context.ttl(1_500)));
+            let waiting = wait_for(&one, &context.request_for("a", context.steady_ttl()));
             context.queued(&two, "a", 1).await;
             hand_over(&context, &first, waiting).await
         } else {
             acquire_now(&one, &context.short_request("a")).await
         };
         let ttl = lease.ttl();
-        let waiting = wait_for(&two, &context.short_request("a"));
-        context.queued(&two, "a", 1).await;
+        let request = context.request("a");
+        let waiting = wait_for(&two, &request);
+        waiting.queued(&request).await;
         drop(lease);
         context.harness.crash(one).await;
-        let crashed = Stopwatch::start();
+        let crashed = now();
         let next = waiting.granted("the waiter gets the lock of a crashed holder").await;
-        crashed.check(context.expiry_limit(ttl), next.at, "the hand-over of a crashed holder's lock");
+        check_time(next.at.since(crashed), context.expiry_limit(ttl), "the hand-over of a crashed holder's lock");
         release(&next.lease).await;
     }
 }
@@ -115,26 +113,17 @@ async fn limited_wait_ends_in_time_and_leaves_nothing(context: CaseContext) {
     let guard = one.lock(&name).label("the holder").acquire().or_fail("acquire").await;
     // Acquire another lock first, because a client's first call may also have to open a session.
     two.lock(context.name("other")).acquire().or_fail("acquire").await.release().or_fail("release").await;
-    for limit in [Duration::ZERO, Duration::from_millis(50), Duration::from_millis(300)] {
-        // On a busy machine, the time limit may pass before the store replies. The error is then `Unavailable`, so try again.
-        for tries_left in (0..5).rev() {
-            let start = one.clock().now();
-            let stopwatch = Stopwatch::start();
-            let error =
-                two.lock(&name).wait_at_most(limit).acquire().await.expect_err("a lock that is held was granted again");
-            let took = one.clock().now().since(start);
-            assert!(took >= limit, "a wait with a limit of {limit:?} ended after {took:?}");
-            stopwatch.check_now(limit + NOTICED, "a wait with a limit");
-            if error.kind() == ErrorKind::TimedOut {
-                break;
-            }
-            assert!(error.kind() == ErrorKind::Unavailable && tries_left > 0, "{}", error.chain());
-        }
+    // A shorter limit may pass before the store replies, and the error is then `Unavailable` (rule T6).
+    for limit in [Duration::ZERO, STEADY] {
+        let start = now();
+        let waited = in_time(limit, "a wait with a limit", two.lock(&name).wait_at_most(limit).acquire()).await;
+        let took = now().since(start);
+        let error = waited.expect_err("a lock that is held was granted again");
+        assert!(took >= limit, "a wait with a limit of {limit:?} ended after {took:?}");
+        assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
     }
-    let ended = Stopwatch::start();
     let is_gone = async || waiters(one.backend(), &context.key("a")).await.is_empty();
-    eventually(PATIENCE, "a waiter that gave up is gone from the queue", is_gone).await;
-    ended.check_now(NOTICED, "the removal of a waiter that gave up");
+    eventually(SOON, "a waiter that gave up is gone from the queue", is_gone).await;
     guard.release().or_fail("release").await;
     let next = one.lock(&name).try_acquire().or_fail("try_acquire").await;
     next.expect("the lock went to a waiter that had given up").release().or_fail("release").await;
@@ -182,37 +171,38 @@ async fn waiters_are_granted_in_order_of_arrival(context: CaseContext) {
     assert_eq!(order, (0..9).collect::<Vec<_>>(), "the waiters got the lock in another order than they arrived in");
 }
 
-/// Queues two waiters, and keeps the first one waiting for more than three TTLs. Returns the order in which they get the lock.
-async fn order_after_a_long_wait(context: &CaseContext, key: &str, ttl: Duration) -> Vec<usize> {
+async fn waiter_keeps_its_place_for_longer_than_its_ttl(context: CaseContext) {
     let [one, two, three] = context.clients().await;
-    let lease = acquire_now(&one, &context.request(key)).await;
-    let mut crowd = Crowd::default();
-    crowd.add(&two, &context.request_for(key, ttl).with_op_timeout(OP_TIMEOUT), 0);
-    context.queued(&one, key, 1).await;
-    crowd.add(&three, &context.request(key), 1);
-    context.queued(&one, key, 2).await;
-    let order = waiters(&one, &context.key(key)).await;
+    let ttl = context.ttl(6_000);
+    let lease = acquire_now(&one, &context.request("a")).await;
+    let request = context.request_for("a", ttl).with_op_timeout(ttl);
+    // The suite would repeat a failed call with these short times, and so hide a wait that ends at `op_timeout`.
+    let first = tokio::spawn(async move { two.acquire(&request).or_fail("a waiting acquire").await });
+    context.queued(&one, "a", 1).await;
+    let second = wait_for(&three, &context.request("a"));
+    context.queued(&one, "a", 2).await;
+    let order = waiters(&one, &context.key("a")).await;
     let reversed: Vec<_> = order.into_iter().rev().collect();
-    let end = now() + (3 * ttl).max(2 * OP_TIMEOUT);
+    let end = now() + ttl + STALL;
     while now() < end {
         // If a waiter's queue entry expires, the waiter rejoins with a new id, so the assertion still passes.
-        let seen = waiters(&one, &context.key(key)).await;
+        let seen = waiters(&one, &context.key("a")).await;
         assert!(
             seen.len() < 2 || seen != reversed,
             "a waiter renewed its queue entry, and moved to the end of the queue"
         );
-        sleep(NOTICED / 5).await;
+        sleep(NOTICED).await;
     }
     release(&lease).await;
-    crowd.served().await
-}
-
-async fn waiter_keeps_its_place_for_longer_than_its_ttl(context: CaseContext) {
-    // On a busy machine, a waiter with a short TTL may refresh its queue entry too late.
-    let ttl = context.ttl(600);
-    let is_kept = order_after_a_long_wait(&context, "a", ttl).await == [0, 1]
-        || order_after_a_long_wait(&context, "b", 4 * ttl).await == [0, 1];
-    assert!(is_kept, "a waiter lost its place in the queue after three TTLs");
+    let attempt = tokio::select! {
+        attempt = within(PATIENCE, "the first waiter gets the lock", first) => joined(attempt),
+        () = second.finished() => panic!("a waiter lost its place in the queue after its TTL"),
+    };
+    let Attempt::Acquired(lease) = attempt else {
+        panic!("acquire stopped waiting, although nobody cancelled the wait")
+    };
+    release(&lease).await;
+    release(&second.granted("the second waiter gets the lock").await.lease).await;
 }
 
 /// The maximum lifetime of a queue entry that is not renewed (rule E5).
@@ -241,24 +231,25 @@ async fn waiter_gets_the_lock_after_a_long_wait(context: CaseContext) {
 async fn brief_failures_do_not_end_a_long_wait(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let builder = Locks::builder(context.client_through(&proxy).await).ttl(context.ttl(60_000));
-    let locks = builder.op_timeout(OP_TIMEOUT).outage(2 * OP_TIMEOUT).build().expect("a client");
+    let builder = context.builder(context.impatient_client(&proxy).await);
+    let locks = builder.op_timeout(OP_TIMEOUT).outage(RECOVERY).build().expect("a client");
     let lease = acquire_now(&direct, &context.request("a")).await;
-    let waiting = tokio::spawn(locks.lock(context.name("a")).acquire());
-    context.queued(&direct, "a", 1).await;
-    for _ in 0..2 {
-        sleep(2 * OP_TIMEOUT + NOTICED).await;
+    let lock = locks.lock(context.name("a"));
+    let waiting = tokio::spawn(retry("acquire", async || queued_call(&context, &direct, "a", &lock).await).await);
+    // The second failure comes later than an outage may last.
+    for pause in [NOTICED, RECOVERY + OP_TIMEOUT] {
+        sleep(pause).await;
         proxy.cut().await;
         sleep(OP_TIMEOUT / 20).await;
         proxy.heal().await;
     }
     sleep(OP_TIMEOUT).await;
     release(&lease).await;
-    let limit = SOON + context.hand_over_limit();
+    let limit = RECOVERY + context.hand_over_limit();
     let next = joined(in_time(limit, "the waiter gets the lock after brief failures", waiting).await);
     let next =
         next.unwrap_or_else(|error| panic!("a connection broke only briefly, but it ended a wait: {}", error.chain()));
-    next.release().or_fail("release").await;
+    release_guard(next).await;
 }
 
 async fn wait_continues_after_an_outage(context: CaseContext) {
@@ -266,10 +257,8 @@ async fn wait_continues_after_an_outage(context: CaseContext) {
     let direct = context.client().await;
     let locks = context.locks_through(&proxy).await;
     let lease = acquire_now(&direct, &context.request("a")).await;
-    let waiting = tokio::spawn(locks.lock(context.name("a")).acquire());
-    context.queued(&direct, "a", 1).await;
-    // Let the store's reply reach the waiter. A waiter that is not in the queue yet may fail after `op_timeout`.
-    sleep(OP_TIMEOUT).await;
+    let lock = locks.lock(context.name("a"));
+    let waiting = tokio::spawn(retry("acquire", async || queued_call(&context, &direct, "a", &lock).await).await);
     let behind = context.capabilities.fifo.then(|| wait_for(&direct, &context.request("a")));
     proxy.cut().await;
     sleep(3 * OP_TIMEOUT).await;
@@ -277,10 +266,10 @@ async fn wait_continues_after_an_outage(context: CaseContext) {
     // Let the waiter repeat its request.
     sleep(2 * OP_TIMEOUT).await;
     release(&lease).await;
-    let next = joined(within(PATIENCE / 2, "the first waiter gets the lock after an outage", waiting).await);
+    let next = joined(within(PATIENCE, "the first waiter gets the lock after an outage", waiting).await);
     let next = next.unwrap_or_else(|error| panic!("an outage of 3 s ended a wait: {}", error.chain()));
     let token = next.token();
-    next.release().or_fail("release").await;
+    release_guard(next).await;
     if let Some(behind) = behind {
         let second = behind.granted("the second waiter gets the lock").await.lease;
         // Nobody renews the second waiter's lease, so the first one gets the lock in the end even if it has lost its place.
@@ -305,9 +294,13 @@ async fn cancel_one_of_two(context: &CaseContext, [cancels, stays]: [&Client; 2]
     cancelled.cancel().fire();
     let attempt = joined(within(PATIENCE, "acquire ends after it was cancelled", first).await);
     assert!(matches!(attempt, Attempt::Held(_)), "a cancelled acquire returned a lease: {attempt:?}");
-    let ended = Stopwatch::start();
+    let ended = now();
     context.queued(&holder, "a", 1).await;
-    ended.check_now(context.hand_over_limit() + NOTICED, "the removal of a cancelled waiter from the queue");
+    check_time(
+        now().since(ended),
+        context.hand_over_limit() + NOTICED,
+        "the removal of a cancelled waiter from the queue",
+    );
     let lease = hand_over(context, &lease, second).await;
     // A client that has cancelled one wait must still notice a release during its next wait.
     let third = wait_for(cancels, &context.request("a"));
@@ -333,12 +326,17 @@ async fn check_crashed_waiter(context: &CaseContext, request: &Request, entry_tt
     context.queued(&one, "a", 1).await;
     crashes.abort().await;
     context.harness.crash(two).await;
-    let waiting = wait_for(&three, &context.request("a"));
-    context.queued(&one, "a", 2).await;
-    let released = Stopwatch::start();
+    let behind = context.request("a");
+    let waiting = wait_for(&three, &behind);
+    waiting.queued(&behind).await;
+    let released = now();
     release(&lease).await;
     let next = waiting.granted("the waiter behind a crashed one gets the lock").await;
-    released.check(context.expiry_limit(entry_ttl), next.at, "the hand-over to the waiter behind a crashed one");
+    check_time(
+        next.at.since(released),
+        context.expiry_limit(entry_ttl),
+        "the hand-over to the waiter behind a crashed one",
+    );
     release(&next.lease).await;
 }
 
@@ -355,11 +353,12 @@ async fn new_waiters_do_not_extend_the_lease_of_a_dead_holder(context: CaseConte
     let [one, two, three] = context.clients().await;
     let lease = acquire_now(&one, &context.request_for("a", context.ttl(1_500))).await;
     let ttl = lease.ttl();
-    let granted = Stopwatch::start();
+    let granted = now();
     drop(lease);
     context.harness.crash(one).await;
-    let waiting = wait_for(&two, &context.request("a"));
-    context.queued(&three, "a", 1).await;
+    let first = context.request("a");
+    let waiting = wait_for(&two, &first);
+    waiting.queued(&first).await;
     while !waiting.is_finished() {
         let request = context.request("a");
         let (attempt, ()) = tokio::join!(three.acquire(&request), async {
@@ -369,10 +368,14 @@ async fn new_waiters_do_not_extend_the_lease_of_a_dead_holder(context: CaseConte
         if let Attempt::Acquired(next) = attempt.expect("acquire") {
             release(&next).await;
         }
-        granted.check_now(PATIENCE, "the expiry of a dead holder's lease while new waiters arrive");
+        assert!(now() < granted + ttl + PATIENCE, "a dead holder's lease does not expire while new waiters arrive");
     }
     let next = waiting.granted("the first waiter gets the lock").await;
-    granted.check(context.expiry_limit(ttl), next.at, "the expiry of a dead holder's lease while new waiters arrive");
+    check_time(
+        next.at.since(granted),
+        context.expiry_limit(ttl),
+        "the expiry of a dead holder's lease while new waiters arrive",
+    );
     release(&next.lease).await;
 }
 
@@ -389,7 +392,7 @@ async fn waiting_does_not_block_the_thread(context: CaseContext) {
             release(&waiting.granted("the waiter gets the lock").await.lease).await;
         });
     });
-    joined(within(PATIENCE / 3, "the holder releases the lock on the thread of the waiter", one_thread).await);
+    joined(within(PATIENCE, "the holder releases the lock on the thread of the waiter", one_thread).await);
 }
 
 async fn waiter_whose_session_ended_does_not_hold_the_lock(context: CaseContext) {

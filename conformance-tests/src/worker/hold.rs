@@ -120,7 +120,7 @@ const TURN: Duration = Duration::from_millis(20);
 /// Holds the lock until this process notices that it was paused for longer than the TTL.
 pub(super) async fn hold(harness: &Arc<dyn Harness>, key: &str, ttl: u32) -> dlock_core::Result<()> {
     let ttl = Duration::from_millis(ttl.into());
-    let locks = Locks::builder(harness.client().await?).build()?;
+    let locks = Locks::builder(harness.client().await?).op_timeout(PATIENCE).build()?;
     let guard = locks.lock(key).ttl(ttl).acquire().await?;
     let clock = locks.clock();
     let end = clock.now() + PATIENCE;

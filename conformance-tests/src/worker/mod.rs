@@ -4,6 +4,7 @@
 pub(crate) mod hold;
 
 use crate::Harness;
+use crate::context::PATIENCE;
 use dlock_core::{Error, ErrorKind, Locks};
 use std::fs;
 use std::io::Write;
@@ -64,7 +65,7 @@ pub(crate) fn work(harness: Result<Arc<dyn Harness>, String>, order: &str) -> Ex
 }
 
 async fn add(harness: &Arc<dyn Harness>, key: &str, rounds: u32, file: &str) -> dlock_core::Result<()> {
-    let locks = Locks::builder(harness.client().await?).build()?;
+    let locks = Locks::builder(harness.client().await?).op_timeout(PATIENCE).build()?;
     let failed = |error: std::io::Error| Error::new(ErrorKind::Unexpected, "can't use the file").with_source(error);
     for _ in 0..rounds {
         let guard = locks.lock(key).acquire().await?;

@@ -50,7 +50,7 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
                 let (mark, why) = match &tested.outcome {
                     Outcome::Passed => ("ok", String::new()),
                     // Most of these tests need faults, which a live store must not get. The closing line counts them.
-                    Outcome::Ignored(_) if is_unfiltered && !tested.outcome.was_too_busy() => return,
+                    Outcome::Ignored(_) if is_unfiltered => return,
                     Outcome::Ignored(why) => ("ignored", format!(": {why}")),
                     Outcome::Failed(why) => ("FAILED", format!(": {why}")),
                 };

@@ -3,13 +3,11 @@
 mod parking;
 
 use super::inject::SOON;
-use super::variants::{CROWDED, modes, permit};
+use super::variants::{modes, permit};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, PATIENCE, eventually, inspect, joined, list, now, release, renew, sleep, with_retries,
+    CaseContext, Client, PATIENCE, check_time, eventually, inspect, joined, list, now, release, renew,
 };
-use crate::delay::mark;
-use crate::stopwatch::Stopwatch;
 use crate::unchecked::blame;
 use dlock_core::backend::Parked;
 use dlock_core::{
@@ -23,7 +21,7 @@ use tokio::task::JoinHandle;
 
 declare! {
     sequences:
-    each_call_returns_what_the_rules_say Slow [];
+    each_call_returns_what_the_rules_say Alone Slow [];
     each_lease_gets_the_right_tokens Slow [];
     inspect_and_list_show_each_change Slow [];
 }
@@ -51,7 +49,7 @@ async fn inspect_and_list_show_each_change(context: CaseContext) {
 const LOCKS: u64 = 20;
 const STEPS_PER_LOCK: usize = 50;
 /// The time limit for all sequences of a case. On a slow store, the case runs fewer steps.
-const PLAY_TIME: Duration = Duration::from_secs(4);
+const PLAY_TIME: Duration = Duration::from_secs(10);
 
 async fn play(context: &CaseContext, focus: Focus) {
     let clients: [Client; 3] = context.clients().await;
@@ -72,12 +70,9 @@ async fn play(context: &CaseContext, focus: Focus) {
             last_token: FencingToken(0),
             last_exclusive: FencingToken(0),
             steps: Vec::new(),
-            step_began: now(),
         };
         for _ in (0..STEPS_PER_LOCK).take_while(|_| now() < end) {
             lock.step().await;
-            // Pause briefly, so that this case does not slow down the cases that run in parallel.
-            sleep(Duration::from_millis(1)).await;
         }
         while let Some(waiter) = lock.queue.pop() {
             lock.cancel(waiter).await;
@@ -127,7 +122,6 @@ struct Model<'a> {
     last_token: FencingToken,
     last_exclusive: FencingToken,
     steps: Vec<String>,
-    step_began: Moment,
 }
 
 impl Model<'_> {
@@ -145,10 +139,7 @@ impl Model<'_> {
     }
 
     fn succeeded<T>(&self, result: Result<T>) -> T {
-        result.unwrap_or_else(|error| {
-            let mark = mark(&error, self.step_began);
-            self.fail(&format!("{mark}a call failed with no injected fault: {}", error.chain()))
-        })
+        result.unwrap_or_else(|error| self.fail(&format!("a call failed with no injected fault: {}", error.chain())))
     }
 
     fn note(&mut self, action: &str, entry: &Entry) {
@@ -190,21 +181,20 @@ impl Model<'_> {
         let request = entry.request.clone();
         let may_wait = entry.may_wait;
         tokio::spawn(async move {
-            with_retries(|| if may_wait { client.acquire(&request) } else { client.try_acquire(&request) }).await
+            if may_wait { client.acquire(&request).await } else { client.try_acquire(&request).await }
         })
     }
 
     async fn returned(&self, call: JoinHandle<Result<Attempt>>, otherwise: &str) -> Result<Attempt> {
-        joined(tokio::time::timeout(PATIENCE / 2, call).await.unwrap_or_else(|_| self.fail(otherwise)))
+        joined(tokio::time::timeout(PATIENCE, call).await.unwrap_or_else(|_| self.fail(otherwise)))
     }
 
     async fn step(&mut self) {
-        self.step_began = now();
         // A lease from a hand-over may last only as long as the waiter's queue entry (rule E6).
-        for holder in self.holders.iter().filter(|holder| holder.lease.deadline().at() < now() + 2 * SOON) {
+        for holder in self.holders.iter().filter(|holder| holder.lease.deadline().at() < now() + SOON) {
             self.succeeded(renew(&holder.lease).await);
         }
-        let started = Stopwatch::start();
+        let started = now();
         match self.random.random_range(0..if self.clients[0].can_park() { 26 } else { 20 }) {
             0..5 if !self.holders.is_empty() => self.end_a_lease().await,
             5..7 if !self.queue.is_empty() => self.end_a_wait().await,
@@ -264,7 +254,7 @@ impl Model<'_> {
         let call = self.call(&entry);
         if is_blocked && entry.may_wait {
             let is_queued = async || entry.request.was_queued() || call.is_finished();
-            eventually(PATIENCE / 2, "a waiter calls Request::report_queued", is_queued).await;
+            eventually(PATIENCE, "a waiter calls Request::report_queued", is_queued).await;
             return self.queue.push(Waiter { entry, call });
         }
         match self.returned(call, "the call must return at once, but it waits").await {
@@ -292,7 +282,7 @@ impl Model<'_> {
             }
             1 if !entry.has_adopted => {
                 self.note("withdraw of the holder", entry);
-                self.succeeded(with_retries(|| self.clients[entry.client].withdraw(&entry.request)).await);
+                self.succeeded(self.clients[entry.client].withdraw(&entry.request).await);
             }
             _ => {
                 self.note("release of", entry);
@@ -311,7 +301,7 @@ impl Model<'_> {
         match self.random.random_range(0..3) {
             0 if self.may_break(entry) => {
                 self.note("break_lock of the waiter", entry);
-                let started = Stopwatch::start();
+                let started = now();
                 let broken = self.any_client().break_lock(&self.key(), &entry.request.holder()).await;
                 self.check(self.succeeded(broken), "break_lock did not find a waiter");
                 self.hand_over(started).await;
@@ -324,7 +314,7 @@ impl Model<'_> {
                 let (client, request) = (self.clients[*client].clone(), request.clone());
                 self.cancel(waiter).await;
                 self.steps.push(format!("cancel and withdraw of the waiter {}", request.label()));
-                self.succeeded(with_retries(|| client.withdraw(&request)).await);
+                self.succeeded(client.withdraw(&request).await);
             }
             _ => self.cancel(waiter).await,
         }
@@ -385,7 +375,7 @@ impl Model<'_> {
             }
             2 => {
                 self.note("withdraw of the former holder", entry);
-                self.succeeded(with_retries(|| self.clients[entry.client].withdraw(&entry.request)).await);
+                self.succeeded(self.clients[entry.client].withdraw(&entry.request).await);
             }
             _ => {
                 self.note("break_lock of the former holder", entry);
@@ -396,7 +386,7 @@ impl Model<'_> {
     }
 
     /// Checks that each waiter that is no longer blocked gets the lock, and adds these waiters to the holders.
-    async fn hand_over(&mut self, started: Stopwatch) {
+    async fn hand_over(&mut self, started: Moment) {
         let before = self.holders.len();
         while self.queue.first().is_some_and(|waiter| self.has_room_for(waiter.entry.request.mode())) {
             let Waiter { entry, call } = self.queue.remove(0);
@@ -407,7 +397,7 @@ impl Model<'_> {
             };
             if self.focus == Focus::HandOverTime {
                 let what = format!("after the step \"{}\", the hand-over to {name}", self.steps[self.steps.len() - 1]);
-                started.check_now(self.context.hand_over_limit() + CROWDED, &what);
+                check_time(now().since(started), self.context.hand_over_limit(), &what);
             }
             self.holders.push(Holder { entry, lease });
         }

@@ -1,7 +1,7 @@
 //! The steps of a sequence that park, prolong and adopt a lock.
 
 use super::{Entry, Holder, Model};
-use crate::context::{release, renew, with_retries};
+use crate::context::{release, renew};
 use dlock_core::Request;
 use rand::Rng;
 
@@ -14,7 +14,7 @@ impl Model<'_> {
         let holder = self.holders.remove(0);
         self.note("park of", &holder.entry);
         let request = self.new_request();
-        let parked = self.succeeded(with_retries(|| holder.lease.park(&request)).await);
+        let parked = self.succeeded(holder.lease.park(&request).await);
         let Some(parked) = parked else { self.fail("park did not park a valid lease") };
         self.check(parked.token >= holder.lease.last_token(), "the parked lock has a smaller token than its lease");
         self.check(!self.used_tickets.contains(&parked), "two parked locks have the same holder id and token");
@@ -32,12 +32,12 @@ impl Model<'_> {
             0 => self.break_parked().await,
             1 | 2 => {
                 self.note("prolong by", &entry);
-                let is_parked = self.succeeded(with_retries(|| backend.prolong(&entry.request, &parked)).await);
+                let is_parked = self.succeeded(backend.prolong(&entry.request, &parked).await);
                 self.check(is_parked, "prolong did not find the parked lock");
             }
             _ => {
                 self.note("adopt by", &entry);
-                let adopted = self.succeeded(with_retries(|| backend.adopt(&entry.request, &parked)).await);
+                let adopted = self.succeeded(backend.adopt(&entry.request, &parked).await);
                 let Some(lease) = adopted else { self.fail("adopt did not find the parked lock") };
                 self.used_tickets.extend(self.parked.take());
                 self.add_holders(vec![Holder { entry, lease }]);
@@ -60,8 +60,8 @@ impl Model<'_> {
         let call = if self.random.random() { "prolong" } else { "adopt" };
         self.steps.push(format!("{call} of a parked lock that has ended"));
         let has_succeeded = match call {
-            "prolong" => self.succeeded(with_retries(|| client.prolong(&request, &parked)).await),
-            _ => self.succeeded(with_retries(|| client.adopt(&request, &parked)).await).is_some(),
+            "prolong" => self.succeeded(client.prolong(&request, &parked).await),
+            _ => self.succeeded(client.adopt(&request, &parked).await).is_some(),
         };
         self.check(!has_succeeded, "the call succeeded");
     }
