@@ -135,7 +135,7 @@ async fn client_that_waits_for_other_programs_leaves_connections_for_others() {
 async fn holder_is_told_that_another_program_has_taken_the_key() {
     let server = ConsulServer::start();
     let locks = client(&server).await;
-    let guard = locks.lock("a/b").ttl(Duration::from_secs(2)).acquire().await.unwrap();
+    let guard = locks.lock("a/b").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     server.api("DELETE", &format!("/v1/kv/{FOLDER}/.lock"), "");
     tokio::time::timeout(guard.ttl(), guard.lost()).await.expect("[delay] the loss is noticed within a TTL");
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// Creates a client that already has a session, so that later calls don't need to open one.
 async fn client(url: &str) -> Locks {
     let backend = Arc::new(ConsulBackend::connect(&url.parse().unwrap()).await.unwrap());
-    let patient = Locks::builder(backend.clone()).op_timeout(Duration::from_secs(15)).build().unwrap();
+    let patient = Locks::builder(backend.clone()).op_timeout(Duration::from_secs(30)).build().unwrap();
     patient.lock("before").acquire().await.unwrap().release().await.unwrap();
     Locks::builder(backend).op_timeout(Duration::from_millis(500)).build().unwrap()
 }

@@ -54,11 +54,11 @@ async fn token_needs_only_the_rights_that_the_documentation_lists() {
     let url = |token: &str| server.url().replace(management, token);
 
     let locks = connect(&url(&right)).await.unwrap();
-    let ttl = Duration::from_secs(1);
+    let ttl = Duration::from_secs(3);
     let guard = locks.lock("k").ttl(ttl).acquire().await.unwrap();
     let other = connect(&url(&right)).await.unwrap();
     let waiting = tokio::spawn(other.lock("k").acquire());
-    tokio::time::sleep(3 * ttl).await;
+    tokio::time::sleep(2 * ttl).await;
     assert!(guard.is_valid() && !waiting.is_finished());
     guard.release().await.unwrap();
     waiting.await.unwrap().unwrap().release().await.unwrap();
@@ -149,7 +149,7 @@ async fn passing_errors_cost_neither_the_connection_nor_a_lock() {
     });
     guard.renewed(guard.valid_until()).await;
     assert!(guard.is_valid());
-    let hasty = connect(&format!("consul://{}?op_timeout=1s", proxy.address())).await.unwrap();
+    let hasty = connect(&format!("consul://{}?op_timeout=3s", proxy.address())).await.unwrap();
     assert_eq!(hasty.inspect("k").await.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 

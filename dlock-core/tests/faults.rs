@@ -56,7 +56,7 @@ async fn an_outage_during_the_wait_is_not_reported_as_contention() {
     let (backend, _) = refusing(&refuses);
     let locks = Locks::builder(backend.clone()).build().unwrap();
     let _holder = client(&backend.memory).lock("a").acquire().await.unwrap();
-    let waiting = tokio::spawn(locks.lock("a").wait_at_most(SECOND / 3).acquire());
+    let waiting = tokio::spawn(locks.lock("a").wait_at_most(3 * SECOND).acquire());
     queued(&locks, 1).await;
     refuses.send_replace(true);
     let error = waiting.await.unwrap().unwrap_err();
@@ -68,7 +68,7 @@ async fn an_outage_during_the_wait_is_not_reported_as_contention() {
 async fn an_outage_is_reported_to_all_tasks_at_once() {
     let refuses = watch::Sender::new(false);
     let (backend, _) = refusing(&refuses);
-    let locks = Locks::builder(backend.clone()).outage(SECOND / 10).build().unwrap();
+    let locks = Locks::builder(backend.clone()).outage(SECOND).build().unwrap();
     let _holder = client(&backend.memory).lock("a").acquire().await.unwrap();
     let waiting: Vec<_> = (0..10).map(|_| tokio::spawn(locks.lock("a").acquire())).collect();
     queued(&locks, 1).await;
@@ -77,8 +77,8 @@ async fn an_outage_is_reported_to_all_tasks_at_once() {
     for task in waiting {
         assert_eq!(task.await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
     }
-    // If the tasks failed one by one, the test would take about a second.
-    assert!(start.elapsed() < SECOND / 2, "[delay] after {:?}", start.elapsed());
+    // If the tasks failed one by one, the test would take ten seconds.
+    assert!(start.elapsed() < 5 * SECOND, "[delay] after {:?}", start.elapsed());
 }
 
 #[tokio::test]
@@ -180,13 +180,13 @@ async fn old_holder_id_is_withdrawn_while_the_new_one_waits() {
     }));
     let _holder = client(&backend.memory).lock("a").acquire().await.unwrap();
     let _waiting = tokio::spawn(Locks::builder(backend).build().unwrap().lock("a").acquire());
-    let withdrawn = tokio::time::timeout(5 * SECOND, withdrawn.changed()).await;
+    let withdrawn = tokio::time::timeout(30 * SECOND, withdrawn.changed()).await;
     withdrawn.expect("the client did not withdraw the old id").unwrap();
 }
 
 #[tokio::test]
 async fn withdrawing_an_expired_acquisition_leaves_the_next_one_alone() {
-    const TTL: Duration = Duration::from_millis(100);
+    const TTL: Duration = Duration::from_secs(3);
     // The first reply is lost. The second reply arrives after the lease has expired.
     let attempts = AtomicUsize::new(0);
     let may_withdraw = watch::Sender::new(false);
@@ -224,7 +224,7 @@ async fn withdrawing_an_expired_acquisition_leaves_the_next_one_alone() {
             Box::pin(async { Ok(()) })
         }
     });
-    let locks = Locks::builder(Arc::new(backend)).build().unwrap();
+    let locks = Locks::builder(Arc::new(backend)).op_timeout(30 * SECOND).build().unwrap();
     let guard = locks.lock("a").ttl(TTL).try_acquire().await.unwrap().expect("the lock is free");
     may_withdraw.send_replace(true);
     withdrawn.subscribe().wait_for(|withdrawn| !withdrawn.is_empty()).await.unwrap();

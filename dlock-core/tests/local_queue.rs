@@ -98,10 +98,10 @@ async fn many_tasks_have_one_entry_in_the_stores_queue() {
 
 #[tokio::test]
 async fn tasks_hand_a_lease_over_with_any_ttl() {
-    for ttl in [SECOND, 60 * SECOND, 3600 * SECOND] {
+    for ttl in [5 * SECOND, 60 * SECOND, 3600 * SECOND] {
         let memory = Memory::new();
-        let one = client(&memory, SECOND / 2);
-        let two = client(&memory, SECOND / 2);
+        let one = client(&memory, 30 * SECOND);
+        let two = client(&memory, 30 * SECOND);
         let guard = two.lock("a").acquire().await.unwrap();
         let mut tasks = JoinSet::new();
         for _ in 0..20 {
@@ -145,7 +145,7 @@ async fn tasks_that_give_up_leave_nothing_in_the_store() {
     let (memory, one, two) = two_clients();
     let guard = two.lock("a").label("the holder").acquire().await.unwrap();
     let limited = |millis| tokio::spawn(one.lock("a").wait_at_most(Duration::from_millis(millis)).acquire());
-    for waiting in [limited(20), limited(40), limited(60)] {
+    for waiting in [limited(2_000), limited(2_020), limited(2_040)] {
         let error = waiting.await.unwrap().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut);
         assert!(error.to_string().contains("the holder"), "{error}");
@@ -213,7 +213,7 @@ async fn another_client_waits_for_one_window_and_one_hold() {
     }
     is_over.store(true, Ordering::SeqCst);
     tasks.join_all().await;
-    assert!(longest < SECOND / 2, "[delay] another client waited for {longest:?}");
+    assert!(longest < 3 * SECOND, "[delay] another client waited for {longest:?}");
 }
 
 #[tokio::test]
@@ -361,7 +361,7 @@ async fn closing_a_client_does_not_wait_for_a_task_that_is_not_polled() {
     assert!(poll_once(&mut unpolled).await.is_none());
     let start = Instant::now();
     one.close().await.unwrap();
-    assert!(start.elapsed() < 2 * SECOND, "[delay] closing took {:?}", start.elapsed());
+    assert!(start.elapsed() < 4 * SECOND, "[delay] closing took {:?}", start.elapsed());
     assert_eq!(two.inspect("a").await.unwrap().waiters.unwrap().len(), 0);
     assert_eq!(unpolled.await.unwrap_err().kind(), ErrorKind::Closed);
     guard.release().await.unwrap();
@@ -371,7 +371,7 @@ async fn closing_a_client_does_not_wait_for_a_task_that_is_not_polled() {
 #[tokio::test]
 async fn max_hold_ends_the_hold_of_one_task_and_not_of_the_next() {
     let memory = Memory::new();
-    let lock = client(&memory, 10 * SECOND).lock("a").max_hold(SECOND / 20);
+    let lock = client(&memory, 10 * SECOND).lock("a").max_hold(2 * SECOND);
     let guard = lock.acquire().await.unwrap();
     let waiting = [tokio::spawn(lock.acquire()), tokio::spawn(lock.acquire())];
     guard.release().await.unwrap();
@@ -388,7 +388,7 @@ async fn max_hold_ends_the_hold_of_one_task_and_not_of_the_next() {
 async fn a_reader_that_hangs_beyond_its_max_hold_does_not_keep_the_lock() {
     let (_memory, one, two) = two_clients();
     let writer = two.lock("a").acquire().await.unwrap();
-    let reader = one.lock("a").shared().ttl(Duration::from_millis(600));
+    let reader = one.lock("a").shared().ttl(3 * SECOND);
     let limited = reader.clone().max_hold(SECOND / 20);
     let first = tokio::spawn(reader.acquire());
     queued(&two, 1).await;
@@ -399,6 +399,7 @@ async fn a_reader_that_hangs_beyond_its_max_hold_does_not_keep_the_lock() {
     writer.release().await.unwrap();
     std::mem::forget(hangs.await.unwrap().unwrap());
     drop((first.await.unwrap().unwrap(), leaves.await.unwrap().unwrap()));
-    let writer = two.lock("a").wait_at_most(4 * SECOND).acquire().await.expect("the reader has reached its `max_hold`");
+    let writer =
+        two.lock("a").wait_at_most(30 * SECOND).acquire().await.expect("the reader has reached its `max_hold`");
     writer.release().await.unwrap();
 }

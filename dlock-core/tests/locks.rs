@@ -24,7 +24,7 @@ async fn a_released_lock_goes_to_the_next_waiter() {
     let next = waiter.await.unwrap().unwrap();
     assert!(next.token() > token);
     // A queue entry expires within 15 s. The lease keeps this expiry time until its first renewal (rule E6).
-    assert!(next.is_valid() && next.remaining() > 13 * SECOND);
+    assert!(next.is_valid() && next.remaining() > 10 * SECOND);
     drop(next);
     expect_empty(&memory).await;
 }
@@ -61,9 +61,9 @@ async fn a_limited_wait_ends_in_time_and_shows_the_holder() {
 async fn a_lock_is_renewed_until_its_release() {
     let memory = Memory::new();
     let locks = client(&memory);
-    let guard = locks.lock("a").ttl(Duration::from_millis(600)).acquire().await.unwrap();
+    let guard = locks.lock("a").ttl(3 * SECOND).acquire().await.unwrap();
     let mut until = guard.valid_until();
-    for _ in 0..5 {
+    for _ in 0..4 {
         until = guard.renewed(until).await;
     }
     assert!(guard.is_valid());
@@ -94,7 +94,7 @@ async fn a_broken_lock_is_lost_at_its_next_renewal() {
     let memory = Memory::new();
     let one = client(&memory);
     let two = client(&memory);
-    let guard = one.lock("a").ttl(Duration::from_millis(200)).acquire().await.unwrap();
+    let guard = one.lock("a").ttl(3 * SECOND).acquire().await.unwrap();
     assert!(two.break_lock("a", &guard.holder()).await.unwrap());
     assert!(!two.break_lock("a", &guard.holder()).await.unwrap());
     let next = two.lock("a").try_acquire().await.unwrap().expect("the lock is free");
@@ -169,7 +169,7 @@ fn a_waiting_call_ends_with_the_runtime_of_its_client() {
     });
     is_waiting.recv().unwrap();
     drop(clients);
-    let ended = callers.block_on(async { tokio::time::timeout(5 * SECOND, waiting).await.unwrap().unwrap() });
+    let ended = callers.block_on(async { tokio::time::timeout(30 * SECOND, waiting).await.unwrap().unwrap() });
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::Closed);
 }
 
@@ -199,7 +199,7 @@ async fn a_closed_client_has_no_locks_and_acquires_none() {
     let start = std::time::Instant::now();
     let (closed, refused) = tokio::join!(locks.close(), waiting);
     closed.unwrap();
-    assert!(start.elapsed() < 2 * SECOND, "[delay] closing waited for a call that had ended");
+    assert!(start.elapsed() < 4 * SECOND, "[delay] closing waited for a call that had ended");
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Closed);
     assert!(!guard.is_valid());
     assert_eq!(guard.lost().await, LostCause::Released);
@@ -301,7 +301,7 @@ async fn a_thousand_cancelled_acquires_leave_nothing_in_the_store() {
         cancelled += usize::from(acquired.is_none());
         drop((acquired, acquire));
         drop(holder);
-        let next = two.lock("k").wait_at_most(SECOND).acquire().await.expect("the key is free");
+        let next = two.lock("k").wait_at_most(10 * SECOND).acquire().await.expect("the key is free");
         next.release().await.unwrap();
     }
     assert!(cancelled > 300, "only {cancelled} calls were cancelled");

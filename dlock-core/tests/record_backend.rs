@@ -136,8 +136,8 @@ async fn acquire_now(backend: &dyn LockBackend, request: &Request) -> Arc<dyn Le
     }
 }
 
-fn in_a_second(backend: &dyn LockBackend) -> Moment {
-    backend.clock().now() + Duration::from_secs(1)
+fn answer_by(backend: &dyn LockBackend) -> Moment {
+    backend.clock().now() + Duration::from_secs(30)
 }
 
 async fn until_queued(memory: &Memory, count: usize) {
@@ -153,8 +153,8 @@ async fn acquire_renew_and_release_are_one_swap_each() {
     for _ in 0..3 {
         let (reads, swaps) = store.requests();
         let lease = acquire_now(&backend, &request()).await;
-        lease.renew(in_a_second(&backend)).await.unwrap();
-        assert_eq!(lease.release(in_a_second(&backend)).await.unwrap(), Release::Released);
+        lease.renew(answer_by(&backend)).await.unwrap();
+        assert_eq!(lease.release(answer_by(&backend)).await.unwrap(), Release::Released);
         assert_eq!(store.requests(), (reads, swaps + 3));
     }
 }
@@ -171,7 +171,7 @@ async fn each_renewal_is_one_swap_even_with_many_held_locks() {
     for _ in 0..2 {
         let (reads, swaps) = store.requests();
         for lease in &leases {
-            lease.renew(in_a_second(&backend)).await.unwrap();
+            lease.renew(answer_by(&backend)).await.unwrap();
         }
         assert_eq!(store.requests(), (reads, swaps + leases.len()));
     }
@@ -186,7 +186,7 @@ async fn store_whose_replies_have_no_time_is_read_once_per_ttl() {
     let lease = acquire_now(&backend, &request()).await;
     for renewal in 1..=12 {
         clock.advance(Duration::from_secs(4));
-        lease.renew(in_a_second(&backend)).await.unwrap();
+        lease.renew(answer_by(&backend)).await.unwrap();
         // The client reads the clock at the start, and then after 12 s, 24 s, 36 s and 48 s.
         assert_eq!(store.requests(), (1 + renewal / 3, 1 + renewal));
     }
@@ -205,8 +205,8 @@ async fn request_after_a_lost_reply_finds_the_result_of_the_first_request() {
     assert_eq!(memory.inspect(repeated.key()).await.unwrap().holders[0].token, Some(lease.token()));
 
     store.lose_next_reply();
-    assert!(lease.release(in_a_second(&backend)).await.is_err());
-    assert_eq!(lease.release(in_a_second(&backend)).await.unwrap(), Release::Released);
+    assert!(lease.release(answer_by(&backend)).await.is_err());
+    assert_eq!(lease.release(answer_by(&backend)).await.unwrap(), Release::Released);
 
     let withdrawn = request();
     store.lose_next_reply();
@@ -235,12 +235,11 @@ async fn client_that_was_paused_before_its_write_does_not_reuse_a_token() {
     let next = Record { last_token: token, last_exclusive: token, holders: vec![holder], queue: Vec::new() };
     // In the meantime, another client uses the lock.
     let lease = acquire_now(&memory, &request()).await;
-    lease.release(in_a_second(&memory)).await.unwrap();
+    lease.release(answer_by(&memory)).await.unwrap();
     assert!(token < lease.token().0);
     // The first client continues.
     let key = request().key().clone();
-    let answer_by = in_a_second(&memory);
-    let change = Change { key, expected: None, next, granted: Vec::new(), answer_by };
+    let change = Change { key, expected: None, next, granted: Vec::new(), answer_by: answer_by(&memory) };
     assert!(matches!(memory.store().swap(&change).await.unwrap(), SwapOutcome::Conflict(Some(_))));
     assert!(acquire_now(&memory, &request()).await.token() > lease.token());
 }
@@ -253,9 +252,12 @@ async fn acquisition_that_is_not_polled_does_not_block_others() {
     let mut forgotten = std::pin::pin!(backend.acquire(&forgotten));
     assert!((&mut forgotten).now_or_never().is_none(), "its swap is in flight");
     let start = backend.clock().now();
-    assert!(matches!(backend.acquire(&request()).await.unwrap(), Attempt::Acquired(_)));
+    assert!(matches!(
+        backend.acquire(&request().with_op_timeout(Duration::from_secs(30))).await.unwrap(),
+        Attempt::Acquired(_)
+    ));
     let took = backend.clock().now().since(start);
-    assert!(took < Duration::from_secs(3), "[delay] {took:?}");
+    assert!(took < Duration::from_secs(10), "[delay] {took:?}");
 }
 
 #[tokio::test]
@@ -289,7 +291,7 @@ async fn client_that_finds_the_queue_full_only_reads() {
             let backend = RecordBackend::with_store(store.clone());
             tokio::spawn(async move {
                 let Attempt::Acquired(lease) = backend.acquire(&request()).await.unwrap() else { panic!() };
-                lease.release(in_a_second(&backend)).await.unwrap();
+                lease.release(answer_by(&backend)).await.unwrap();
             })
         })
         .collect();
@@ -305,7 +307,7 @@ async fn client_that_finds_the_queue_full_only_reads() {
     }
     assert_eq!(store.requests(), (9, 9));
     assert_eq!(memory.inspect(request().key()).await.unwrap().waiters.unwrap().len(), 3);
-    holder.release(in_a_second(&memory)).await.unwrap();
+    holder.release(answer_by(&memory)).await.unwrap();
     while !waiters.iter().all(JoinHandle::is_finished) {
         clock.advance(Duration::from_millis(100));
         tokio::task::yield_now().await;
@@ -327,7 +329,7 @@ async fn hand_over_only_wakes_the_next_waiter() {
         until_queued(&memory, waiters.len()).await;
     }
     let mut expected: Vec<_> = stores.iter().map(CountingStore::requests).collect();
-    holder.release(in_a_second(&memory)).await.unwrap();
+    holder.release(answer_by(&memory)).await.unwrap();
     assert!(matches!(waiters.remove(0).await.unwrap(), Attempt::Acquired(_)));
     // The next waiter reads the record once. The other waiters send no requests.
     expected[0].0 += 1;
@@ -345,7 +347,7 @@ async fn waiter_notices_a_hand_over_whose_reply_was_lost() {
     let waiter = tokio::spawn(async move { waiter.acquire(&request()).await.unwrap() });
     until_queued(&memory, 1).await;
     store.lose_next_reply();
-    holder.release(in_a_second(&backend)).await.unwrap_err();
+    holder.release(answer_by(&backend)).await.unwrap_err();
     assert!(matches!(waiter.await.unwrap(), Attempt::Acquired(_)));
 }
 

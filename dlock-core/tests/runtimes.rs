@@ -32,7 +32,7 @@ fn blocks_through_renewals(held: &dlock_core::Held) -> bool {
 fn job_that_blocks_its_worker_keeps_its_lock() {
     let runtime = Builder::new_multi_thread().worker_threads(4).enable_all().build().unwrap();
     let locks = runtime.block_on(async { Locks::new(Memory::new()).unwrap() });
-    let job = locks.lock("a").ttl(SECOND).run(async |held| {
+    let job = locks.lock("a").ttl(3 * SECOND).run(async |held| {
         // The worker that runs the timers goes on with the job, and so no other worker runs them.
         tokio::time::sleep(Duration::from_millis(20)).await;
         blocks_through_renewals(&held)
@@ -45,7 +45,7 @@ async fn client_on_its_own_thread_keeps_its_lock_while_the_only_runtime_is_block
     let built = builder(&Memory::new()).own_thread(true).build().unwrap();
     let connected = Registry::new().connect("memory:own-thread?own_thread=true").await.unwrap();
     for locks in [built, connected] {
-        assert!(locks.lock("a").ttl(SECOND).run(async |held| blocks_through_renewals(&held)).await.unwrap());
+        assert!(locks.lock("a").ttl(3 * SECOND).run(async |held| blocks_through_renewals(&held)).await.unwrap());
     }
 }
 
@@ -67,7 +67,7 @@ fn calls_on_a_client_whose_runtime_is_parked_end_and_name_the_cause() {
     // The calls leave nothing behind when the runtime runs again.
     parked.block_on(async {
         for key in ["a", "b", "c"] {
-            drop(locks.lock(key).wait_at_most(10 * SECOND).acquire().await.unwrap());
+            drop(locks.lock(key).wait_at_most(20 * SECOND).acquire().await.unwrap());
         }
     });
 }
@@ -87,10 +87,10 @@ async fn task_that_is_blocked_together_with_the_runtime_goes_on_waiting() {
 fn blocking_guard_frees_its_lock_before_its_drop_returns() {
     let memory = Memory::new();
     let locks = builder(&memory).prefix("p").build_blocking().unwrap();
-    let guard = locks.lock("a").ttl(SECOND).label("me").acquire().unwrap();
+    let guard = locks.lock("a").ttl(3 * SECOND).label("me").acquire().unwrap();
     assert!(blocks_through_renewals(&guard));
     assert!(locks.lock("a").try_acquire().unwrap().is_none());
-    let error = locks.lock("a").ttl(SECOND).wait_at_most(SECOND / 50).acquire().unwrap_err();
+    let error = locks.lock("a").ttl(3 * SECOND).wait_at_most(SECOND / 50).acquire().unwrap_err();
     assert_eq!((error.kind(), error.lock_info().unwrap().key.as_str()), (ErrorKind::TimedOut, "a"));
     let listed: Vec<_> = locks.list("").map(|info| info.unwrap().key.to_string()).collect();
     assert_eq!(listed, ["a"]);

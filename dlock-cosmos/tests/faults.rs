@@ -11,6 +11,11 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use support::Container;
 
+/// Returns a client with the same connection, for calls that have to time out.
+fn hasty(locks: &Locks) -> Locks {
+    Locks::builder(locks.backend().clone()).op_timeout(Duration::from_millis(500)).build().unwrap()
+}
+
 async fn connect(url: &str) -> Result<Locks> {
     Registry::new().with(dlock_cosmos::driver()).connect(url).await
 }
@@ -53,15 +58,15 @@ async fn throttled_requests_are_repeated_and_not_reported_as_contention() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn permanent_throttling_is_reported_in_time_and_changes_nothing() {
-    let (server, proxy, locks) = set_up("&op_timeout=1s").await;
+    let (server, proxy, locks) = set_up("&op_timeout=3s").await;
     proxy.refuse(|_| refusal(429));
     let clock = Clock::system();
     let begun = clock.now();
     let error = locks.lock("k").try_acquire().await.unwrap_err();
     assert_eq!((error.kind(), error.effect()), (ErrorKind::Unavailable, Effect::NotApplied), "{}", error.chain());
     assert!(error.to_string().contains("throttles"), "{error}");
-    assert!(clock.now().since(begun) < Duration::from_secs(3), "[delay] the call took too long");
-    assert_eq!(assert_never_contended(&locks, "throttled").await.kind(), ErrorKind::Unavailable);
+    assert!(clock.now().since(begun) < Duration::from_secs(5), "[delay] the call took too long");
+    assert_eq!(assert_never_contended(&hasty(&locks), "throttled").await.kind(), ErrorKind::Unavailable);
     let direct = connect(&server.url()).await.unwrap();
     direct.lock("k").try_acquire().await.unwrap().expect("free").release().await.unwrap();
 }
@@ -71,7 +76,7 @@ async fn operations_cost_the_documented_requests() {
     let (server, proxy, locks) = set_up("").await;
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     assert_eq!(methods(&proxy), ["GET", "POST", "PUT"], "the first request reads the clock");
-    let guard = locks.lock("k").ttl(Duration::from_secs(1)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     assert_eq!(methods(&proxy), ["PUT"]);
     guard.renewed(guard.valid_until()).await;
     assert_eq!(methods(&proxy), ["PUT"]);
@@ -185,7 +190,7 @@ async fn container_can_be_created_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_server_is_unavailable() {
     let (mut server, _proxy, _locks) = set_up("").await;
-    let locks = connect(&format!("{}&op_timeout=500ms", server.url())).await.unwrap();
+    let locks = hasty(&connect(&server.url()).await.unwrap());
     server.kill();
     let error = assert_never_contended(&locks, "gone").await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());

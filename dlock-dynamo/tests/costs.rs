@@ -68,21 +68,27 @@ async fn many_tasks_of_one_client_poll_like_a_single_waiter() {
     let guard = holder.lock("k").acquire().await.unwrap();
     let proxy = Proxy::start(server.port());
     let crowd = connect(&format!("{}&poll=500ms&ttl=60s", proxy.url())).await;
+    let began = std::time::Instant::now();
     let waiting: Vec<_> = (0..20).map(|_| tokio::spawn(crowd.lock("k").acquire())).collect();
     while holder.inspect("k").await.unwrap().waiters.map_or(0, |waiters| waiters.len()) < 1 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     // At the start of its wait, the client reads more often.
     tokio::time::sleep(Duration::from_millis(1_500)).await;
+    let polls = || usize::try_from(began.elapsed().as_millis() / 500).unwrap();
     let early_reads = proxy.take_log().iter().filter(|request| request.operation == "GetItem").count();
-    assert!(early_reads <= 16 + 3, "{early_reads} reads at the start");
-    // Waiters also write every 5 s, so stop measuring before then.
+    assert!(early_reads <= 16 + polls(), "{early_reads} reads at the start");
+    let early_polls = polls();
     tokio::time::sleep(Duration::from_secs(2)).await;
     let log = proxy.take_log();
     let reads = log.iter().filter(|request| request.operation == "GetItem").count();
     println!("{reads} reads and {} writes of 20 waiters in 2 s", log.len() - reads);
-    assert!((1..=5).contains(&reads), "{reads} reads");
-    assert_eq!(log.len(), reads, "they wait without writing");
+    assert!((1..=polls() - early_polls + 1).contains(&reads), "{reads} reads");
+    assert!(
+        log.len() - reads <= polls() / 10,
+        "a waiter writes only every 5 s, but they sent {} writes",
+        log.len() - reads
+    );
     for waiter in waiting {
         waiter.abort();
     }

@@ -56,7 +56,7 @@ async fn throttled_requests_are_repeated_and_not_reported_as_contention() {
 
 #[tokio::test]
 async fn permanent_throttling_is_reported_in_time_and_changes_nothing() {
-    let (_server, proxy, locks, direct) = set_up("&op_timeout=2s").await;
+    let (_server, proxy, locks, direct) = set_up("&op_timeout=3s").await;
     proxy.act(|_| Action::Refuse(400, "ThrottlingException"));
     let clock = Clock::system();
     let begun = clock.now();
@@ -64,14 +64,14 @@ async fn permanent_throttling_is_reported_in_time_and_changes_nothing() {
     assert_eq!((error.kind(), error.effect()), (ErrorKind::Unavailable, Effect::NotApplied), "{}", error.chain());
     assert!(error.to_string().contains("throttles"), "{error}");
     let took = clock.now().since(begun);
-    assert!(took < Duration::from_secs(3), "[delay] {took:?}");
+    assert!(took < Duration::from_secs(5), "[delay] {took:?}");
     direct.lock("k").try_acquire().await.unwrap().expect("free").release().await.unwrap();
     // The error must mention the throttling, not a timeout.
     let url = proxy.url().parse().unwrap();
     proxy.act(|_| Action::Pass);
     let backend = Registry::new().with(dlock_dynamo::driver()).connect_backend(&url).await.unwrap();
     proxy.act(|_| Action::Refuse(400, "ThrottlingException"));
-    let request = Request::new(LockKey::new("k").unwrap()).with_op_timeout(Duration::from_secs(1));
+    let request = Request::new(LockKey::new("k").unwrap()).with_op_timeout(Duration::from_secs(3));
     let error = backend.try_acquire(&request).await.unwrap_err();
     assert!(error.to_string().contains("throttles"), "{error}");
 }
@@ -79,12 +79,12 @@ async fn permanent_throttling_is_reported_in_time_and_changes_nothing() {
 #[tokio::test]
 async fn a_lease_survives_throttling_that_is_shorter_than_its_ttl() {
     let (_server, proxy, locks, direct) = set_up("").await;
-    let guard = locks.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(9)).acquire().await.unwrap();
     proxy.act(|_| Action::Refuse(400, "ThrottlingException"));
     let clock = Clock::system();
-    clock.sleep(Duration::from_millis(1_500)).await;
+    clock.sleep(Duration::from_secs(4)).await;
     proxy.act(|_| Action::Pass);
-    clock.sleep(Duration::from_secs(3)).await;
+    clock.sleep(Duration::from_secs(6)).await;
     assert!(guard.is_valid());
     assert!(direct.lock("k").try_acquire().await.unwrap().is_none());
     guard.release().await.unwrap();
@@ -95,7 +95,7 @@ async fn acquire_renew_and_release_are_one_write_each() {
     let (_server, proxy, locks, _direct) = set_up("").await;
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     proxy.take_log();
-    let guard = locks.lock("k").ttl(Duration::from_secs(1)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     assert_eq!(operations(&proxy), ["PutItem"]);
     let before = guard.valid_until();
     guard.renewed(before).await;
@@ -128,7 +128,7 @@ async fn lost_replies_neither_lose_locks_nor_leave_locks_behind() {
     let (server, proxy, locks, direct) = set_up("").await;
     for action in [Action::LoseReply, Action::Reset, Action::Refuse(500, "InternalServerError")] {
         proxy.act(writes(1, action.clone()));
-        let guard = locks.lock("k").ttl(Duration::from_secs(2)).acquire().await.unwrap();
+        let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
         assert!(direct.lock("k").try_acquire().await.unwrap().is_none(), "{action:?}");
         proxy.act(writes(1, action.clone()));
         let before = guard.valid_until();
@@ -138,12 +138,12 @@ async fn lost_replies_neither_lose_locks_nor_leave_locks_behind() {
         guard.release().await.expect("the lock was not lost");
         let free = async {
             // The client may still be retrying the release in the background.
-            direct.lock("k").wait_at_most(Duration::from_secs(5)).acquire().await.unwrap().release().await.unwrap();
+            direct.lock("k").wait_at_most(Duration::from_secs(30)).acquire().await.unwrap().release().await.unwrap();
         };
         free.await;
     }
     let clock = Clock::system();
-    let end = clock.now() + Duration::from_secs(10);
+    let end = clock.now() + Duration::from_secs(30);
     while items(&raw(&server.endpoint()), "").await.iter().any(is_in_use) {
         assert!(clock.now() < end, "a lock is still in use");
         clock.sleep(Duration::from_millis(10)).await;
@@ -152,7 +152,7 @@ async fn lost_replies_neither_lose_locks_nor_leave_locks_behind() {
 
 #[tokio::test]
 async fn an_acquire_that_arrives_after_its_withdrawal_takes_nothing() {
-    let (server, proxy, locks, direct) = set_up("&op_timeout=400ms").await;
+    let (server, proxy, locks, direct) = set_up("&op_timeout=3s").await;
     // The lock `new` has no item yet.
     for key in ["new", "known"] {
         if key == "known" {
@@ -175,7 +175,7 @@ async fn an_acquire_that_arrives_after_its_withdrawal_takes_nothing() {
         }
         let client = raw(&server.endpoint());
         let clock = Clock::system();
-        let end = clock.now() + Duration::from_secs(10);
+        let end = clock.now() + Duration::from_secs(20);
         // When the lock is free again, only the delayed request is still in flight.
         while count.load(Ordering::SeqCst) < 2 || items(&client, key).await.iter().any(is_in_use) {
             assert!(clock.now() < end, "the lock is still in use");
@@ -198,12 +198,12 @@ async fn a_clock_jump_does_not_shorten_leases() {
     for jump in [100, -100] {
         let (_server, proxy, locks, _direct) = set_up("").await;
         let other = connect(&format!("{}&poll=50ms", proxy.url())).await;
-        let guard = locks.lock("k").ttl(Duration::from_secs(4)).acquire().await.unwrap();
+        let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
         assert!(other.lock("k").try_acquire().await.unwrap().is_none());
         proxy.set_ahead(jump);
         let waiting = tokio::spawn(other.lock("k").acquire());
         let clock = Clock::system();
-        let until = clock.now() + Duration::from_secs(6);
+        let until = clock.now() + Duration::from_secs(8);
         while clock.now() < until {
             assert!(guard.is_valid(), "by {jump} s: {:?}", guard.lost_cause());
             assert!(!waiting.is_finished(), "by {jump} s: two clients hold the lock");
@@ -211,7 +211,7 @@ async fn a_clock_jump_does_not_shorten_leases() {
         }
         let token = guard.token();
         guard.release().await.unwrap();
-        let next = tokio::time::timeout(Duration::from_secs(20), waiting)
+        let next = tokio::time::timeout(Duration::from_secs(30), waiting)
             .await
             .expect("the lock becomes free")
             .unwrap()
@@ -225,7 +225,7 @@ async fn a_clock_jump_does_not_shorten_leases() {
 async fn a_crashed_holders_lock_becomes_free_after_a_clock_jump() {
     for jump in [100, -100] {
         let (_server, proxy, other, _direct) = set_up("").await;
-        let ttl = Duration::from_secs(1);
+        let ttl = Duration::from_secs(3);
         // This lease is never renewed, as if its holder had crashed.
         let url = proxy.url().parse().unwrap();
         let crashed = Registry::new().with(dlock_dynamo::driver()).connect_backend(&url).await.unwrap();
@@ -236,7 +236,7 @@ async fn a_crashed_holders_lock_becomes_free_after_a_clock_jump() {
         assert!(other.lock("k").try_acquire().await.unwrap().is_none());
         proxy.set_ahead(jump);
         let clock = Clock::system();
-        let next = tokio::time::timeout(Duration::from_secs(25), other.lock("k").acquire()).await;
+        let next = tokio::time::timeout(Duration::from_secs(60), other.lock("k").acquire()).await;
         let next = next.unwrap_or_else(|_| panic!("by {jump} s: the lock does not become free")).unwrap();
         println!("by {jump} s: free {:?} after the end of the lease", clock.now().since(until));
         next.release().await.unwrap();

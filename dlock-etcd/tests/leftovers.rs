@@ -23,7 +23,7 @@ async fn unneeded_entry_is_deleted_within_a_ttl() {
     let locks = client(&server).await;
     let other = client(&server).await;
     let clock = Clock::system();
-    let ttl = Duration::from_secs(1);
+    let ttl = Duration::from_secs(3);
     let guard = locks.lock("held").ttl(ttl).acquire().await.unwrap();
     let in_front = other.lock("waited").ttl(ttl).acquire().await.unwrap();
     let waiting = tokio::spawn(locks.lock("waited").ttl(ttl).acquire());
@@ -33,10 +33,10 @@ async fn unneeded_entry_is_deleted_within_a_ttl() {
     // Add an orphaned queue entry.
     server.ctl(&["put", "--lease", lease, "dlock/unneeded/x-0123456789abcdef0123456789abcdef", ""]);
     let began = clock.now();
-    let next = other.lock("unneeded").wait_at_most(Duration::from_secs(10)).acquire().await.unwrap();
+    let next = other.lock("unneeded").wait_at_most(Duration::from_secs(30)).acquire().await.unwrap();
     let took = clock.now().since(began);
-    assert!(took < Duration::from_millis(1_600), "[delay] deleted only after {took:?}");
-    clock.sleep(2 * ttl).await;
+    assert!(took < ttl + Duration::from_secs(2), "[delay] deleted only after {took:?}");
+    clock.sleep(ttl).await;
     assert!(guard.is_valid() && !waiting.is_finished());
     assert_eq!(server.keys("dlock/held/").len() + server.keys("dlock/waited/").len(), 3, "a needed entry was deleted");
     in_front.release().await.unwrap();

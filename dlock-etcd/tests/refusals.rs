@@ -10,12 +10,12 @@ use dlock_fixtures::{EtcdOptions, EtcdServer, Peer};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Two clients that share a connection. The second client's timeout is long enough even for a busy machine.
+/// Two clients that share a connection. The second client's calls don't time out.
 async fn clients(url: &str) -> (Locks, Locks) {
     let backend = Arc::new(EtcdBackend::connect(&url.parse().unwrap()).await.unwrap());
     let client = |millis| Locks::builder(backend.clone()).op_timeout(Duration::from_millis(millis)).build().unwrap();
     let hasty = client(500);
-    let patient = client(15_000);
+    let patient = client(30_000);
     // Open a session first, so that later calls don't need to open one.
     patient.lock("before").acquire().await.unwrap().release().await.unwrap();
     (hasty, patient)

@@ -53,10 +53,10 @@ async fn user_needs_its_password_and_only_the_keys_under_the_prefix() {
     enable_users(&server);
     let at = server.url().replace("etcd://", "");
     let locks = connect(&format!("etcd://app:hunter2@{at}")).await.unwrap();
-    let short = locks.lock("short").ttl(std::time::Duration::from_secs(1)).acquire().await.unwrap();
+    let short = locks.lock("short").ttl(std::time::Duration::from_secs(3)).acquire().await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     let waiting = tokio::spawn(locks.lock("k").acquire());
-    tokio::time::sleep(std::time::Duration::from_millis(2_500)).await;
+    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
     // The user has all permissions that a session needs.
     assert!(short.is_valid());
     short.release().await.unwrap();
@@ -68,7 +68,7 @@ async fn user_needs_its_password_and_only_the_keys_under_the_prefix() {
     });
     let _server = server.await.unwrap();
     guard.release().await.unwrap();
-    let waiting = tokio::time::timeout(std::time::Duration::from_secs(10), waiting);
+    let waiting = tokio::time::timeout(std::time::Duration::from_secs(30), waiting);
     let waiting = async { waiting.await.expect("the waiter is served") };
     waiting.await.unwrap().unwrap().release().await.unwrap();
     locks.close().await.unwrap();

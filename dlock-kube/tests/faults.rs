@@ -47,14 +47,14 @@ async fn throttled_requests_are_repeated_and_not_reported_as_contention() {
     assert!(begun.elapsed() >= Duration::from_secs(1), "the client did not obey Retry-After");
 
     proxy.refuse(|_| throttled());
-    let direct = connect(&(server.url() + "&op_timeout=1s")).await.unwrap();
+    let direct = connect(&server.url()).await.unwrap();
     let clock = Clock::system();
-    let url = KubeServer::url_at(&proxy.address()) + "&op_timeout=1s";
+    let url = KubeServer::url_at(&proxy.address()) + "&op_timeout=3s";
     let begun = clock.now();
     let error = connect(&url).await.unwrap_err();
     assert_eq!((error.kind(), error.effect()), (ErrorKind::Unavailable, Effect::NotApplied), "{}", error.chain());
     assert!(error.to_string().contains("throttles"), "{error}");
-    assert!(clock.now().since(begun) < Duration::from_secs(2), "[delay] the call took too long");
+    assert!(clock.now().since(begun) < Duration::from_secs(5), "[delay] the call took too long");
     direct.lock("k").try_acquire().await.unwrap().expect("the lock is free").release().await.unwrap();
 }
 
@@ -78,7 +78,7 @@ async fn service_account_needs_only_the_rights_in_the_readme() {
 
     let locks = connect(&report).await.unwrap();
     let waiter = connect(&report).await.unwrap();
-    let guard = locks.lock("k").ttl(Duration::from_secs(2)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     let waiting = tokio::spawn(waiter.lock("k").acquire());
     guard.renewed(guard.valid_until()).await;
     assert!(guard.is_valid() && !waiting.is_finished());
@@ -118,7 +118,8 @@ async fn service_account_needs_only_the_rights_in_the_readme() {
 #[ignore = "full: starts one more API server"]
 async fn stopped_server_is_unavailable() {
     let mut server = KubeServer::start();
-    let locks = connect(&(server.url() + "&op_timeout=500ms")).await.unwrap();
+    let backend = connect(&server.url()).await.unwrap().backend().clone();
+    let locks = dlock_core::Locks::builder(backend).op_timeout(Duration::from_millis(500)).build().unwrap();
     server.kill();
     let error = assert_never_contended(&locks, "gone").await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());

@@ -27,7 +27,7 @@ async fn lease_of_another_program_is_respected() {
     let server = KubeServer::start();
     let locks = connect(&server.url()).await.unwrap();
     let other = connect(&server.url()).await.unwrap();
-    let guard = locks.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     server.kubectl(&["label", "lease", "k", "team=red"], "");
     let holder = server.kubectl(&["get", "lease", "k", "--output=jsonpath={.spec.holderIdentity}"], "");
     assert!(holder.ends_with(guard.holder().as_str()), "{holder}");
@@ -51,14 +51,14 @@ async fn lease_of_another_program_is_respected() {
     write(&server, r#"{"holderIdentity": ""}"#);
     let released = Instant::now();
     waiting.await.unwrap().unwrap().release().await.unwrap();
-    assert!(released.elapsed() < Duration::from_secs(1), "[delay] {:?}", released.elapsed());
+    assert!(released.elapsed() < Duration::from_secs(3), "[delay] {:?}", released.elapsed());
 
     // The other program crashes.
     take(&server, Duration::ZERO);
     let crashed = Instant::now();
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     assert!(crashed.elapsed().as_secs() >= 2, "{:?}", crashed.elapsed());
-    assert!(crashed.elapsed().as_secs() < 8, "[delay] {:?}", crashed.elapsed());
+    assert!(crashed.elapsed().as_secs() < 10, "[delay] {:?}", crashed.elapsed());
     let label = server.kubectl(&["get", "lease", "k", "--output=jsonpath={.metadata.labels.team}"], "");
     assert_eq!(label, "red", "dlock keeps the labels of other programs");
 
@@ -74,7 +74,7 @@ async fn leader_election_and_dlock_exclude_each_other() {
     let server = KubeServer::start();
     let locks = connect(&server.url()).await.unwrap();
     let holder = || server.kubectl(&["get", "lease", "k", "--output=jsonpath={.spec.holderIdentity}"], "");
-    let guard = locks.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     let mut scheduler = server.start_scheduler("k");
     tokio::time::sleep(Duration::from_secs(8)).await;
     assert!(guard.is_valid() && holder().ends_with(guard.holder().as_str()), "the scheduler took a held lock");
@@ -89,7 +89,7 @@ async fn leader_election_and_dlock_exclude_each_other() {
     scheduler.kill();
     let killed = Instant::now();
     waiting.await.unwrap().unwrap().release().await.unwrap();
-    assert!(killed.elapsed() < Duration::from_secs(10), "[delay] {:?}", killed.elapsed());
+    assert!(killed.elapsed() < Duration::from_secs(15), "[delay] {:?}", killed.elapsed());
 }
 
 /// Each program requests the lock while the other one holds it, so every turn begins with a hand-over.

@@ -58,15 +58,15 @@ async fn replaced_credentials_file_is_read_before_the_old_credentials_expire() {
         );
         std::fs::write(file.path(), text).unwrap();
     };
-    let short = Duration::from_secs(4);
-    let ttl = Duration::from_secs(3);
+    let short = Duration::from_secs(6);
+    let ttl = Duration::from_secs(6);
     write_credentials(short);
     let url = format!("{}?create=true&creds={}", server.url(), file.path().display());
     let store = NatsStore::connect(&url.parse().unwrap()).await.unwrap();
     let guard = Locks::new(NatsBackend::with_store(store)).unwrap().lock("k").ttl(ttl).acquire().await.unwrap();
     write_credentials(long);
     // The server closes the connection when the old credentials expire.
-    tokio::time::sleep(short + 2 * ttl).await;
+    tokio::time::sleep(short + ttl + Duration::from_secs(1)).await;
     assert!(guard.is_valid(), "the client did not log in with the new credentials");
     guard.release().await.unwrap();
 }

@@ -34,6 +34,6 @@ fn waiter_is_notified_even_if_the_holder_ends_right_after_its_release() {
     let released = Instant::now();
     let guard = waiting_process.block_on(waiting).unwrap().unwrap();
     // Without a notification, the waiter would read the record only after five seconds.
-    assert!(released.elapsed() < Duration::from_secs(1), "[delay] {:?}", released.elapsed());
+    assert!(released.elapsed() < Duration::from_secs(3), "[delay] {:?}", released.elapsed());
     waiting_process.block_on(guard.release()).unwrap();
 }

@@ -9,7 +9,7 @@ use dlock_core::record::{Change, Entry, Holder, Record, RecordStore, StoreTime};
 use dlock_core::{Effect, Error, ErrorKind, HolderId, LockKey, Locks, Mode, Moment, Result};
 use dlock_fixtures::{NatsOptions, NatsServer, Peer};
 use dlock_nats::{NatsBackend, NatsStore};
-use std::sync::Arc;
+
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -21,16 +21,17 @@ async fn connect_error(url: &str) -> Error {
     connect(url).await.map(drop).unwrap_err()
 }
 
-fn hasty(backend: NatsBackend) -> Locks {
-    Locks::builder(Arc::new(backend)).op_timeout(Duration::from_millis(300)).build().unwrap()
+/// Returns a client with the same connection, for calls that have to time out.
+fn hasty(locks: &Locks) -> Locks {
+    Locks::builder(locks.backend().clone()).op_timeout(Duration::from_millis(300)).build().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stopped_server_is_unavailable() {
     let mut server = NatsServer::start();
-    let locks = hasty(connect(&format!("{}?create=true", server.url())).await.unwrap());
+    let locks = Locks::new(connect(&format!("{}?create=true", server.url())).await.unwrap()).unwrap();
     server.kill();
-    let error = assert_never_contended(&locks, "gone").await;
+    let error = assert_never_contended(&hasty(&locks), "gone").await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
     let error = connect_error(&server.url()).await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
@@ -39,9 +40,9 @@ async fn stopped_server_is_unavailable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_server_is_unavailable() {
     let server = NatsServer::start();
-    let locks = hasty(connect(&format!("{}?create=true", server.url())).await.unwrap());
+    let locks = Locks::new(connect(&format!("{}?create=true", server.url())).await.unwrap()).unwrap();
     server.pause();
-    let error = assert_never_contended(&locks, "paused").await;
+    let error = assert_never_contended(&hasty(&locks), "paused").await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
     server.resume();
 }
@@ -80,11 +81,11 @@ async fn no_call_hangs_however_many_have_failed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_without_a_majority_is_unavailable() {
     let mut cluster = NatsServer::start_cluster(&[Peer::free(), Peer::free(), Peer::free()]);
-    let locks = hasty(connect(&format!("{}?create=true", cluster[0].url())).await.unwrap());
+    let locks = Locks::new(connect(&format!("{}?create=true", cluster[0].url())).await.unwrap()).unwrap();
     locks.lock("before").acquire().await.unwrap().release().await.unwrap();
     cluster[1].kill();
     cluster[2].kill();
-    let error = assert_never_contended(&locks, "no majority").await;
+    let error = assert_never_contended(&hasty(&locks), "no majority").await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
 }
 
@@ -93,10 +94,10 @@ async fn changed_password_is_unauthorized() {
     let login = |password| format!("authorization {{ user: app, password: {password} }}");
     let mut server = NatsServer::start_with(&NatsOptions { configuration: login("right"), ..Default::default() });
     let url = format!("{}?create=true", server.url().replace("://", "://app:right@"));
-    let locks = hasty(connect(&url).await.unwrap());
+    let locks = Locks::new(connect(&url).await.unwrap()).unwrap();
     locks.lock("before").acquire().await.unwrap().release().await.unwrap();
     server.configure(&login("other"));
-    assert_never_contended(&locks, "changed password").await;
+    assert_never_contended(&hasty(&locks), "changed password").await;
     let error = locks.lock("a").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unauthorized, "{}", error.chain());
 }
@@ -187,7 +188,7 @@ async fn error_says_that_the_bucket_is_full() {
         r#""max_msgs":1,"max_msgs_per_subject":1,"discard":"new""#,
     )
     .await;
-    let locks = Locks::new(connect(&format!("{}?op_timeout=2s", server.url())).await.unwrap()).unwrap();
+    let locks = Locks::new(connect(&format!("{}?op_timeout=5s", server.url())).await.unwrap()).unwrap();
     locks.lock("a").acquire().await.unwrap().release().await.unwrap();
     let error = locks.lock("b").try_acquire().await.unwrap_err();
     assert!(error.to_string().contains("bucket dlock is full"), "{}", error.chain());
@@ -251,10 +252,10 @@ async fn missing_permission_is_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn revoked_permission_to_receive_replies_is_named() {
     let mut server = guarded(&PUBLISH, &SUBSCRIBE).await;
-    let locks = hasty(connect(&app_url(&server)).await.unwrap());
+    let locks = Locks::new(connect(&app_url(&server)).await.unwrap()).unwrap();
     locks.lock("before").acquire().await.unwrap().release().await.unwrap();
     server.configure(&permissions(&PUBLISH, &SUBSCRIBE[..1]));
-    assert_never_contended(&locks, "no permission to receive replies").await;
+    assert_never_contended(&hasty(&locks), "no permission to receive replies").await;
     let error = locks.lock("a").try_acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unauthorized, "{}", error.chain());
     assert!(error.to_string().contains("_INBOX.>"), "{error}");

@@ -10,6 +10,11 @@ use std::time::{Duration, Instant};
 use support::proxy::{Action, Proxy};
 use tokio::task::JoinSet;
 
+/// Returns a client with the same connection, for calls that have to time out.
+fn hasty(locks: &Locks) -> Locks {
+    Locks::builder(locks.backend().clone()).op_timeout(Duration::from_millis(500)).build().unwrap()
+}
+
 async fn connect(url: &str) -> Result<Locks> {
     Registry::new().with(dlock_object::driver()).connect(url).await
 }
@@ -36,7 +41,7 @@ async fn store_that_ignores_conditions_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_server_is_unavailable() {
     let mut server = ObjectServer::start(ObjectServerKind::S3);
-    let locks = connect(&format!("{}&op_timeout=500ms", server.url())).await.unwrap();
+    let locks = hasty(&connect(&server.url()).await.unwrap());
     server.kill();
     let error = assert_never_contended(&locks, "killed").await;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
@@ -48,9 +53,9 @@ async fn throttling_is_reported_as_such() {
     let proxy = Proxy::start(server.port());
     for (status, code) in [(503, "SlowDown"), (429, "TooManyRequests")] {
         proxy.act(|_| Action::Pass);
-        let locks = connect(&format!("{}&op_timeout=500ms", proxy.url())).await.unwrap();
+        let locks = connect(&format!("{}&op_timeout=3s", proxy.url())).await.unwrap();
         proxy.act(move |_| Action::Refuse(status, code));
-        let error = assert_never_contended(&locks, "throttled").await;
+        let error = assert_never_contended(&hasty(&locks), "throttled").await;
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.chain());
         let error = locks.lock("k").try_acquire().await.unwrap_err();
         assert!(error.to_string().contains("throttles"), "{}", error.chain());
@@ -61,7 +66,7 @@ async fn throttling_is_reported_as_such() {
 async fn redirected_write_does_not_grant_the_lock() {
     let server = ObjectServer::start(ObjectServerKind::S3);
     let proxy = Proxy::start(server.port());
-    let locks = connect(&format!("{}&op_timeout=500ms", proxy.url())).await.unwrap();
+    let locks = connect(&format!("{}&op_timeout=3s", proxy.url())).await.unwrap();
     // The client caches the record of this lock, so its next request is a write.
     locks.lock("k").acquire().await.unwrap().release().await.unwrap();
     proxy.act(|_| Action::Login);
@@ -118,14 +123,14 @@ async fn debug_output_has_no_credentials() {
 async fn held_lock_survives_throttling() {
     let server = ObjectServer::start(ObjectServerKind::S3);
     let proxy = Proxy::start(server.port());
-    let locks = connect(&format!("{}&ttl=4s", proxy.url())).await.unwrap();
+    let locks = connect(&format!("{}&ttl=6s", proxy.url())).await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     let mut count = 0;
     proxy.act(move |_| {
         count += 1;
         if count % 3 == 0 { Action::Pass } else { Action::Refuse(503, "SlowDown") }
     });
-    // The lease expires after 4 s unless it is renewed.
+    // The lease expires after 6 s unless it is renewed.
     assert!(tokio::time::timeout(Duration::from_secs(9), guard.lost()).await.is_err(), "the lock was lost");
     guard.release().await.unwrap();
 }
@@ -188,7 +193,7 @@ async fn missing_bucket_is_reported_and_created_by_init() {
 async fn object_with_a_conflict_that_stays_is_an_error() {
     let server = ObjectServer::start(ObjectServerKind::S3);
     let proxy = Proxy::start(server.port());
-    let locks = connect(&format!("{}&op_timeout=1s", proxy.url())).await.unwrap();
+    let locks = connect(&format!("{}&op_timeout=3s", proxy.url())).await.unwrap();
     proxy.act(|line| match line.starts_with("PUT") {
         true => Action::Refuse(409, "ExistingObjectIsDirectory"),
         false => Action::Pass,

@@ -59,7 +59,7 @@ async fn calls_at_the_same_time_need_few_requests() {
     let _warm = lease(backend.try_acquire(&request("warm")).await);
     let before = scripts(&mut raw(&server));
     let leases: Vec<_> = at_once(&backend, &requests).await.into_iter().map(lease).collect();
-    let answer_by = backend.clock().now() + Duration::from_secs(5);
+    let answer_by = backend.clock().now() + Duration::from_secs(30);
     for released in join_all(leases.iter().map(|lease| lease.release(answer_by))).await {
         assert_eq!(released.unwrap(), Release::Released);
     }
@@ -82,7 +82,7 @@ async fn a_lost_lease_does_not_affect_renewals_in_the_same_request() {
         let () = raw.pexpire(format!("k{n}"), 5_000).unwrap();
     }
     let before = scripts(&mut raw);
-    let answer_by = backend.clock().now() + Duration::from_secs(5);
+    let answer_by = backend.clock().now() + Duration::from_secs(30);
     let renewed = join_all(leases.iter().map(|lease| lease.renew(answer_by))).await;
     assert!(scripts(&mut raw) - before <= 2, "{} requests", scripts(&mut raw) - before);
     for (n, renewed) in renewed.into_iter().enumerate() {
@@ -158,7 +158,7 @@ async fn each_call_gets_its_own_answer() {
 
     // A lost lock does not affect the release of the others.
     let () = raw.set("b", "stolen").unwrap();
-    let answer_by = backend.clock().now() + Duration::from_secs(5);
+    let answer_by = backend.clock().now() + Duration::from_secs(30);
     let released = join_all(leases.iter().map(|lease| lease.release(answer_by))).await;
     let released: Vec<_> = released.into_iter().map(Result::unwrap).collect();
     assert_eq!(
@@ -184,7 +184,7 @@ async fn a_release_succeeds_even_if_another_call_in_the_request_fails() {
     // The user may access the key `others`, but not its fence key, which begins with `{others}`.
     let backend = client(&url_of_user(&server, &["~mine*", "~{mine*", "~others*", "&dlock:*", "+@all"])).await;
     let held = lease(backend.try_acquire(&request("mine1")).await);
-    let answer_by = backend.clock().now() + Duration::from_secs(5);
+    let answer_by = backend.clock().now() + Duration::from_secs(30);
     let alone = request("mine0");
     let others = request("others");
     let mine = request("mine2");
@@ -220,7 +220,7 @@ async fn a_corrupt_queue_is_reported_and_nothing_changes() {
         assert!(!raw.exists::<_, bool>(untouched).unwrap(), "{untouched} is left");
         let () = raw.del(bad).unwrap();
     }
-    assert_eq!(held.release(one.clock().now() + Duration::from_secs(5)).await.unwrap(), Release::Released);
+    assert_eq!(held.release(one.clock().now() + Duration::from_secs(30)).await.unwrap(), Release::Released);
     lease(two.try_acquire(&request("k")).await);
 }
 
@@ -239,7 +239,7 @@ async fn a_silent_connection_is_replaced_after_the_first_timeout() {
         assert!(futures_util::poll!(&mut first).is_pending());
         let short = request(&format!("short {round}")).with_op_timeout(Duration::from_millis(500));
         assert_eq!(backend.try_acquire(&short).await.unwrap_err().kind(), ErrorKind::Unavailable);
-        let next = request(&format!("next {round}")).with_op_timeout(Duration::from_secs(5));
+        let next = request(&format!("next {round}")).with_op_timeout(Duration::from_secs(30));
         let _next = lease(backend.try_acquire(&next).await);
     }
 }
@@ -273,7 +273,7 @@ fn a_callers_runtime_that_stops_does_not_delay_other_callers() {
     });
     clients.block_on(async {
         for key in ["three", "four"] {
-            lease(backend.try_acquire(&request(key).with_op_timeout(Duration::from_secs(5))).await);
+            lease(backend.try_acquire(&request(key).with_op_timeout(Duration::from_secs(30))).await);
         }
     });
 }
@@ -289,17 +289,17 @@ fn a_runtime_can_shut_down_while_many_calls_are_in_flight() {
             let backend = backend.clone();
             runtime.spawn(async move {
                 while let Ok(Attempt::Acquired(lease)) = backend.try_acquire(&request(&format!("{round} {n}"))).await {
-                    let _ = lease.release(backend.clock().now() + Duration::from_secs(5)).await;
+                    let _ = lease.release(backend.clock().now() + Duration::from_secs(30)).await;
                 }
             });
         }
         let before = scripts(&mut raw);
-        wait_until("the tasks take locks", Duration::from_secs(10), || scripts(&mut raw) > before + 50);
+        wait_until("the tasks take locks", Duration::from_secs(30), || scripts(&mut raw) > before + 50);
         let (ended, has_ended) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
             drop(runtime);
             let _ = ended.send(());
         });
-        has_ended.recv_timeout(Duration::from_secs(10)).expect("the runtime does not shut down");
+        has_ended.recv_timeout(Duration::from_secs(30)).expect("the runtime does not shut down");
     }
 }

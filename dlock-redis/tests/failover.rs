@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-const OP_TIMEOUT: Duration = Duration::from_secs(2);
+const OP_TIMEOUT: Duration = Duration::from_secs(5);
 
 async fn client(address: &Relay) -> Locks {
-    let url = format!("redis://127.0.0.1:{}?op_timeout=2s", address.port());
+    let url = format!("redis://127.0.0.1:{}?op_timeout=5s", address.port());
     let backend = RedisBackend::connect(&url.parse().unwrap()).await.unwrap();
     Locks::builder(Arc::new(backend)).op_timeout(OP_TIMEOUT).build().unwrap()
 }
@@ -67,7 +67,7 @@ async fn clients_keep_and_take_locks_after_a_failover() {
     }
     let stop = Arc::new(AtomicU16::new(0));
     let load: Vec<_> = (0..8).map(|task| tokio::spawn(load(locks.clone(), task, stop.clone()))).collect();
-    wait_until("the new primary has the lock", Duration::from_secs(10), || raw(&new).exists("held").unwrap());
+    wait_until("the new primary has the lock", Duration::from_secs(30), || raw(&new).exists("held").unwrap());
 
     // The old primary keeps its connections open, but now refuses writes.
     promote(&new);

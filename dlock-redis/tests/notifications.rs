@@ -31,7 +31,7 @@ async fn a_forged_notification_grants_nothing() {
     assert!(granted.is_err(), "the waiter took a lock that is held: {granted:?}");
 
     held.release().await.unwrap();
-    let next = tokio::time::timeout(Duration::from_secs(2), waiting)
+    let next = tokio::time::timeout(Duration::from_secs(3), waiting)
         .await
         .expect("[delay] the waiter is notified")
         .unwrap()

@@ -71,7 +71,7 @@ async fn check_refusals(clients: &Clients, cause: &str) {
 }
 
 async fn check_recovery(clients: &Clients) {
-    let guard = clients.patient.lock(free(0)).wait_at_most(Duration::from_secs(10)).acquire().await.unwrap();
+    let guard = clients.patient.lock(free(0)).wait_at_most(Duration::from_secs(30)).acquire().await.unwrap();
     guard.release().await.unwrap();
 }
 

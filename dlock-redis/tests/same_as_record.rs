@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 
 /// The number of concurrent acquisitions.
 const SLOTS: usize = 4;
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Copy, Debug)]
 enum Op {

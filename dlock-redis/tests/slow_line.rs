@@ -17,17 +17,17 @@ async fn short_leases_survive_a_stall_of_a_slow_connection() {
     };
     let backend = RedisBackend::connect(&format!("redis://{}", proxy.address()).parse().unwrap()).await.unwrap();
     let locks = Locks::new(backend).unwrap();
-    let guard = locks.lock("k").ttl(Duration::from_secs(1)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(6)).acquire().await.unwrap();
     // Let the client renew the lease before the connection slows down.
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    guard.renewed(guard.valid_until()).await;
     slow(60);
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    // Each stall outlasts the renewal timeout, but not the lease.
-    for _ in 0..5 {
-        slow(250);
-        tokio::time::sleep(Duration::from_millis(400)).await;
+    for _ in 0..2 {
+        let before = guard.renewed(guard.valid_until()).await;
+        // The next renewal is due after 2 s, and times out 1.3 s later. The stall outlasts that, but not the lease.
+        slow(1_000);
+        tokio::time::sleep(Duration::from_millis(3_400)).await;
         slow(60);
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        guard.renewed(before).await;
         guard.check().unwrap();
     }
 }

@@ -28,7 +28,7 @@ async fn locks_work_over_tls_and_untrusted_servers_are_refused() {
     let mut server = RedisServer::start_with(&options);
     let plain = RedisServer::start();
 
-    let url = format!("{}?op_timeout=3s&ca={authority}", server.url());
+    let url = format!("{}?op_timeout=5s&ca={authority}", server.url());
     let one = connect(&url).await.unwrap();
     let two = connect(&format!("{url}&cert={authority}&key={key}")).await.unwrap();
     let guard = one.lock("k").acquire().await.unwrap();
@@ -45,12 +45,12 @@ async fn locks_work_over_tls_and_untrusted_servers_are_refused() {
 
     let host = server.url();
     let other = server.url().replace("127.0.0.1", "localhost");
-    refused(&format!("{host}?op_timeout=3s"), ErrorKind::Unavailable, "certificate").await;
-    refused(&format!("{other}?op_timeout=3s&ca={authority}"), ErrorKind::Unavailable, "certificate").await;
+    refused(&format!("{host}?op_timeout=5s"), ErrorKind::Unavailable, "certificate").await;
+    refused(&format!("{other}?op_timeout=5s&ca={authority}"), ErrorKind::Unavailable, "certificate").await;
     refused(&format!("{host}?ca=/no/such/file"), ErrorKind::InvalidConfig, "/no/such/file").await;
     refused(&format!("{host}?ca={key}"), ErrorKind::InvalidConfig, "no certificate").await;
     refused(&format!("{host}?cert={authority}"), ErrorKind::InvalidConfig, "needs both").await;
     // A server without TLS mistakes the handshake for the beginning of a command, and waits for the rest.
     let plain = plain.url().replace("redis", "rediss");
-    refused(&format!("{plain}?op_timeout=1s"), ErrorKind::Unavailable, "did not answer").await;
+    refused(&format!("{plain}?op_timeout=3s"), ErrorKind::Unavailable, "did not answer").await;
 }

@@ -69,9 +69,11 @@ async fn the_last_token_is_remembered_for_five_seconds() {
     assert_eq!(raw.get::<_, u64>("{long}\tfence").unwrap(), token.0);
 
     // The server must remember the last token for at least five seconds, which is longer than this lock's TTL.
+    let began = Instant::now();
     let short = locks.lock("short").ttl(Duration::from_millis(500)).acquire().await.unwrap();
     let left: i64 = raw.pttl("{short}\tfence").unwrap();
-    assert!((5_000..=5_500).contains(&left), "the fence expires in {left} ms");
+    let passed = i64::try_from(began.elapsed().as_millis()).unwrap();
+    assert!((5_000 - passed..=5_500).contains(&left), "the fence expires in {left} ms");
     assert_eq!(raw.get::<_, u64>("{short}\tfence").unwrap(), short.token().0);
 }
 
@@ -83,9 +85,9 @@ async fn renewals_extend_the_fence_if_the_token_is_ahead_of_the_clock() {
     let last = ahead(&guard);
     guard.release().await.unwrap();
     let () = redis::cmd("SET").arg("{k}\tfence").arg(last).arg("PX").arg(5_000).query(&mut raw).unwrap();
-    let guard = locks.lock("k").ttl(Duration::from_secs(1)).acquire().await.unwrap();
-    let () = raw.pexpire("{k}\tfence", 2_000).unwrap();
-    let end = Instant::now() + Duration::from_secs(5);
+    let guard = locks.lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
+    let () = raw.pexpire("{k}\tfence", 4_000).unwrap();
+    let end = Instant::now() + Duration::from_secs(30);
     while raw.pttl::<_, i64>("{k}\tfence").unwrap() < 5_000 {
         assert!(Instant::now() < end, "no renewal has extended the fence");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -116,19 +118,19 @@ async fn the_next_lease_has_a_larger_token_than_the_whole_range() {
             tokio::task::yield_now().await;
         }
     };
-    let soon = || backend.clock().now() + Duration::from_secs(5);
+    let soon = || backend.clock().now() + Duration::from_secs(30);
 
     // A lease gets a range only after the clock has passed the previous range.
     let mut raw = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
     let mut pass = |lease: &Arc<dyn Lease>| {
-        wait_until("the clock has passed the range", Duration::from_secs(10), || {
+        wait_until("the clock has passed the range", Duration::from_secs(30), || {
             micros(&mut raw) > lease.last_token().0
         });
     };
 
     let direct = wait(request(Mode::Exclusive, 20_000)).await;
     pass(&direct);
-    let by_release = tokio::spawn(wait(request(Mode::Exclusive, 500)));
+    let by_release = tokio::spawn(wait(request(Mode::Exclusive, 3_000)));
     queued(1).await;
     let after_crash = tokio::spawn(wait(request(Mode::Shared, 20_000)));
     queued(2).await;

@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-const TTL: Duration = Duration::from_secs(3);
-const SOON: Duration = Duration::from_secs(5);
+const TTL: Duration = Duration::from_secs(9);
+const SOON: Duration = Duration::from_secs(30);
 
 /// Fails over to the replica while ten locks are held and others are acquired and released.
 async fn locks_survive_a_failover(primary: Server, replica: Server, user: &str) {
     let address = Relay::to(primary.port());
     let url = address.url(&primary.url_as(user));
-    let locks = connect(&format!("{url}?op_timeout=5s&pool=4")).await.unwrap();
+    let locks = connect(&format!("{url}?op_timeout=30s&pool=4")).await.unwrap();
     let mut held = Vec::new();
     for number in 0..10 {
         held.push(locks.lock(&*format!("held/{number}")).ttl(TTL).acquire().await.unwrap());
@@ -46,7 +46,7 @@ async fn locks_survive_a_failover(primary: Server, replica: Server, user: &str) 
         let before = pairs.load(Ordering::SeqCst);
         let pairs = pairs.clone();
         let are_done = move || pairs.load(Ordering::SeqCst) > before + 100;
-        tokio::task::spawn_blocking(move || wait_until(what, Duration::from_secs(10), are_done)).await.unwrap();
+        tokio::task::spawn_blocking(move || wait_until(what, SOON, are_done)).await.unwrap();
     };
     more_pairs("locks are acquired before the failover").await;
     let servers = tokio::task::spawn_blocking(move || {

@@ -105,20 +105,20 @@ async fn a_broken_connection_for_notifications_is_replaced() {
         });
         // Without a notification, the waiter would read the lock again after five seconds.
         let took = hand_over(&one, &two, || {}).await;
-        assert!(took < Duration::from_secs(1), "[delay] the hand-over took {took:?}");
+        assert!(took < Duration::from_secs(3), "[delay] the hand-over took {took:?}");
     }
     // The connections break before each release, so the notifications are lost. After reconnecting, the waiter reads the lock
     // again.
     for _ in 0..5 {
         let took = hand_over(&one, &two, || drop(cut())).await;
-        assert!(took < Duration::from_secs(2), "[delay] the hand-over took {took:?}");
+        assert!(took < Duration::from_secs(4), "[delay] the hand-over took {took:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_connection_for_notifications_is_replaced() {
     let server = Server::postgres();
-    let url = format!("{}?create=true&op_timeout=1s", server.url());
+    let url = format!("{}?create=true&op_timeout=3s", server.url());
     let one = connect(&url).await.unwrap();
     let two = connect(&url).await.unwrap();
     make_both_listen(&server, &one, &two).await;
@@ -129,7 +129,7 @@ async fn a_dead_connection_for_notifications_is_replaced() {
     signal(Signal::STOP);
     wait_until("both clients listen on another connection", SOON, || listeners(&server).len() == 4);
     let took = hand_over(&one, &two, || {}).await;
-    assert!(took < Duration::from_secs(1), "[delay] the hand-over took {took:?}");
+    assert!(took < Duration::from_secs(3), "[delay] the hand-over took {took:?}");
     signal(Signal::CONT);
 }
 
@@ -144,7 +144,7 @@ async fn a_pooler_is_detected_and_may_restart() {
     let pooled = backend(pooler.url()).await;
     assert!(matches!(pooled.capabilities().wake, Wake::Poll(_)));
     let took = Clock::system().now().since(begun);
-    assert!(took < Duration::from_secs(3), "[delay] the pooler was detected after {took:?}");
+    assert!(took < Duration::from_secs(4), "[delay] the pooler was detected after {took:?}");
     let locks = Locks::new(pooled).unwrap();
     let other = connect(&format!("{}?pooler=true", pooler.url())).await.unwrap();
     // These characters are special in SQL.

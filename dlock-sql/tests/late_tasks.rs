@@ -9,7 +9,7 @@ use std::time::Duration;
 #[tokio::test(flavor = "multi_thread")]
 async fn task_that_arrives_during_the_wait_gets_the_same_lease() {
     let server = Server::postgres();
-    let url = format!("{}?create=true&local_window=5s", server.url());
+    let url = format!("{}?create=true&local_window=30s", server.url());
     let other = connect(&url).await.unwrap();
     let locks = connect(&url).await.unwrap();
     let guard = other.lock("a").acquire().await.unwrap();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// `refuse` makes the server reject the user `guarded`, and `allow` makes it accept the user again.
 async fn refusals_are_reported(server: &Server, cause: &str, refuse: [&str; 2], allow: &str, kind: ErrorKind) {
-    let url = format!("{}?op_timeout=3s", server.url_as("guarded:right"));
+    let url = format!("{}?op_timeout=5s", server.url_as("guarded:right"));
     let backend = connect_backend(&url).await.unwrap();
     let patient = Locks::builder(backend.clone()).build().unwrap();
     let hasty = Locks::builder(backend).op_timeout(Duration::from_millis(300)).build().unwrap();

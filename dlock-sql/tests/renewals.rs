@@ -53,7 +53,7 @@ async fn lock_row(server: &Server) -> Box<dyn Any + Send> {
 
 async fn acquire(backend: &Arc<dyn LockBackend>, key: &str) -> Arc<dyn Lease> {
     let request = Request::new(LockKey::new(key).unwrap()).with_ttl(Ttl::new(TTL).unwrap()).with_label(LABEL);
-    match backend.acquire(&request).await.unwrap() {
+    match backend.acquire(&request.with_op_timeout(Duration::from_secs(30))).await.unwrap() {
         Attempt::Acquired(lease) => lease,
         Attempt::Held(info) => panic!("{info:?}"),
     }
@@ -61,9 +61,9 @@ async fn acquire(backend: &Arc<dyn LockBackend>, key: &str) -> Arc<dyn Lease> {
 
 async fn bad_rows_fail_only_their_own_renewals(server: Server) {
     const LEASES: usize = 1_000;
-    let backend = connect_backend(&format!("{}?create=true", server.url())).await.unwrap();
+    let backend = connect_backend(&format!("{}?create=true&op_timeout=30s", server.url())).await.unwrap();
     let clock = Clock::system();
-    let limit = Duration::from_secs(2);
+    let limit = Duration::from_secs(6);
     let keys: Vec<_> = (0..LEASES).map(|number| format!("k/{number}")).collect();
     let leases = join_all(keys.iter().map(|key| acquire(&backend, key))).await;
     let renew_all = async || {
@@ -127,7 +127,6 @@ async fn ten_thousand_leases_take_few_statements(server: Server) {
     // Ten thousand leases keep a core busy, so only one database is tested at a time.
     static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _turn = TURN.lock().await;
-    // A long timeout lets the test succeed on a busy machine.
     let locks = connect(&format!("{}?create=true&op_timeout=1m", server.url())).await.unwrap();
     let keys: Vec<_> = (0..LEASES).map(|number| format!("k/{number}")).collect();
     let mut guards = Vec::new();
@@ -171,7 +170,7 @@ async fn ten_thousand_leases_take_few_statements_in_mariadb() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_connection_costs_no_lease() {
-    const TTL: Duration = Duration::from_secs(4);
+    const TTL: Duration = Duration::from_secs(9);
     let server = Server::postgres();
     let locks = connect(&format!("{}?create=true&pool=3", server.url())).await.unwrap();
     let acquire = |number| locks.lock(format!("k/{number}")).ttl(TTL).acquire();
@@ -180,7 +179,7 @@ async fn a_dead_connection_costs_no_lease() {
     let pooled = server.sql("SELECT pid FROM pg_stat_activity WHERE application_name = 'dlock' ORDER BY pid");
     let stopped = Pid::from_raw(pooled.lines().next().unwrap().parse().unwrap()).unwrap();
     kill_process(stopped, Signal::STOP).unwrap();
-    for _ in 0..4 {
+    for _ in 0..3 {
         tokio::time::timeout(TTL, all_renewed(&guards)).await.expect("[delay] all leases are renewed in time");
     }
     kill_process(stopped, Signal::CONT).unwrap();

@@ -13,7 +13,7 @@ use std::time::Duration;
 async fn two_clients_exclude_each_other(server: &Server) {
     let url = format!("{}?create=true", server.url());
     let clients = [connect(&url).await.unwrap(), connect(&url).await.unwrap()];
-    let guard = clients[0].lock("k").ttl(Duration::from_secs(1)).acquire().await.unwrap();
+    let guard = clients[0].lock("k").ttl(Duration::from_secs(3)).acquire().await.unwrap();
     for _ in 0..4 {
         assert!(clients[1].lock("k").try_acquire().await.unwrap().is_none());
         guard.renewed(guard.valid_until()).await;

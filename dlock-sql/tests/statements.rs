@@ -30,7 +30,7 @@ impl Log {
     fn mark(&self) -> String {
         let mark = format!("mark {:016x}.", rand::random::<u64>());
         self.server.sql(&format!("SELECT '{mark}'"));
-        wait_until("the mark is in the log", Duration::from_secs(10), || self.text().contains(&mark));
+        wait_until("the mark is in the log", Duration::from_secs(30), || self.text().contains(&mark));
         mark
     }
 
@@ -62,7 +62,7 @@ impl Log {
 async fn each_request_is_one_statement(log: &Log, parameters: &str) {
     let backend = connect_backend(&format!("{}?{parameters}", log.server.url())).await.unwrap();
     let clock = backend.clock();
-    let patience = Duration::from_secs(5);
+    let patience = Duration::from_secs(30);
     for round in 0..4 {
         let before = log.mark();
         let request = Request::new(LockKey::new("k").unwrap());
@@ -255,7 +255,7 @@ async fn renewals_do_not_grow_the_table(server: Server, size: impl Fn(&Server) -
     let Attempt::Acquired(lease) = backend.try_acquire(&request).await.unwrap() else { panic!("held") };
     let mut largest = 0;
     for renewal in 1..=RENEWALS {
-        lease.renew(backend.clock().now() + Duration::from_secs(5)).await.unwrap();
+        lease.renew(backend.clock().now() + Duration::from_secs(30)).await.unwrap();
         if renewal % 1_000 == 0 || renewal == RENEWALS {
             largest = largest.max(size(&server).parse::<u64>().unwrap());
         }

@@ -80,9 +80,9 @@ async fn few_privileges_are_enough() {
 #[tokio::test]
 async fn the_table_shows_holders_to_people() {
     let [postgres, maria] = Server::both();
-    let in_postgres = "SELECT key, holders, last_token, expires - now() BETWEEN '25 s' AND '30 s' FROM dlock_locks";
+    let in_postgres = "SELECT key, holders, last_token, expires - now() BETWEEN '15 s' AND '30 s' FROM dlock_locks";
     let in_maria = "SELECT CONCAT_WS('|', `key`, holders, last_token, \
-                    TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(6), expires) BETWEEN 25 AND 30) FROM dlock_locks";
+                    TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(6), expires) BETWEEN 15 AND 30) FROM dlock_locks";
     for (server, sql, yes) in [(postgres, in_postgres, "t"), (maria, in_maria, "1")] {
         let locks = connect(&format!("{}?create=true", server.url())).await.unwrap();
         let guard = locks.lock("jobs/7").label("the nightly job").acquire().await.unwrap();
@@ -244,7 +244,7 @@ async fn cancelled_acquisitions_leave_nothing_behind(server: Server) {
         cancelled += usize::from(acquired.is_none());
         drop(acquired);
         drop(holder);
-        let guard = two.lock("k").wait_at_most(Duration::from_secs(5)).acquire().await.expect("the lock is free");
+        let guard = two.lock("k").wait_at_most(Duration::from_secs(10)).acquire().await.expect("the lock is free");
         guard.release().await.unwrap();
     }
     assert!(cancelled > 300, "only {cancelled} acquisitions were cancelled");

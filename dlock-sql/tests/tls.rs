@@ -32,13 +32,13 @@ async fn tls_modes_are_enforced(server: &Server, without_tls: &Server, authority
     let authority = authority.display();
     works(connect(&format!("{url}?tls=verify-full&tls_ca={authority}")).await).await;
     let words = ["certificate", "unknownissuer", "tls_ca"];
-    expect_refusal(&format!("{url}?tls=verify-full&op_timeout=3s"), ErrorKind::Unavailable, &words).await;
+    expect_refusal(&format!("{url}?tls=verify-full&op_timeout=5s"), ErrorKind::Unavailable, &words).await;
     // The certificate is valid for the server's IP address, but not for the name `localhost`.
     let by_name = format!("{}?tls=verify-full&tls_ca={authority}", url.replace("127.0.0.1", "localhost"));
     expect_refusal(&by_name, ErrorKind::Unavailable, &["certificate", "name"]).await;
     let missing_file = format!("{url}?tls=verify-full&tls_ca=/no/such/file");
     expect_refusal(&missing_file, ErrorKind::InvalidConfig, &["/no/such/file"]).await;
-    let url = format!("{}?tls=require&op_timeout=3s", without_tls.url());
+    let url = format!("{}?tls=require&op_timeout=5s", without_tls.url());
     expect_refusal(&url, ErrorKind::Unavailable, &["tls"]).await;
 }
 

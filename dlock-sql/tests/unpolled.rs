@@ -6,7 +6,7 @@ mod common;
 use common::{Server, connect};
 use std::time::Duration;
 
-const TTL: Duration = Duration::from_secs(2);
+const TTL: Duration = Duration::from_secs(3);
 
 /// Starts ten acquisitions, and polls each one only once. They must not occupy all three connections, because the held lock needs one
 /// for its renewals.
@@ -16,13 +16,13 @@ async fn unpolled_futures_occupy_no_connection(server: Server) {
     let mut unpolled = Vec::new();
     while unpolled.len() < 10 {
         let mut acquire = locks.lock(&*format!("unpolled/{}", unpolled.len())).acquire();
-        // On a busy machine, an acquisition may already be complete after its first poll.
+        // An acquisition may already be complete after its first poll.
         if futures_util::poll!(&mut acquire).is_pending() {
             unpolled.push(acquire);
         }
     }
     for _ in 0..4 {
-        let renewed = tokio::time::timeout(TTL, guard.renewed(guard.valid_until())).await;
+        let renewed = tokio::time::timeout(10 * TTL, guard.renewed(guard.valid_until())).await;
         assert!(renewed.is_ok() && guard.is_valid(), "not renewed: {:?}", guard.lost_cause());
     }
     for acquire in unpolled {

@@ -78,7 +78,7 @@ async fn waiter_that_gives_up_during_a_hand_over_leaves_the_lock_to_others() {
                 next.unwrap().release().await.unwrap();
             }
         }
-        let other = tokio::time::timeout(Duration::from_secs(5), three.lock("k").acquire()).await;
+        let other = tokio::time::timeout(Duration::from_secs(10), three.lock("k").acquire()).await;
         other.expect("the lock is free").unwrap().release().await.unwrap();
     }
     println!("{gave_up} gave up, {served} were served");

@@ -12,10 +12,11 @@ use std::time::Duration;
 use support::backend;
 
 async fn client(server: &ZooKeeperServer) -> Locks {
-    let locks = Locks::builder(Arc::new(backend(server).await)).op_timeout(Duration::from_millis(500)).build().unwrap();
+    let backend = Arc::new(backend(server).await);
     // Open a session first, so that later calls don't need to open one.
-    locks.lock("before").acquire().await.unwrap().release().await.unwrap();
-    locks
+    let patient = Locks::builder(backend.clone()).op_timeout(Duration::from_secs(30)).build().unwrap();
+    patient.lock("before").acquire().await.unwrap().release().await.unwrap();
+    Locks::builder(backend).op_timeout(Duration::from_millis(500)).build().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

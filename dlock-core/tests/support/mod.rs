@@ -27,9 +27,9 @@ pub(crate) fn builder(memory: &Memory) -> LocksBuilder {
     Locks::builder(Arc::new(memory.another_client()))
 }
 
-/// Waits until `done` returns `true`, for at most five seconds.
+/// Waits until `done` returns `true`, for at most 30 seconds.
 pub(crate) async fn eventually(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let end = Instant::now() + 5 * SECOND;
+    let end = Instant::now() + 30 * SECOND;
     while !done().await {
         assert!(Instant::now() < end, "not in time: {what}");
         tokio::task::yield_now().await;

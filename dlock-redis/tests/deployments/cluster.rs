@@ -116,7 +116,7 @@ async fn holders_and_waiters_follow_a_failover() {
         let primary = cluster.primary_of("k", 0).unwrap();
         let replica = replica_of(&cluster, primary);
         // The only host of the URL is the one that fails.
-        let url = format!("{}?op_timeout=2s", cluster.servers[primary].url());
+        let url = format!("{}?op_timeout=3s", cluster.servers[primary].url());
         let locks = connect(&url).await;
         let guard = locks.lock("k").acquire().await.unwrap();
         let waiter = enqueue(&url, "k").await;
@@ -169,6 +169,6 @@ async fn a_user_who_may_not_read_the_slots_is_told_so() {
     let here = cluster.primary_of("k", 0).unwrap();
     let url = |at: usize| cluster.servers[at].url().replace("//", &format!("//app:{PASSWORD}@"));
     connect(&url(here)).await.lock("k").acquire().await.unwrap().release().await.unwrap();
-    let elsewhere = connect(&format!("{}?op_timeout=2s", url(1 - here))).await;
+    let elsewhere = connect(&format!("{}?op_timeout=3s", url(1 - here))).await;
     check_error(&elsewhere.inspect("k").await.unwrap_err(), ErrorKind::Unavailable, "CLUSTER SLOTS");
 }

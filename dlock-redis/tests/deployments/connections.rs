@@ -100,7 +100,7 @@ async fn a_program_can_use_its_own_client() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_client_with_wait_through_outages_waits_longer_than_op_timeout() {
     let server = start(&[]);
-    let url = format!("{}?op_timeout=1s", server.url());
+    let url = format!("{}?op_timeout=3s", server.url());
     let patient = connect(&format!("{url}&wait_through_outages=true")).await;
     let usual = connect(&url).await;
     server.expect_ok(&["CONFIG", "SET", "maxmemory", "1"]);

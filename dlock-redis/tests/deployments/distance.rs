@@ -19,7 +19,7 @@ async fn waiter_gets_the_lock_without_a_further_request_for_the_time_of_its_queu
     let url = distant(&server);
     let locks = connect(&url).await;
     let backend = RedisBackend::connect(&url.parse().unwrap()).await.unwrap();
-    // On a busy machine, the reply may be so late that the waiter asks again. That extends the lease to its TTL.
+    // The reply may be so late that the waiter asks again. That extends the lease to its TTL.
     eventually("a lease comes from the standing read", async || {
         let guard = locks.lock("k").acquire().await.unwrap();
         let token = guard.token();

@@ -29,7 +29,7 @@ async fn foreign_value_is_never_shown_and_can_be_broken() {
             [(PASSWORD.as_bytes(), &[][..]), (b"\xffhunter2", &["EX", "600"]), (b"", &[]), (b"42|17|3|done", &[])]
         {
             redis::cmd("SET").arg("k").arg(value).arg(expiry).exec(&mut raw).unwrap();
-            let error = locks.lock("k").wait_at_most(Duration::from_millis(200)).acquire().await.unwrap_err();
+            let error = locks.lock("k").wait_at_most(Duration::ZERO).acquire().await.unwrap_err();
             check_error(&error, ErrorKind::TimedOut, "other-");
             let holder = locks.inspect("k").await.unwrap().holders.remove(0);
             assert_eq!(holder.is_foreign_data, expiry.is_empty());
