@@ -14,7 +14,6 @@ use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
 use crate::waking::Waking;
 use async_trait::async_trait;
-use dlock_core::record::Purger;
 use dlock_core::{Clock, Error, Moment, Result};
 use dlock_sql_fence::SqlFence;
 use sqlx::mysql::{MySqlArguments, MySqlConnectOptions, MySqlSslMode};
@@ -129,7 +128,6 @@ impl Dialect for MySql {
 
     fn statements(table: &str, has_pooler: bool) -> Statements {
         let create = mysql_schema(table);
-        let least_idle = Purger::MIN_UNUSED.as_secs();
         let (schema, name) = match table.split_once('.') {
             Some((schema, name)) => (format!("'{schema}'"), name),
             None => ("DATABASE()".to_owned(), table),
@@ -237,10 +235,7 @@ impl Dialect for MySql {
                 "SELECT {MICROS} AS number, `key`, version, record FROM {table} \
                  WHERE `key` > $1 AND changed < UTC_TIMESTAMP(6) - INTERVAL $2 SECOND ORDER BY `key` LIMIT {PAGE}"
             ),
-            purge: format!(
-                "DELETE FROM {table} WHERE `key` = $1 AND version = $2 \
-                 AND changed < UTC_TIMESTAMP(6) - INTERVAL {least_idle} SECOND"
-            ),
+            purge: format!("DELETE FROM {table} WHERE `key` = $1 AND version = $2"),
         }
     }
 

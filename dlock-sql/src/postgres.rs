@@ -14,7 +14,6 @@ use crate::tls::Mode;
 use crate::waking::Waking;
 use async_trait::async_trait;
 use dlock_core::Result;
-use dlock_core::record::Purger;
 use dlock_sql_fence::SqlFence;
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgSslMode};
 use sqlx::{Arguments, AssertSqlSafe, PgConnection, Postgres};
@@ -126,7 +125,6 @@ impl Dialect for Postgres {
 
     fn statements(table: &str, _has_pooler: bool) -> Statements {
         let create = postgres_schema(table);
-        let least_idle = Purger::MIN_UNUSED.as_secs();
         let expires = "timestamptz 'epoch' + $4 * interval '1 microsecond'";
         let write = |record: &str, condition: &str| {
             format!(
@@ -245,10 +243,7 @@ impl Dialect for Postgres {
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record FROM {table} l WHERE l.key > $1 \
                  AND changed < clock_timestamp() - $2 * interval '1 second' ORDER BY l.key LIMIT {PAGE}"
             ),
-            purge: format!(
-                "DELETE FROM {table} WHERE key = $1 AND version = $2 \
-                 AND changed < clock_timestamp() - interval '{least_idle} seconds'"
-            ),
+            purge: format!("DELETE FROM {table} WHERE key = $1 AND version = $2"),
         }
     }
 

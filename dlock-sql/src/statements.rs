@@ -56,7 +56,7 @@ pub struct Statements {
     /// Returns the rows that have been idle for a given number of seconds, ordered by key. Arguments: the last key of the
     /// previous page, and the minimum idle time in seconds.
     pub unused: String,
-    /// Deletes a row that has not been updated for at least an hour. Arguments: key, version.
+    /// Deletes a row that still has a version. Each write changes the version. Arguments: key, version.
     pub purge: String,
     pub bell: BellStatements,
 }
