@@ -58,8 +58,11 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// Renews the lease for one TTL from now, and extends [`Lease::deadline`]. The new deadline counts from the time when the request
     /// was sent.
     ///
-    /// - If the store no longer has an entry for this holder, the renewal fails with [`ErrorKind::LeaseLost`] and does not change
-    ///   the store. A renewal never creates an entry.
+    /// - If the store no longer has an entry for this holder, the renewal fails and does not change the store. A renewal never
+    ///   creates an entry.
+    /// - In that case, call [`Deadline::mark_gone`], but only while [`ReleaseState::is_held`](crate::ReleaseState::is_held). Otherwise,
+    ///   the holder's own release may have removed the entry (rule R4).
+    /// - If the entry is gone, or if [`Deadline::extend`] returns `false`, return [`Deadline::error`].
     /// - The renewal returns no later than `answer_by`. If the connection hangs, the renewal fails with [`ErrorKind::Unavailable`]
     ///   (rule K1).
     ///
@@ -67,7 +70,8 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// Not cancel-safe.
     ///
     /// # Errors
-    /// [`ErrorKind::LeaseLost`] if the lease has ended. After any other error, the store may have extended the lease.
+    /// [`Error::lost(cause)`](Error::lost) if the lease has ended, which is what [`Deadline::error`] returns. `Error::new` with
+    /// [`ErrorKind::LeaseLost`] is not enough, because it has no cause. After any other error, the store may have extended the lease.
     ///
     /// [`ErrorKind::LeaseLost`]: crate::ErrorKind::LeaseLost
     /// [`ErrorKind::Unavailable`]: crate::ErrorKind::Unavailable
@@ -250,8 +254,8 @@ impl Deadline {
         self.0.moved.notify_waiters();
     }
 
-    /// Marks the lease as lost. Call this method when the store no longer has the lease. The cause is [`LostCause::Revoked`] if
-    /// `now` is before the deadline, and [`LostCause::Expired`] otherwise.
+    /// Marks the lease as lost. Call this method when the store no longer has a lease whose release has not begun. The cause is
+    /// [`LostCause::Revoked`] if `now` is before the deadline, and [`LostCause::Expired`] otherwise.
     pub fn mark_gone(&self, now: Moment) {
         if self.cause().is_none() {
             self.end(if now < self.at() { LostCause::Revoked } else { LostCause::Expired });

@@ -13,27 +13,42 @@ use std::time::{Duration, SystemTime};
 use tokio::task::JoinSet;
 
 /// A [`RecordStore`] from which a [`Purger`] can delete records. Each request needs a time limit.
+///
+/// The conformance suite tests this trait only if the harness implements `Harness::purging_store`.
 #[async_trait]
 pub trait Purge: RecordStore {
     /// Reads the records under `prefix` that no client has written for `unused_for` on the store's clock. Each snapshot needs a clock
-    /// reading. Leave out notes, and records that can't be decoded.
+    /// reading, even if the store has [`read_clock`](RecordStore::read_clock). Leave out notes, and records that can't be decoded. If a
+    /// request fails, return its error. The caller deletes records while the scan runs.
     ///
     /// Every write counts, also one that changes only the version: it may have withdrawn a request that is still in flight (rule R3).
+    /// So each write must store its time, unless the server does that.
     fn scan_unused(
         &self,
         prefix: &str,
         unused_for: Duration,
     ) -> BoxStream<'static, Result<(LockKey, Snapshot<Self::Version>)>>;
 
-    /// Deletes a record if it still has this version, in one atomic step. Returns whether it did.
+    /// Deletes a record if it still has this version, in one atomic step. Returns whether it did. The note of the same name stays.
     ///
     /// # Errors
     /// [`ErrorKind::Unsupported`] if the server can't do that.
     async fn delete(&self, key: &LockKey, version: &Self::Version) -> Result<bool>;
 }
 
-/// Deletes the records of unused locks, once or in the background. The background task ends with the last clone.
+/// Deletes the records of unused locks, once or in the background. The background task ends with the last clone, so keep the value
+/// in your store. The compiler warns if you drop it at once:
+///
+/// ```compile_fail
+/// # #![deny(unused_must_use)]
+/// # use dlock_core::record::{Purge, Purger};
+/// # fn connect(store: impl Purge, url: &dlock_core::StoreUrl) -> dlock_core::Result<()> {
+/// Purger::for_url(store, url)?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, Default)]
+#[must_use = "purging ends when the `Purger` is dropped; keep it in a field of your store"]
 pub struct Purger {
     /// Records whose entries have all expired, and since when this client has seen them unchanged.
     abandoned: Arc<Mutex<HashMap<LockKey, (Record, Moment)>>>,
@@ -78,7 +93,8 @@ impl Purger {
         this
     }
 
-    /// Calls [`start`](Self::start) for the URL's `prefix`, if the URL has `purge_after`.
+    /// Calls [`start`](Self::start) for the URL's `prefix`, if the URL has `purge_after`. Keep the result in the store that you give to
+    /// the backend, and pass a copy without it as `store`.
     ///
     /// # Errors
     /// The errors of [`after_of`](Self::after_of).
