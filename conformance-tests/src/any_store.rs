@@ -1,8 +1,10 @@
-//! [`AnyRecordStore`]: a type-erased record store.
+//! [`AnyRecordStore`] and [`AnyPurge`]: type-erased record stores.
 
 use async_trait::async_trait;
 use dlock_core::backend::NoteStore;
-use dlock_core::record::{Change, ClockReading, HandOver, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
+use dlock_core::record::{
+    Change, ClockReading, HandOver, Purge, Record, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+};
 use dlock_core::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result};
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
@@ -17,6 +19,18 @@ pub type AnyRecordStore = Arc<dyn RecordStore<Version = AnyVersion>>;
 /// Converts a record store to an [`AnyRecordStore`].
 pub fn any_store(store: impl RecordStore) -> AnyRecordStore {
     Arc::new(Erased(store))
+}
+
+/// A type-erased store that implements [`Purge`], for [`Harness::purging_store`](crate::Harness::purging_store).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct AnyPurge(pub(crate) Arc<dyn Purge<Version = AnyVersion>>);
+
+impl AnyPurge {
+    /// Wraps a store.
+    pub fn new(store: impl Purge) -> Self {
+        Self(Arc::new(Erased(store)))
+    }
 }
 
 /// The version of a record in an [`AnyRecordStore`].
@@ -245,5 +259,21 @@ impl<S: RecordStore> RecordStore for Erased<S> {
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         self.0.liveness_fd()
+    }
+}
+
+#[async_trait]
+#[deny(clippy::missing_trait_methods)]
+impl<S: Purge> Purge for Erased<S> {
+    fn scan_unused(
+        &self,
+        prefix: &str,
+        unused_for: Duration,
+    ) -> BoxStream<'static, Result<(LockKey, Snapshot<AnyVersion>)>> {
+        self.0.scan_unused(prefix, unused_for).map_ok(|(key, found)| (key, erase(found))).boxed()
+    }
+
+    async fn delete(&self, key: &LockKey, version: &AnyVersion) -> Result<bool> {
+        self.0.delete(key, version.get()).await
     }
 }

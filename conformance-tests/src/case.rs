@@ -2,13 +2,15 @@
 
 use crate::Fault;
 use crate::context::CaseContext;
-use crate::unchecked::Gap;
+use crate::unchecked::{Gap, does_not_apply, stop};
 use dlock_core::{Capabilities, Lifetime, Wake};
 use futures_util::future::LocalBoxFuture;
 use std::time::Duration;
 
 /// Stores whose clocks have a resolution of seconds stay below this limit.
 const QUICK_EXPIRY: Duration = Duration::from_secs(12);
+
+const NO_RECORDS: &str = "no record store";
 
 /// A test of one requirement. It panics if the backend does not meet the requirement.
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +63,8 @@ pub(crate) enum Requirement {
     QuickExpiry,
     /// The suite can make a client crash.
     Crash,
+    /// The backend may be a `RecordBackend`. Only a connected client shows whether it is: see [`stop_unless_it_has_records`].
+    Records,
     /// The harness supports this [`Fault`].
     Can(Fault),
 }
@@ -89,6 +93,9 @@ impl Requirement {
             Requirement::QuickExpiry => return None,
             Requirement::Crash if has_session => return Requirement::Can(Fault::Death).missing(capabilities, faults),
             Requirement::Crash => return None,
+            Requirement::Records => (!has_session, NO_RECORDS),
+            // `start` decides whether the harness lacks this fault, or can't have it.
+            Requirement::Can(Fault::RecordStore) => (!has_session || faults.contains(&Fault::RecordStore), NO_RECORDS),
             Requirement::Can(fault) => {
                 return (!fault.is_offered_by(faults))
                     .then(|| (Gap::NotChecked, format!("add Fault::{fault:?} to the harness")));
@@ -96,6 +103,29 @@ impl Requirement {
         };
         (!is_met).then(|| (Gap::NotApplicable, reason.to_owned()))
     }
+}
+
+/// Ends the case as not applicable, unless the backend is a `RecordBackend` or wraps one.
+pub(crate) async fn stop_unless_it_has_records(context: &CaseContext) {
+    // `LockBackend` hides the type, and a backend from scratch can have the same capabilities. Only `Debug` shows the difference.
+    if !context.can(Fault::RecordStore) && !format!("{:?}", context.client().await).contains("RecordBackend") {
+        does_not_apply(NO_RECORDS);
+    }
+}
+
+/// Runs a case, unless it needs a record store that the harness does not offer.
+pub(crate) fn start(
+    context: CaseContext,
+    requirements: &'static [Requirement],
+    run: fn(CaseContext) -> LocalBoxFuture<'static, ()>,
+) -> LocalBoxFuture<'static, ()> {
+    if context.can(Fault::RecordStore) || !requirements.contains(&Requirement::Can(Fault::RecordStore)) {
+        return run(context);
+    }
+    Box::pin(async move {
+        stop_unless_it_has_records(&context).await;
+        stop("add Fault::RecordStore to the harness")
+    })
 }
 
 impl Case {
@@ -197,6 +227,9 @@ pub fn cases() -> Vec<Case> {
         crate::cases::pieces::CASES,
         crate::cases::notes::CASES,
         crate::cases::note_faults::CASES,
+        crate::cases::purge_deletions::CASES,
+        crate::cases::purge_scans::CASES,
+        crate::cases::purge_faults::CASES,
         crate::cases::jobs::CASES,
         crate::cases::any::CASES,
         crate::cases::batches::CASES,
@@ -224,7 +257,7 @@ macro_rules! declare {
                 name: concat!(stringify!($group), "::", stringify!($name)),
                 requirements: &[$($requirement),*],
                 flags: &[$(crate::case::Flag::$flag),*],
-                run: |context| Box::pin($name(context)),
+                run: |context| crate::case::start(context, &[$($requirement),*], |context| Box::pin($name(context))),
             }),*]
         };
     };

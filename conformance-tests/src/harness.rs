@@ -1,7 +1,7 @@
 //! [`Harness`]: connects the suite to a backend.
 
 use crate::Proxy;
-use crate::any_store::AnyRecordStore;
+use crate::any_store::{AnyPurge, AnyRecordStore};
 use crate::behind_proxy::connect_through_proxy;
 use crate::unchecked::not_checked;
 use async_trait::async_trait;
@@ -10,6 +10,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The advice for a store on a server whose harness has no proxy.
+pub(crate) const ADD_A_PROXY: &str = "the faults did not reach the store's connection; add Fault::Proxy, return Proxy::any_protocol \
+                                      from Harness::proxy, and implement Harness::proxied_client";
+
 /// An optional feature of a harness. Most of these features let the suite inject a fault into the store or a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -17,7 +21,8 @@ pub enum Fault {
     Restart,
     /// The harness implements [`Harness::lose_data`].
     LoseData,
-    /// The harness implements [`Harness::purge`].
+    /// The harness implements [`Harness::purge`]. This does not test the trait [`Purge`](dlock_core::record::Purge), which needs
+    /// [`Harness::purging_store`].
     Purge,
     /// The harness implements [`Harness::put_garbage`] and [`Harness::raw`].
     Garbage,
@@ -64,7 +69,7 @@ impl Fault {
 }
 
 /// Connects the suite to a backend. Only [`Harness::client`] is required. If a harness implements optional methods,
-/// [`Harness::faults`] must list them.
+/// [`Harness::faults`] must list them, except for [`Harness::purging_store`].
 #[async_trait]
 pub trait Harness: Debug + Send + Sync + 'static {
     /// Connects a new client with its own connection or session.
@@ -170,6 +175,18 @@ pub trait Harness: Debug + Send + Sync + 'static {
         Err(missing("record_store"))
     }
 
+    /// Connects a new client to a record store that implements [`Purge`](dlock_core::record::Purge), and returns
+    /// `Some(AnyPurge::new(store))`. With the default, `None`, the run reports that purging was not checked.
+    ///
+    /// Each request must end within `op_timeout`. If `proxy` is given, connect through it, as [`Harness::proxied_client`] does. Only a
+    /// harness that lists [`Fault::Proxy`] gets a proxy.
+    ///
+    /// # Errors
+    /// Fails if the client can't connect.
+    async fn purging_store(&self, _proxy: Option<&Proxy>, _op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        Ok(None)
+    }
+
     /// Starts a new proxy in front of the store's server. Call [`Proxy::any_protocol`] with the server's address.
     ///
     /// # Errors
@@ -187,10 +204,7 @@ pub trait Harness: Debug + Send + Sync + 'static {
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
         let store = self.record_store().await?;
         if proxy.is_tcp() || store.read_clock().is_none() || self.faults().contains(&Fault::LateRequests) {
-            not_checked(
-                "the faults did not reach the store's connection; add Fault::Proxy, return Proxy::any_protocol from Harness::proxy, \
-                 and implement Harness::proxied_client",
-            );
+            not_checked(ADD_A_PROXY);
         }
         Ok(Arc::new(connect_through_proxy(store, proxy, op_timeout).await?))
     }

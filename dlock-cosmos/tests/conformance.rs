@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store, run};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_cosmos::{CosmosBackend, CosmosStore};
 use dlock_fixtures::CosmosServer;
@@ -106,6 +106,11 @@ impl Harness for Cosmos {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(store(&self.address, Duration::from_secs(5)).await?))
+    }
+
+    async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        let address = proxy.map_or_else(|| self.address.clone(), |proxy| proxy.address().to_string());
+        Ok(Some(AnyPurge::new(store(&address, op_timeout).await?)))
     }
 
     async fn proxy(&self) -> Result<Proxy> {

@@ -5,7 +5,7 @@ mod support;
 
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store, run};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_dynamo::{DynamoBackend, DynamoStore};
 use dlock_fixtures::DynamoServer;
@@ -106,6 +106,11 @@ impl Harness for Dynamo {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(store(&self.endpoint, Duration::from_secs(5)).await?))
+    }
+
+    async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        let endpoint = proxy.map_or_else(|| self.endpoint.clone(), |proxy| format!("http://{}", proxy.address()));
+        Ok(Some(AnyPurge::new(store(&endpoint, op_timeout).await?)))
     }
 
     async fn proxy(&self) -> Result<Proxy> {

@@ -5,7 +5,7 @@ mod support;
 
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store, run};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_firestore::{FirestoreBackend, FirestoreStore};
 use dlock_fixtures::FirestoreServer;
@@ -101,6 +101,11 @@ impl Harness for Firestore {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(store(&self.address, Duration::from_secs(5)).await?))
+    }
+
+    async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        let address = proxy.map_or_else(|| self.address.clone(), |proxy| proxy.address().to_string());
+        Ok(Some(AnyPurge::new(store(&address, op_timeout).await?)))
     }
 
     async fn proxy(&self) -> Result<Proxy> {

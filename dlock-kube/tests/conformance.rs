@@ -3,7 +3,7 @@
 
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store, run};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::record::RecordStore;
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_fixtures::KubeServer;
@@ -122,6 +122,12 @@ impl Harness for Kube {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(self.store().await?))
+    }
+
+    async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        let url = proxy.map_or_else(|| self.url.clone(), |proxy| KubeServer::url_at(&proxy.address().to_string()));
+        let url = format!("{url}&op_timeout={}ms", op_timeout.as_millis());
+        Ok(Some(AnyPurge::new(KubeStore::connect(&url.parse()?).await?)))
     }
 
     async fn proxy(&self) -> Result<Proxy> {

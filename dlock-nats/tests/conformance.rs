@@ -6,7 +6,7 @@ mod common;
 use async_trait::async_trait;
 use common::{api, raw_client};
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store, run};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::record::RecordStore;
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_fixtures::{Certificate, NatsOptions, NatsServer};
@@ -120,6 +120,11 @@ impl Harness for Nats {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(self.store().await?))
+    }
+
+    async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        let url = proxy.map_or_else(|| self.url.clone(), |proxy| format!("nats://{}", proxy.address()));
+        Ok(Some(AnyPurge::new(connect(&url, &format!("&op_timeout={}ms", op_timeout.as_millis())).await?)))
     }
 
     async fn proxy(&self) -> Result<Proxy> {

@@ -12,7 +12,7 @@ mod support;
 
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store, run};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::record::{Record, RecordStore};
 use dlock_core::{ErrorKind, LockBackend, LockKey, Result, StoreUrl};
 use dlock_fixtures::{ObjectServer, ObjectServerKind, url_from_env};
@@ -175,6 +175,14 @@ impl Harness for Bucket {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(ObjectRecordStore::connect(&self.store_url()).await?))
+    }
+
+    async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        let through = |proxy: &Proxy| ObjectServer::url_at(self.kind, &proxy.address().to_string());
+        let url = proxy.map_or_else(|| self.url.clone(), through);
+        let separator = if url.contains('?') { '&' } else { '?' };
+        let url = format!("{url}{separator}op_timeout={}ms", op_timeout.as_millis());
+        Ok(Some(AnyPurge::new(ObjectRecordStore::connect(&url.parse()?).await?)))
     }
 
     async fn proxy(&self) -> Result<Proxy> {

@@ -1,4 +1,5 @@
-//! Purging deletes only the records of unused locks. The tests let time pass by setting the store's clock ahead.
+//! Purging deletes only the records of unused locks. The tests let time pass by setting the store's clock ahead. The group `purge` of
+//! the conformance suite has the checks that need no such clock.
 
 use crate::store::{Cloud, RUNTIME, Store, xml_error};
 use dlock_core::record::{Change, Connect, Purge, Purger, Record, RecordStore, SwapOutcome};
@@ -10,7 +11,7 @@ use dlocks::dynamo::DynamoStore;
 use dlocks::firestore::FirestoreStore;
 use dlocks::kube::KubeStore;
 use dlocks::object::ObjectRecordStore;
-use dlocks::{ErrorKind, FencingToken, LockKey, Locks, Moment};
+use dlocks::{ErrorKind, LockKey, Locks, Moment};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::io::{Read, Write};
 use std::time::Duration;
@@ -56,40 +57,29 @@ fn purge(store: &impl Purge) -> dlocks::Result<u64> {
     RUNTIME.block_on(Purger::default().purge(store, "shop/", HOUR))
 }
 
-fn use_once(locks: &Locks, count: usize) -> Vec<FencingToken> {
-    let tokens = stream::iter(0..count).map(async |order| {
-        let guard = locks.lock(format!("order ä+{order}")).acquire().await.unwrap();
-        let token = guard.token();
-        guard.release().await.unwrap();
-        token
-    });
-    RUNTIME.block_on(tokens.buffered(8).collect())
+fn use_once(locks: &Locks, count: usize) {
+    RUNTIME.block_on(stream::iter(0..count).for_each_concurrent(8, async |order| {
+        locks.lock(format!("order ä+{order}")).acquire().await.unwrap().release().await.unwrap();
+    }));
 }
 
 fn only_unused_records_go<S: Connect + Purge>(url: &str, count: usize, set_ahead: impl Fn(i32)) {
     let store: S = open(url);
     let locks = client(url);
-    let tokens = use_once(&locks, count);
-    let notes = store.notes().unwrap();
-    let note = key("shop/order ä+0");
+    use_once(&locks, count);
     let _held = RUNTIME.block_on(async {
-        assert!(notes.swap_note(&note, None, "done").await.unwrap());
         let _ticket = locks.lock("parked").acquire().await.unwrap().into_ticket(12 * HOUR).await.unwrap();
         locks.lock("held").acquire().await.unwrap()
     });
     write(&store, "shop/ahead", AHEAD);
     write(&store, "shop/crashed", CRASHED);
     write(&store, "shopping", IDLE);
-    // A withdrawal changes only the version (rule R3).
-    let outdated = write(&store, "shop/withdrawn", IDLE);
-    write(&store, "shop/withdrawn", IDLE);
-    assert!(!RUNTIME.block_on(store.delete(&key("shop/withdrawn"), &outdated)).unwrap());
     set_ahead(1_800);
     assert_eq!(purge(&store).unwrap(), 0);
 
     // On the store's clock, even the held lock has now expired over an hour ago (rule C2).
     set_ahead(3 * 3_600);
-    assert_eq!(keys(&store).len(), count + 6);
+    assert_eq!(keys(&store).len(), count + 5);
     let purging = client(&format!("{url}&purge_after=1h"));
     wait_until("the unused records are gone", LIMIT, || {
         std::thread::sleep(Duration::from_millis(300));
@@ -101,11 +91,7 @@ fn only_unused_records_go<S: Connect + Purge>(url: &str, count: usize, set_ahead
         RUNTIME.block_on(purger.purge(&store, "shop/", HOUR)).unwrap() > 0
     });
     assert_eq!(keys(&store), ["shop/ahead", "shop/held", "shop/parked", "shopping"]);
-    assert_eq!(RUNTIME.block_on(notes.read_note(&note)).unwrap().unwrap().text, "done");
     assert!(RUNTIME.block_on(purging.lock("parked").try_acquire()).unwrap().is_none());
-    // The first client still has the deleted records in its cache.
-    let next = [use_once(&purging, 2), use_once(&locks, count)].concat();
-    assert!(next.iter().min() > tokens.iter().max());
 }
 
 fn on_emulator<S: Connect + Purge>(cloud: Cloud, count: usize) {
@@ -185,6 +171,11 @@ fn buckets_are_purged() {
         let url = ObjectServer::url_at(kind, &front.address());
         RUNTIME.block_on(dlocks::registry().init(&url.parse().unwrap())).unwrap();
         only_unused_records_go::<ObjectRecordStore>(&url, 10, |seconds| set_bucket_ahead(&front, seconds));
+        // The suite can't check this on the emulators that ignore the condition.
+        let store: ObjectRecordStore = open(&url);
+        let outdated = write(&store, "shop/withdrawn", IDLE);
+        write(&store, "shop/withdrawn", IDLE);
+        assert!(!RUNTIME.block_on(store.delete(&key("shop/withdrawn"), &outdated)).unwrap());
     });
 }
 

@@ -28,9 +28,14 @@ fn names(prefix: &str) -> impl Iterator<Item = String> {
 }
 
 /// Checks that another client sees the holder and the token of each lock.
-async fn expect_all_held(direct: &Client, prefix: &str, guard: &AllGuard) {
+async fn expect_all_held(
+    direct: &Client,
+    prefix: &str,
+    keys: impl IntoIterator<Item = String> + Send,
+    guard: &AllGuard,
+) {
     let listed = list(direct, prefix).await;
-    for name in names(prefix) {
+    for name in keys {
         let held = guard.get(&name).expect("the lock of a key");
         let shown = listed.iter().filter(|info| info.key.as_str() == name).flat_map(|info| &info.holders);
         let shown: Vec<_> = shown.map(|holder| (holder.id.clone(), holder.token.unwrap_or(held.token()))).collect();
@@ -68,7 +73,7 @@ async fn many_locks_in_any_state_are_held_or_none(context: CaseContext) {
     }
     let tried = all.try_acquire().or_fail("try_acquire of many locks").await;
     let guard = tried.expect("all locks are free, but one was reported as held");
-    expect_all_held(&other, context.prefix(), &guard).await;
+    expect_all_held(&other, context.prefix(), names(context.prefix()), &guard).await;
     for (name, last) in names(context.prefix()).zip(last_tokens) {
         let token = guard.get(&name).expect("the lock of a key").token();
         assert!(Some(token) > last, "{name} got the token {token}, but an earlier lease had {last:?}");
@@ -82,18 +87,21 @@ async fn unanswered_request_for_many_locks_leaves_nothing(context: CaseContext) 
     let direct = context.client().await;
     let proxy = context.proxy().await;
     let locks = context.locks_through(&proxy).await;
-    for action in [Action::LoseReply, Action::Stall] {
-        // If the client combines its requests, it sends one to read and one to write.
-        for_first_requests(&context, &proxy, "", action, 2, async |round| {
-            let name = round.name();
+    // Without the outage, the client's next attempt would find its leases.
+    for (variant, has_outage) in [("middle-cut-", true), ("middle-", false)] {
+        // The client may split its locks into any batches, but it reads each lock once, and then writes it. So the fault counts the
+        // requests for one lock, which has neighbours on both sides.
+        for_first_requests(&context, &proxy, variant, Action::Stall, 2, async |round| {
+            let neighbours =
+                |side: &str| names(&context.name(&format!("{side}{}", round.part()))).take(MANY / 2).collect();
+            let keys: Vec<String> = [neighbours("a"), vec![round.name()], neighbours("z")].concat();
+            let all = locks.all(keys.clone());
             let rule = round.arm();
-            // The client tries the first lock alone. The fault leaves that one out.
-            let all = locks.all(names(&name).chain([context.name(&format!("0{}", round.part()))]));
             let mut tried = std::pin::pin!(within(PATIENCE, "try_acquire of many locks answers", all.try_acquire()));
             let tried = tokio::select! {
                 tried = &mut tried => tried,
-                // Without the outage, the client's next attempt would find its leases.
-                () = rule.triggered(), if action == Action::LoseReply => {
+                // The store has carried out the request, and the client still waits for the reply.
+                () = rule.triggered(), if has_outage => {
                     proxy.cut().await;
                     tried.await
                 }
@@ -101,11 +109,14 @@ async fn unanswered_request_for_many_locks_leaves_nothing(context: CaseContext) 
             rule.end();
             proxy.heal().await;
             match tried {
-                Ok(guard) => expect_all_held(&direct, &name, &guard.expect("a free lock was reported as held")).await,
+                Ok(guard) => {
+                    let guard = guard.expect("a free lock was reported as held");
+                    expect_all_held(&direct, context.prefix(), keys, &guard).await;
+                }
                 Err(error) => round.check_error(&error),
             }
             let what = format!("a request for many locks leaves none after {}", round.fault());
-            eventually(2 * SOON, &what, async || list(&direct, &name).await.is_empty()).await;
+            eventually(PATIENCE, &what, async || list(&direct, context.prefix()).await.is_empty()).await;
         })
         .await;
     }
@@ -117,7 +128,7 @@ async fn takes_many_locks(context: &CaseContext, locks: &Locks, direct: &Client)
     // A slow store may need more than the short time limit of the faulty rounds.
     let all = locks.all(names(&prefix)).wait_at_most(PATIENCE);
     let guard = retry("acquire of many locks after the faults", async || all.acquire().await).await;
-    expect_all_held(direct, &prefix, &guard).await;
+    expect_all_held(direct, &prefix, names(&prefix), &guard).await;
 }
 
 async fn lease_through(client: &Client, context: &CaseContext, part: &str) -> Arc<dyn Lease> {
@@ -131,7 +142,7 @@ async fn lease_through(client: &Client, context: &CaseContext, part: &str) -> Ar
 async fn unanswered_renewals_keep_their_leases(context: CaseContext) {
     let direct = context.client().await;
     let proxy = context.proxy().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
     for action in [Action::LoseRequest, Action::LoseReply, Action::Stall] {
         for_first_requests(&context, &proxy, "", action, 1, async |round| {
             renew_together(&context, round, [&client, &direct]).await;
@@ -172,7 +183,7 @@ async fn renew_together(context: &CaseContext, round: &Round<'_>, [client, direc
 async fn unanswered_release_hands_the_lock_over_once(context: CaseContext) {
     let direct = context.client().await;
     let proxy = context.proxy().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
     for action in [Action::LoseRequest, Action::LoseReply, Action::Stall] {
         for_first_requests(&context, &proxy, "", action, 1, async |round| {
             let lease = lease_through(&client, &context, round.part()).await;

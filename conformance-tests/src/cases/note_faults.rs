@@ -40,7 +40,7 @@ async fn for_each_swap(
 ) {
     join_all([("new", None), ("old", Some("first"))].map(async |(variant, text)| {
         let proxy = context.proxy().await;
-        let client = context.client_through(&proxy).await;
+        let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
         for &action in actions {
             for_first_requests(context, &proxy, variant, action, MOST_REQUESTS, async |round| {
                 if let Some(text) = text {
@@ -100,7 +100,7 @@ async fn late_swap_does_not_replace_a_newer_note(context: CaseContext) {
 async fn failed_read_is_not_a_missing_note(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
     let name = context.key("a");
     let mut present = None;
     for (action, nth) in (0..4).flat_map(|nth| [(Action::LoseReply, nth), (Action::CutReply, nth)]) {

@@ -3,7 +3,7 @@
 use super::exclusion::SIMILAR_KEYS;
 use crate::case::declare;
 use crate::context::{CaseContext, Client, OrFail, acquire_now, answered, is_unused, list, release, sleep};
-use crate::unchecked::does_not_apply;
+use crate::unchecked::{blame, does_not_apply};
 use dlock_core::LockKey;
 use dlock_core::backend::{Note, NoteStore};
 use futures_util::TryStreamExt;
@@ -11,6 +11,7 @@ use futures_util::future::join_all;
 
 declare! {
     notes:
+    read_sees_the_swaps_of_other_clients Lasting [];
     swap_writes_only_over_the_expected_note Lasting [];
     one_of_many_swaps_succeeds Lasting [];
     any_text_is_kept_unchanged Lasting [];
@@ -44,8 +45,32 @@ pub(super) async fn swap(client: &Client, name: &LockKey, expected: Option<&Note
 pub(super) async fn write(client: &Client, name: &LockKey, expected: Option<&Note>, text: &str) -> Note {
     assert!(swap(client, name, expected, text).await, "nobody else has written {name:?}, but swap_note returned false");
     let note = read(client, name).await.unwrap_or_else(|| panic!("{name:?} was written, but read_note finds nothing"));
-    assert_eq!(note.text, text, "read_note of {name:?} returned another text (left)");
+    expect_text(&format!("read_note of {name:?}"), Some(&note.text), text);
     note
+}
+
+/// Shows a text in a message. A long text would hide the rest of the message.
+fn shown(text: Option<&str>) -> String {
+    match text {
+        None => "no note".to_owned(),
+        Some(text) if text.len() <= 60 => format!("{text:?}"),
+        Some(text) => format!("{} bytes that begin with {:?}", text.len(), text.chars().take(20).collect::<String>()),
+    }
+}
+
+fn expect_text(call: &str, found: Option<&str>, written: &str) {
+    // A cut may split a character.
+    let kept = found.map(|found| found.trim_end_matches(char::REPLACEMENT_CHARACTER));
+    if let Some(kept) = kept.filter(|kept| kept.len() < written.trim_end().len() && written.starts_with(kept)) {
+        blame("`swap_note`, with a long text");
+        panic!(
+            "the store has cut a note: {} bytes were written, and {call} returned the first {}; make room for Note::MAX_BYTES ({})",
+            written.len(),
+            kept.len(),
+            Note::MAX_BYTES
+        );
+    }
+    assert!(found == Some(written), "{call} returned {}, but {} was written", shown(found), shown(Some(written)));
 }
 
 async fn listed(client: &Client, prefix: &str) -> Vec<(LockKey, String)> {
@@ -53,6 +78,33 @@ async fn listed(client: &Client, prefix: &str) -> Vec<(LockKey, String)> {
     let mut all = all.or_fail(format!("list_notes of {prefix:?}")).await;
     all.sort();
     all
+}
+
+async fn read_sees_the_swaps_of_other_clients(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let name = context.key("a");
+    let expect = async |text: Option<&str>| {
+        let read = text_of(&one, &name).await;
+        let listed = listed(&one, context.prefix()).await.pop().map(|(_, text)| text);
+        for (call, found) in [("read_note", read), ("list_notes", listed)] {
+            assert!(
+                found.as_deref() == text,
+                "the store has {}, but {call} returned {}: a client must not cache notes, or read them from a replica",
+                shown(text),
+                shown(found.as_deref())
+            );
+        }
+    };
+    // The first client has seen that the note is missing, then has read it, and then has written it.
+    expect(None).await;
+    let first = write(&two, &name, None, "first").await;
+    expect(Some("first")).await;
+    write(&two, &name, Some(&first), "second").await;
+    expect(Some("second")).await;
+    write(&one, &name, read(&one, &name).await.as_ref(), "third").await;
+    let three = context.client().await;
+    write(&three, &name, read(&three, &name).await.as_ref(), "fourth").await;
+    expect(Some("fourth")).await;
 }
 
 async fn swap_writes_only_over_the_expected_note(context: CaseContext) {
@@ -66,10 +118,15 @@ async fn swap_writes_only_over_the_expected_note(context: CaseContext) {
     for text in ["run", "RUN", "RUN ", "RÜN ", "1", "1.0", &format!("{long}a"), &format!("{long}b")] {
         write(&one, &name, present.as_ref(), text).await;
         for stale in [None, present.as_ref()] {
-            assert!(!swap(&two, &name, stale, "stale").await, "a swap that expected {stale:?} replaced {text:?}");
+            assert!(
+                !swap(&two, &name, stale, "stale").await,
+                "a swap that expected {} replaced {}",
+                shown(stale.map(|note| note.text.as_str())),
+                shown(Some(text))
+            );
         }
         present = read(&two, &name).await;
-        assert_eq!(present.as_ref().map(|note| note.text.as_str()), Some(text), "another client reads (left)");
+        expect_text("another client's read_note", present.as_ref().map(|note| note.text.as_str()), text);
     }
     // A client that has read a note finds none after a loss of data.
     let missing = context.key("b");
@@ -102,7 +159,9 @@ async fn any_text_is_kept_unchanged(context: CaseContext) {
         [" ", "null", r#"{"b": 1.0,  "a": "\u0000"}"#, "'; -- $1 ? %s %41 <&>\u{2028}", &longest[0], &longest[1], "0"]
     {
         present = Some(write(&client, &name, present.as_ref(), text).await);
-        assert_eq!(listed(&client, context.prefix()).await, [(name.clone(), text.to_owned())], "list_notes (left)");
+        let (names, texts): (Vec<_>, Vec<_>) = listed(&client, context.prefix()).await.into_iter().unzip();
+        assert_eq!(names, std::slice::from_ref(&name), "list_notes (left) shows other notes");
+        expect_text("list_notes", Some(&texts[0]), text);
     }
 }
 

@@ -121,7 +121,7 @@ async fn overtaken_by_its_withdrawal(context: &CaseContext, scenario: &LateAcqui
     let LateAcquire { used_before, is_repeated, used_after, late_by } = *scenario;
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
     context.warm_up(&client).await;
     for_each_request(context, &proxy, &[Action::Hold], async |round| {
         if used_before {
@@ -171,7 +171,7 @@ async fn overtaken_by_its_withdrawal(context: &CaseContext, scenario: &LateAcqui
 async fn acquire_that_arrives_after_a_break_does_not_restore_the_lease(context: CaseContext) {
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
     context.warm_up(&client).await;
     for_each_request(&context, &proxy, &[Action::Hold], async |round| {
         let rule = round.arm();

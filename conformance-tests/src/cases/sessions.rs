@@ -263,7 +263,7 @@ async fn session_ends_if_its_clean_up_keeps_failing(context: CaseContext) {
     const FAILURES: usize = 2_000;
     let proxy = context.proxy().await;
     let direct = context.client().await;
-    let client = context.client_through(&proxy).await;
+    let client = context.client_with_timeout(&proxy, OP_TIMEOUT).await;
     let request = |part| context.request_for(part, context.ttl(2_000)).with_op_timeout(OP_TIMEOUT);
     // Hold this lease throughout, so that the client has a reason to keep the session alive.
     let stays = acquire_now(&client, &request("stays")).await;

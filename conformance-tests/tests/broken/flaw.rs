@@ -43,7 +43,12 @@ flaws! {
     // Notes.
     NoteCreationOverwrites, NotesComparedWithoutCase, NoteReadThenWritten, NotesCutAt4K, NoteInThePlaceOfItsLock,
     NotesBelongToTheirClient, NoteExpiresWithItsLock, RestartLosesNotes, NoteNeverInDoubt, NoteSwapIsResent,
-    FailedNoteReadFindsNothing, FailedNoteListIsEmpty, DroppedNoteReadMixesReplies,
+    FailedNoteReadFindsNothing, FailedNoteListIsEmpty, DroppedNoteReadMixesReplies, NotesAreCached, WrittenNotesAreCached,
+    // Purging.
+    DeleteIgnoresTheVersion, DeleteRemovesTheNote, DeleteChecksThenRemoves, DeleteAlwaysReportsSuccess, DeleteNeedsAnOldRecord,
+    DeleteRemovesNestedKeys, DeleteNeedsAnIdleRecord, UnusedScanReturnsNotes, UnusedScanHasNoClock, UnusedScanOnlyIdle,
+    UnusedScanIgnoresItsTime, UnusedTimeOverflows, SameRecordKeepsItsTime, UnusedScanIgnoresPrefix, UnusedScanFailsAtGarbage,
+    UnusedScanTakesGarbageForIdle, UnusedScanPagesByOffset,
     // Fencing tokens.
     TokenConstant, TokenResetByExpiry, TokenResetByBreak, TokensOnlyCount, TokensInMilliseconds, TokenOfEachClient,
     TokenOfEachMode, TokenOfEachCall, TokenShared, TokenRenewed, TokenInSecondTrip, RangeNotReserved, RangeOfAnySize, FloorIsOwnToken,
@@ -90,7 +95,8 @@ flaws! {
     WaitForTheConnectionHasNoLimit, BrokenConnectionIsAConflict, FailedReadUsesTheLastCopy, FailedScanIsEmpty, ValuesCutAt16K,
     KeysLoseTrailingSpaces, VersionOfTheText, VersionsComparedWithoutCase, WaitReturnsAtOnce, BatchNeverInDoubt,
     BatchWithoutCondition, BatchOverwritesInsteadOfCreating, BatchAnsweredInKeyOrder, BulkReadMovesMissingRecordsToTheEnd, BulkReadsFromAReplica,
-    ScanUsedNeedsOneHolder, HandOverKeepsTheVersion, HandOverNeverInDoubt,
+    ScanUsedNeedsOneHolder, HandOverKeepsTheVersion, HandOverNeverInDoubt, HandOverKeepsTheTime, BatchKeepsTheTime,
+    DeleteInTwoRequests, FailedDeleteIsAConflict, FailedUnusedScanIsEmpty, DeleteHasNoTimeLimit, UnusedScanHasNoTimeLimit,
 }
 
 impl Flaw {

@@ -15,7 +15,7 @@ use store::Store;
 
 use async_trait::async_trait;
 use backend::{Backend, Tokens};
-use dlock_conformance::{AnyRecordStore, Fault, Harness as Suite, Proxy, any_store};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness as Suite, Proxy, any_store};
 use dlock_core::record::RecordBackend;
 use dlock_core::{Error, ErrorKind, LockBackend, LockKey, Result};
 use session::{Server, SessionBackend};
@@ -177,6 +177,10 @@ impl Suite for Harness {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Records(self.store.clone()).record_store().await
+    }
+
+    async fn purging_store(&self, _proxy: Option<&Proxy>, _op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        Ok(Some(AnyPurge::new(self.store.connect())))
     }
 
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {

@@ -4,7 +4,7 @@
 use crate::common::{Server, connect_backend};
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_fixtures::{Certificate, MariaDbServer, PgBouncer, PostgresServer};
 use dlock_sql::{MySqlStore, PostgresStore};
@@ -59,6 +59,13 @@ impl Database {
 
     fn server<T>(&self, ask: impl FnOnce(&Server) -> T) -> T {
         ask(&self.servers().as_ref().unwrap().0)
+    }
+
+    fn url_through(&self, proxy: &Proxy) -> String {
+        let url = self.server(|server| {
+            server.url().replace(&format!("127.0.0.1:{}", server.port()), &proxy.address().to_string())
+        });
+        format!("{url}?clock_margin=0s&pool=3&tls=disable")
     }
 
     fn sql(&self, sql: &str) -> String {
@@ -128,6 +135,16 @@ impl Harness for Database {
         })
     }
 
+    async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        let url = proxy.map_or_else(|| self.url.clone(), |proxy| self.url_through(proxy));
+        let url = format!("{url}&op_timeout={}ms", op_timeout.as_millis()).parse()?;
+        Ok(Some(if self.url.starts_with("mysql") {
+            AnyPurge::new(MySqlStore::connect(&url).await?)
+        } else {
+            AnyPurge::new(PostgresStore::connect(&url).await?)
+        }))
+    }
+
     async fn proxy(&self) -> Result<Proxy> {
         let (framing, port) = self.server(|server| match server {
             Server::Postgres(server) => (Framing::Postgres, server.port()),
@@ -137,11 +154,7 @@ impl Harness for Database {
     }
 
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
-        let url = self.server(|server| {
-            server.url().replace(&format!("127.0.0.1:{}", server.port()), &proxy.address().to_string())
-        });
-        let timeout = op_timeout.as_millis();
-        connect_backend(&format!("{url}?clock_margin=0s&pool=3&tls=disable&op_timeout={timeout}ms")).await
+        connect_backend(&format!("{}&op_timeout={}ms", self.url_through(proxy), op_timeout.as_millis())).await
     }
 
     async fn client_with_password(&self, password: &str, right: &str) -> Result<Arc<dyn LockBackend>> {

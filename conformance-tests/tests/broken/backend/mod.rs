@@ -7,6 +7,7 @@ mod waiting;
 use super::lease::{self, Broken};
 use super::{Flaw, Store};
 use dlock_conformance::Proxy;
+use dlock_core::backend::Note;
 use dlock_core::memory::Memory;
 use dlock_core::{
     Attempt, Clock, Deadline, FencingToken, HolderId, Lease, LockBackend, LockInfo, LockKey, Mode, Moment, Request,
@@ -46,6 +47,8 @@ pub(crate) struct Backend {
     late_answer: Arc<Mutex<Option<LockInfo>>>,
     /// The note whose read was dropped before its reply.
     unread_note: Mutex<Option<LockKey>>,
+    /// For the bugs of a client that caches notes.
+    cached_notes: Mutex<HashMap<LockKey, Option<Note>>>,
     connection_closed: Notify,
     /// The client's connections, for [`Flaw::WaitsUseUpConnections`].
     connections: Semaphore,
@@ -83,6 +86,7 @@ impl Backend {
             is_withdrawing: AtomicBool::new(false),
             late_answer: Arc::default(),
             unread_note: Mutex::default(),
+            cached_notes: Mutex::default(),
             connection_closed: Notify::new(),
             connections: Semaphore::new(64),
             proxy: proxy.cloned(),

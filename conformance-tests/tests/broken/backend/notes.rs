@@ -22,14 +22,20 @@ impl NoteStore for Backend {
         if self.has(Flaw::DroppedNoteReadMixesReplies) {
             name = self.unread_note.lock().unwrap().get_or_insert(name).clone();
         }
+        if let Some(cached) = self.cached_notes.lock().unwrap().get(&name) {
+            return Ok(cached.clone());
+        }
         let found = self.sound_notes().read_note(&name).await;
+        if let (Some(Flaw::NotesAreCached), Ok(found)) = (self.flaw, &found) {
+            self.cached_notes.lock().unwrap().insert(name.clone(), found.clone());
+        }
         self.unread_note.lock().unwrap().take();
         let is_gone = match self.flaw {
             Some(Flaw::FailedNoteReadFindsNothing) => found.is_err(),
             Some(Flaw::RestartLosesNotes) => self.restarts.load(Ordering::SeqCst) > 0,
             Some(Flaw::NotesBelongToTheirClient) => self.own.lock().unwrap().is_empty(),
             Some(Flaw::NoteExpiresWithItsLock) => !self.inner.inspect(&name).await?.is_held(),
-            _ => false,
+            _ => self.store.has_removed_note(&name),
         };
         if is_gone { Ok(None) } else { found }
     }
@@ -53,7 +59,13 @@ impl NoteStore for Backend {
             let _ = self.inner.try_acquire(&Request::new(name.clone())).await?;
         }
         let text = if self.has(Flaw::NotesCutAt4K) { text.get(..4096).unwrap_or(text) } else { text };
+        self.cached_notes.lock().unwrap().remove(name);
         match notes.swap_note(name, expected.as_ref(), text).await {
+            Ok(true) if self.has(Flaw::WrittenNotesAreCached) => {
+                let written = notes.read_note(name).await?;
+                self.cached_notes.lock().unwrap().insert(name.clone(), written);
+                Ok(true)
+            }
             Err(error) if self.has(Flaw::NoteNeverInDoubt) => Err(error.with_effect(Effect::NotApplied)),
             Err(_) if self.has(Flaw::NoteSwapIsResent) => notes.swap_note(name, expected.as_ref(), text).await,
             swapped => swapped,

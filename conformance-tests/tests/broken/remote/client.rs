@@ -22,7 +22,7 @@ const POLLING: Polling = Polling {
 };
 
 type Connection = BufReader<TcpStream>;
-type Scan = BoxStream<'static, Result<(LockKey, Snapshot<String>)>>;
+pub(super) type Scan = BoxStream<'static, Result<(LockKey, Snapshot<String>)>>;
 
 #[derive(Clone, Debug)]
 pub(super) struct Client {
@@ -36,12 +36,17 @@ pub(super) struct Client {
     last_read: Arc<Mutex<HashMap<LockKey, Snapshot<String>>>>,
 }
 
-struct Reply {
-    fields: Vec<String>,
+pub(super) struct Reply {
+    pub(super) fields: Vec<String>,
     reading: Option<ClockReading>,
 }
 
 impl Reply {
+    pub(super) fn rows(&self) -> Vec<Result<(LockKey, Snapshot<String>)>> {
+        let row = |row: &[String]| Ok((LockKey::new(&row[0])?, self.snapshot(&row[1..])?));
+        self.fields.chunks_exact(3).map(row).collect()
+    }
+
     fn snapshot(&self, row: &[String]) -> Result<Snapshot<String>> {
         let found = row.first().filter(|version| !version.is_empty()).cloned().zip(row.get(1));
         Snapshot::decode(found, self.reading)
@@ -61,11 +66,11 @@ impl Client {
         Ok(client)
     }
 
-    fn has(&self, flaw: Flaw) -> bool {
+    pub(super) fn has(&self, flaw: Flaw) -> bool {
         self.flaw == Some(flaw)
     }
 
-    fn name_of(&self, key: &LockKey) -> String {
+    pub(super) fn name_of(&self, key: &LockKey) -> String {
         if self.hides_keys { key.as_str().chars().rev().collect() } else { key.to_string() }
     }
 
@@ -117,7 +122,7 @@ impl Client {
         if self.has(Flaw::NoTimeLimits) { Some(reply.await) } else { clock.timeout_at(answer_by, reply).await }
     }
 
-    async fn call(&self, request: &[impl AsRef<str> + Sync], answer_by: Moment) -> Result<Reply> {
+    pub(super) async fn call(&self, request: &[impl AsRef<str> + Sync], answer_by: Moment) -> Result<Reply> {
         let line = request.iter().map(AsRef::as_ref).collect::<Vec<_>>().join("\t") + "\n";
         let sent = Clock::system().now();
         let mut reply = self.send(&line, answer_by).await;
@@ -140,7 +145,7 @@ impl Client {
         Ok(Reply { fields: fields.map(str::to_owned).collect(), reading })
     }
 
-    async fn query(&self, request: &[impl AsRef<str> + Sync], answer_by: Moment) -> Result<Reply> {
+    pub(super) async fn query(&self, request: &[impl AsRef<str> + Sync], answer_by: Moment) -> Result<Reply> {
         self.call(request, answer_by.min(Clock::system().now() + self.op_timeout)).await
     }
 
@@ -262,10 +267,7 @@ impl RecordStore for Client {
         let prefix = prefix.to_owned();
         let rows = async move {
             match this.query(&["scan", &prefix], Moment::MAX).await {
-                Ok(reply) => {
-                    let row = |row: &[String]| Ok((LockKey::new(&row[0])?, reply.snapshot(&row[1..])?));
-                    reply.fields.chunks_exact(3).map(row).collect()
-                }
+                Ok(reply) => reply.rows(),
                 Err(_) if this.has(Flaw::FailedScanIsEmpty) => Vec::new(),
                 Err(error) => vec![Err(error)],
             }

@@ -1,12 +1,13 @@
 //! A record store on a TCP server, with a protocol that the suite does not know, and the harness that the guide recommends.
 
 mod client;
+mod purge;
 mod server;
 
 use super::Flaw;
 use async_trait::async_trait;
 use client::Client;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, Proxy, any_store};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store};
 use dlock_core::record::RecordBackend;
 use dlock_core::{LockBackend, LocksBuilder, Result};
 use server::Server;
@@ -47,6 +48,11 @@ impl Harness for Remote {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(self.connect(&self.server.address, LocksBuilder::OP_TIMEOUT).await?))
+    }
+
+    async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        let address = proxy.map_or_else(|| self.server.address.clone(), |proxy| proxy.address().to_string());
+        Ok(Some(AnyPurge::new(self.connect(&address, op_timeout).await?)))
     }
 
     async fn proxy(&self) -> Result<Proxy> {

@@ -3,7 +3,7 @@
 use super::Flaw;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
@@ -36,7 +36,8 @@ impl Drop for Server {
 }
 
 async fn accept(listener: TcpListener, flaw: Option<Flaw>) {
-    let table = Arc::new(Mutex::new(Table { flaw, rows: BTreeMap::new(), replica: BTreeMap::new() }));
+    let table =
+        Arc::new(Mutex::new(Table { flaw, rows: BTreeMap::new(), replica: BTreeMap::new(), written: BTreeMap::new() }));
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         while connections.try_join_next().is_some() {}
@@ -64,6 +65,8 @@ struct Table {
     rows: BTreeMap<String, Row>,
     /// The rows before their last writes.
     replica: BTreeMap<String, Row>,
+    /// When each row was last written.
+    written: BTreeMap<String, Instant>,
 }
 
 impl Table {
@@ -84,6 +87,7 @@ impl Table {
         let end = if self.has(Flaw::ValuesCutAt16K) { 1 << 14 } else { usize::MAX };
         let record = String::from_utf8_lossy(&record.as_bytes()[..end.min(record.len())]).into_owned();
         let old = self.rows.insert(key.clone(), [version.to_owned(), record]);
+        self.written.insert(key.clone(), Instant::now());
         self.replica.insert(key, old.unwrap_or_default());
     }
 
@@ -100,7 +104,16 @@ impl Table {
         is_expected.to_string()
     }
 
+    fn scan(&self, prefix: &str, unused_for: Duration) -> Vec<String> {
+        let rows = self.rows.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
+        let rows = rows.filter(|(key, _)| self.written[*key].elapsed() >= unused_for);
+        rows.flat_map(|(key, [version, record])| [key, version, record]).cloned().collect()
+    }
+
     fn answer(&mut self, request: &[&str]) -> Vec<String> {
+        let keeps_times = self.has(Flaw::HandOverKeepsTheTime) && request[0] == "front"
+            || self.has(Flaw::BatchKeepsTheTime) && request[0] == "swap-many";
+        let old_times = if keeps_times { self.written.clone() } else { BTreeMap::new() };
         let fields: Vec<String> = match *request {
             ["get-many", ref keys @ ..] if self.has(Flaw::BulkReadsFromAReplica) => {
                 keys.iter().flat_map(|key| self.replica.get(*key).cloned().unwrap_or_default()).collect()
@@ -116,12 +129,15 @@ impl Table {
                 rest.inspect(|rest| self.put(key, version, &format!("{after}{rest}")));
                 rest.into_iter().flat_map(|_| self.get(key)).collect()
             }
-            ["scan", prefix] => {
-                let rows = self.rows.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
-                rows.flat_map(|(key, [version, record])| [key, version, record]).cloned().collect()
+            ["scan", prefix] => self.scan(prefix, Duration::ZERO),
+            ["scan", prefix, millis] => self.scan(prefix, Duration::from_millis(millis.parse().unwrap())),
+            ["delete", key] => vec![self.rows.remove(key).is_some().to_string()],
+            ["delete", key, version] => {
+                vec![(self.get(key)[0] == version && self.rows.remove(key).is_some()).to_string()]
             }
             _ => Vec::new(),
         };
+        self.written.extend(old_times);
         [SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros().to_string()].into_iter().chain(fields).collect()
     }
 }

@@ -1,6 +1,7 @@
 //! A record store into which tests can inject a bug.
 
 mod calls;
+mod purge;
 mod scan;
 mod spoil;
 
@@ -55,6 +56,8 @@ struct StoreState {
     added_permits: AtomicU32,
     /// When a permit was last released, for [`Flaw::PermitWakeUpsAreMerged`].
     last_freed: Mutex<Option<Moment>>,
+    /// The notes that [`Flaw::DeleteRemovesTheNote`] has removed.
+    removed_notes: Mutex<HashSet<LockKey>>,
     /// The record of each version, for the bugs that act on an earlier read.
     past: Mutex<HashMap<u64, Record>>,
 }
@@ -105,6 +108,7 @@ impl Store {
             unlisted: Mutex::default(),
             added_permits: AtomicU32::new(0),
             last_freed: Mutex::default(),
+            removed_notes: Mutex::default(),
             past: Mutex::default(),
         };
         Self { flaw, shared: Arc::new(shared), notifier: WaiterNotifier::default(), lag: Duration::ZERO }
@@ -322,7 +326,8 @@ impl Store {
         if self.flaw.is_some_and(Flaw::needs_past_records) {
             self.shared.past.lock().unwrap().insert(version, next.clone());
         }
-        let row = Row { version, record: text, written: now, last_swap: swap };
+        let same = present.as_ref().filter(|row| self.has(Flaw::SameRecordKeepsItsTime) && row.record == text);
+        let row = Row { version, written: same.map_or(now, |row| row.written), record: text, last_swap: swap };
         table.rows.insert(key.to_string(), row);
         // If the injected bug has changed the record, the client's cached copy is wrong. So return an incorrect version number on
         // purpose: the client's next write then fails, and the client reads the record again.
