@@ -8,7 +8,10 @@ use std::sync::Arc;
 
 static TABLE: StoreTable = StoreTable::new("folder", &["folder"], PathKind::File)
     .examples(&[("folder", "folder:/path/to/locks")])
-    .parameters(&[Parameter::setting("create", "`true` creates the folder if it is missing.").default("`false`")]);
+    .parameters(&[
+        Parameter::setting("create", "`true` creates the folder if it is missing.").default("`false`"),
+        Parameter::PURGE_AFTER,
+    ]);
 
 /// The driver for `folder:` URLs.
 pub fn driver() -> Driver {
@@ -28,5 +31,5 @@ fn connect(url: &StoreUrl) -> Result<Arc<dyn LockBackend>> {
     if !Path::new(path).is_dir() {
         return Err(Error::invalid_config(format!("the folder {path} does not exist; add ?create=true")));
     }
-    Ok(Arc::new(FolderBackend::with_store(Folder::open(path)?)))
+    Ok(Arc::new(FolderBackend::with_store(Folder::open(path)?.with_purging(url)?)))
 }

@@ -1,22 +1,22 @@
 //! [`Folder`]: keeps one JSON file per lock, and one per note.
 
 use async_trait::async_trait;
-use dlock_core::backend::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome};
+use dlock_core::backend::record::{Change, ClockReading, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome};
 use dlock_core::backend::{Capabilities, InspectFields, Note, NoteStore, TokenSurvives, TtlRange, Wake, random_id};
-use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockKey, LocksBuilder, Moment, Result, Ttl};
+use dlock_core::{Clock, Effect, Error, ErrorKind, HolderId, LockKey, LocksBuilder, Moment, Result, StoreUrl, Ttl};
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// How often a waiter reads the record.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Locks and notes have separate subfolders, so that no key can reach a note.
-const LOCKS: &str = "keys";
+pub(crate) const LOCKS: &str = "keys";
 const NOTES: &str = "notes";
 
 /// A backend that keeps its locks in a folder.
@@ -24,18 +24,28 @@ pub type FolderBackend = RecordBackend<Folder>;
 
 /// A record store that keeps its records in a folder.
 #[derive(Clone, Debug)]
-pub struct Folder(PathBuf);
+pub struct Folder {
+    root: PathBuf,
+    /// Purging ends when this value is dropped.
+    purger: Purger,
+}
 
 /// The content of a lock's or a note's file.
 #[derive(Serialize, Deserialize)]
-struct Row {
-    key: String,
+pub(crate) struct Row {
+    pub(crate) key: String,
     /// A random number that changes with each write, so that a key never has the same version twice.
-    version: u64,
-    record: String,
+    pub(crate) version: u64,
+    pub(crate) record: String,
+    /// The time of the last write, which purging needs. A file without it is not purged.
+    pub(crate) written: Option<SystemTime>,
 }
 
 impl Row {
+    fn new(key: &LockKey, record: String) -> Self {
+        Self { key: key.to_string(), version: random_id(), record, written: Some(SystemTime::now()) }
+    }
+
     fn snapshot(row: Option<Self>) -> Result<Snapshot<u64>> {
         // The second argument is `None`, because dlock reads this store's clock through `read_clock`.
         Snapshot::decode(row.map(|row| (row.version, row.record)), None)
@@ -45,20 +55,30 @@ impl Row {
 impl Folder {
     /// Creates a store that keeps its locks in a folder. The folder must exist, and must be on a local disk.
     pub fn open(folder: impl AsRef<Path>) -> Result<Self> {
-        Ok(Self(folder.as_ref().canonicalize().map_err(failed)?))
+        Ok(Self { root: folder.as_ref().canonicalize().map_err(failed)?, purger: Purger::default() })
+    }
+
+    /// Purges in the background if the URL has `purge_after`.
+    pub fn with_purging(self, url: &StoreUrl) -> Result<Self> {
+        // The task's copy of the store does not contain the new purger. Otherwise, the task would never end.
+        let purger = Purger::for_url(self.clone(), url)?;
+        Ok(Self { purger, ..self })
     }
 
     /// Returns the path of a key's file. The name contains the key's bytes in hexadecimal. Long names are split across nested
     /// folders, because file systems limit the length of file names.
-    fn path(&self, kind: &str, key: &LockKey) -> PathBuf {
+    pub(crate) fn path(&self, kind: &str, key: &LockKey) -> PathBuf {
         let digits: String = key.as_str().bytes().map(|byte| format!("{byte:02x}")).collect();
         let parts = digits.as_bytes().chunks(200).map(|part| String::from_utf8_lossy(part).into_owned());
         let path: PathBuf = parts.collect();
-        self.0.join(kind).join(path).with_extension("json")
+        self.root.join(kind).join(path).with_extension("json")
     }
 
     /// Runs `work` on a separate thread, because file operations block.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Self) -> Result<T> + Send + 'static) -> Result<T> {
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let this = self.clone();
         let done = tokio::task::spawn_blocking(move || work(&this)).await;
         done.map_err(|error| {
@@ -68,8 +88,8 @@ impl Folder {
     }
 
     /// Prevents other processes from writing the record until the returned file is dropped.
-    fn lock(&self, path: &Path, answer_by: Moment) -> Result<File> {
-        fs::create_dir_all(path.parent().unwrap_or(&self.0)).map_err(failed)?;
+    pub(crate) fn lock(&self, path: &Path, answer_by: Moment) -> Result<File> {
+        fs::create_dir_all(path.parent().unwrap_or(&self.root)).map_err(failed)?;
         let file = File::create(path.with_extension("lock")).map_err(failed)?;
         loop {
             match file.try_lock() {
@@ -87,12 +107,12 @@ impl Folder {
     }
 
     /// Lists the locks or the notes whose names begin with `prefix`.
-    fn rows(&self, kind: &'static str, prefix: &str) -> BoxStream<'static, Result<Row>> {
+    pub(crate) fn rows(&self, kind: &'static str, prefix: &str) -> BoxStream<'static, Result<Row>> {
         let this = self.clone();
         let prefix = prefix.to_owned();
         let rows = async move {
             let rows = this.blocking(move |this| {
-                let rows = files(this.0.join(kind)).into_iter().filter_map(|path| read(&path).transpose());
+                let rows = files(this.root.join(kind)).into_iter().filter_map(|path| read(&path).transpose());
                 // A damaged file becomes an error entry in the list, so that the other files are still listed.
                 Ok(rows.filter(|row| row.as_ref().map_or(true, |row| row.key.starts_with(&prefix))).collect())
             });
@@ -101,8 +121,7 @@ impl Folder {
         futures_util::stream::once(rows).flatten().boxed()
     }
 
-    /// Removes the record of an unused lock. Fencing tokens still increase, because a new token is at least the current time in
-    /// microseconds.
+    /// Removes a lock's record, whatever its version is. The suite's `Fault::Purge` needs this.
     pub async fn purge(&self, key: &LockKey) -> Result<()> {
         let path = self.path(LOCKS, key);
         self.blocking(move |this| {
@@ -113,7 +132,7 @@ impl Folder {
     }
 }
 
-fn read(path: &Path) -> Result<Option<Row>> {
+pub(crate) fn read(path: &Path) -> Result<Option<Row>> {
     let bytes = match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(failed)?,
@@ -146,7 +165,7 @@ fn files(folder: PathBuf) -> Vec<PathBuf> {
     files
 }
 
-fn failed(error: io::Error) -> Error {
+pub(crate) fn failed(error: io::Error) -> Error {
     Error::new(ErrorKind::Unavailable, "can't use the folder of locks").with_source(error)
 }
 
@@ -193,7 +212,7 @@ impl RecordStore for Folder {
             if present.as_ref().map(|row| row.version) != change.expected {
                 return Ok(SwapOutcome::Conflict(Some(Row::snapshot(present)?)));
             }
-            let row = Row { key: change.key.to_string(), version: random_id(), record: change.next.encode() };
+            let row = Row::new(&change.key, change.next.encode());
             write(&path, &row)?;
             Ok(SwapOutcome::Written { version: Some(row.version), reading: None })
         })
@@ -215,6 +234,11 @@ impl RecordStore for Folder {
     fn notes(&self) -> Option<&dyn NoteStore> {
         Some(self)
     }
+
+    async fn close(&self) -> Result<()> {
+        self.purger.stop();
+        Ok(())
+    }
 }
 
 #[async_trait]
@@ -228,7 +252,7 @@ impl NoteStore for Folder {
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
         let path = self.path(NOTES, name);
         let expected = expected.map(|note| note.text.clone());
-        let row = Row { key: name.to_string(), version: random_id(), record: text.to_owned() };
+        let row = Row::new(name, text.to_owned());
         self.blocking(move |this| {
             let _lock = this.lock(&path, Clock::system().now() + LocksBuilder::OP_TIMEOUT)?;
             if read(&path)?.map(|row| row.record) != expected {

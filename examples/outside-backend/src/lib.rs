@@ -3,6 +3,7 @@
 
 mod driver;
 mod folder;
+mod purge;
 
 pub use driver::driver;
 pub use folder::{Folder, FolderBackend};

@@ -1,11 +1,12 @@
 //! Runs the conformance suite on the example backend, which keeps its locks in a folder.
 
 use async_trait::async_trait;
-use dlock_conformance::{AnyRecordStore, Fault, Harness, any_store, run};
+use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use outside_backend::{Folder, FolderBackend};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 use tempfile::TempDir;
 
 #[derive(Debug)]
@@ -24,6 +25,10 @@ impl Harness for FolderHarness {
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
         Ok(any_store(Folder::open(self.0.path())?))
+    }
+
+    async fn purging_store(&self, _proxy: Option<&Proxy>, _op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        Ok(Some(AnyPurge::new(Folder::open(self.0.path())?)))
     }
 
     async fn purge(&self, key: &LockKey) -> Result<()> {
