@@ -42,7 +42,7 @@ async fn connect(context: &CaseContext, op_timeout: Duration) -> (Purging, Proxy
 
 /// Reads a record, and deletes that version. A version may be valid only for the client that has read it.
 async fn delete_present(purging: &Purging, key: &LockKey) -> Result<()> {
-    if let Some(version) = purging.store.read(key, now() + PATIENCE).await?.version {
+    if let Some(version) = purging.store.read(key, now() + OP_TIMEOUT).await?.version {
         let deleted = purging.store.delete(key, &version).await;
         stop_if_unsupported(&deleted);
         deleted?;
@@ -87,7 +87,7 @@ async fn unanswered_deletion_is_an_error(context: CaseContext) {
     for_each_request(&context, &proxy, &actions, async |round| {
         let key = round.key();
         round.begin("Purge::delete");
-        let version = async || retry("read", async || proxied.store.read(&key, now() + PATIENCE).await).await.version;
+        let version = async || retry("read", async || proxied.store.read(&key, now() + OP_TIMEOUT).await).await.version;
         direct.write(&key, &idle()).await;
         let expected = version().await.expect("a record was written");
         let rule = round.arm();
@@ -113,7 +113,7 @@ async fn failed_scan_is_not_an_empty_one(context: CaseContext) {
     // The record is then unused for every server of the store.
     direct.scan_until(key.as_str(), Duration::from_secs(1), std::slice::from_ref(&key)).await;
     for (action, nth) in (0..3).flat_map(|nth| [(Action::LoseReply, nth), (Action::CutReply, nth)]) {
-        retry("read", async || proxied.store.read(&key, now() + PATIENCE).await).await;
+        retry("read", async || proxied.store.read(&key, now() + OP_TIMEOUT).await).await;
         let fault = format!("{action:?} of request {nth} (from 0)");
         let rule = proxy.on(Requests::all(), nth, action);
         let scan = proxied.store.scan_unused(key.as_str(), Duration::ZERO).try_collect::<Vec<_>>();
@@ -131,7 +131,7 @@ async fn calls_fail_in_time_when_the_server_is_silent(context: CaseContext) {
     let (direct, proxy, proxied) = connect(&context, OP_TIMEOUT).await;
     let key = context.key("a");
     direct.write(&key, &idle()).await;
-    let version = retry("read", async || proxied.store.read(&key, now() + PATIENCE).await).await.version;
+    let version = retry("read", async || proxied.store.read(&key, now() + OP_TIMEOUT).await).await.version;
     let version = version.expect("a record was written");
     proxy.freeze_both();
     let scan = proxied.store.scan_unused(context.prefix(), Duration::ZERO).try_collect::<Vec<_>>();
