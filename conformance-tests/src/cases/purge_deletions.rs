@@ -51,7 +51,7 @@ async fn deletion_needs_the_current_version(context: CaseContext) {
     let first = purging.write(&key, &idle()).await;
     // A withdrawal changes only the version (rule R3).
     let second = purging.write(&key, &idle()).await;
-    expect_refused(first, "the version from before a write of the same record").await;
+    expect_refused(first.clone(), "the version from before a write of the same record").await;
     for similar in second.similar() {
         // The store may reject a version that it can't have issued.
         let _ = purging.store.delete(&key, &similar).await;
@@ -60,7 +60,9 @@ async fn deletion_needs_the_current_version(context: CaseContext) {
     purging.remove(&key, &second).await;
     expect_refused(second.clone(), "the version of a record that is already gone").await;
     purging.write(&key, &idle()).await;
-    expect_refused(second, "the version of an earlier record of the same key").await;
+    for earlier in [first, second] {
+        expect_refused(earlier, "the version of an earlier record of the same key").await;
+    }
 }
 
 async fn deletion_and_swap_do_not_both_succeed(context: CaseContext) {
