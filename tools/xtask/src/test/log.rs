@@ -42,8 +42,6 @@ pub(super) struct Log {
     pub(super) lacks_result: bool,
     /// Whether the program runs the conformance suite.
     pub(super) is_suite: bool,
-    /// The cases of the conformance suite that the machine was too busy for.
-    pub(super) too_busy: Vec<String>,
     /// Whether any thread has panicked without the mark of a delay. A test may time out because one of its tasks has found a wrong result.
     has_other_panic: bool,
 }
@@ -104,8 +102,6 @@ impl Log {
             self.is_suite = true;
             self.other_level += count(counts, " not run at this level");
             self.not_checked += count(counts, " not checked");
-        } else if let Some((case, _)) = line.strip_prefix("too busy: ").and_then(|rest| rest.split_once(": ")) {
-            self.too_busy.push(case.to_owned());
         } else if let Some(rest) = line.strip_prefix("test ") {
             self.other_level += u64::from(rest.contains(" ... ignored, full"));
             match rest.strip_suffix(" has been running for over 60 seconds") {
@@ -180,10 +176,9 @@ mod tests {
     fn ignored_tests_are_counted_by_their_cause() {
         let log = Log::parse(
             "test a ... ignored, full: takes a minute\ntest result: ok. 1 passed; 0 failed; 10 ignored\n\
-             too busy: lease::b: it took 2s\nignored cases: 4 not applicable, 3 not run at this level, 2 not checked\n",
+             ignored cases: 4 not applicable, 3 not run at this level, 2 not checked\n",
         );
         assert_eq!((log.ignored, log.other_level, log.not_checked), (10, 4, 2));
-        assert_eq!(log.too_busy, ["lease::b"]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `cargo xtask test`: runs tests, doctests and examples with real servers.
 
-mod cpu;
 mod log;
+mod pace;
 mod run;
 mod summary;
 mod versions;
@@ -11,7 +11,8 @@ use crate::install::{go, programs_of, provide};
 use crate::package::target_folder;
 use crate::shell::{TaskResult, cargo, path_with, root, xtask};
 use dlock_fixtures::{Store, program};
-use run::{Job, Pace, Runner};
+use pace::Pace;
+use run::{Job, Runner};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -24,6 +25,9 @@ pub(crate) struct Test {
     /// Only install, build and run what these packages need
     #[arg(short, long)]
     package: Vec<String>,
+    /// Leave out this package, such as dlock-core, or this program, such as dlock-conformance/memory
+    #[arg(long, value_name = "NAME")]
+    exclude: Vec<String>,
     /// Also run the long tests, further server versions, and the chaos tests of every store
     #[arg(long)]
     full: bool,
@@ -33,9 +37,6 @@ pub(crate) struct Test {
     /// Stop a program after this many seconds [default: 900, or 2400 with --full]
     #[arg(long, value_name = "SECONDS")]
     limit: Option<u64>,
-    /// Also run cargo with these arguments, such as "xtask verify", in the CPU time that the tests leave
-    #[arg(long, value_name = "ARGUMENTS")]
-    beside: Vec<String>,
 }
 
 /// The example that runs once for each store.
@@ -64,32 +65,19 @@ const WHOLE_GROUPS: &str = "waiting,expiry,inspect,lost_replies,late_requests";
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
 /// The stores whose own Go clients run next to dlock at the full level.
 const HAVE_GO_CLIENTS: [&str; 3] = ["consul", "etcd", "kube"];
-/// The package whose tests only compute. They need no timely CPU, so they use the CPU time that the other programs leave.
-const ONLY_COMPUTES: &str = "dlock-model-check";
-/// The simulation of whole clients, and the variable with the length of its search. The search takes every CPU, so it runs in the background.
+/// The simulation of whole clients, and the variable with the length of its search.
 const SIMULATION: &str = "simulation::clients";
 const SECONDS: &str = "DLOCK_SIMULATION_SECONDS";
 /// Selects one of the deployments on which the suite of Redis runs.
 const REDIS_ONLY: &str = "DLOCK_REDIS_TEST_ONLY";
-/// The test programs that run the conformance suite.
-const SUITES: [&str; 7] =
-    ["memory", "two_stores", "broken_backends", "conformance", "postgres", "mariadb", "pgbouncer"];
-/// The test programs that take longest. They start first, so that the run does not end with one of them alone.
-const LONG: [&str; 9] = [
-    "object/conformance",
-    "dynamo/conformance",
-    "broken_backends",
-    "crash",
-    "conformance",
-    "postgres",
-    "mariadb",
-    "pgbouncer",
-    "costs",
-];
+/// The longest of the programs that run no suite. They start first, so that the run does not end with one of them alone.
+const LONG: [&str; 3] = ["crash", "operating", "costs"];
 
 impl Test {
     fn selects(&self, name: &str) -> bool {
-        self.names.is_empty() || self.names.iter().any(|start| name.starts_with(start))
+        let is_excluded = |excluded: &String| name == excluded || name.starts_with(&format!("{excluded}/"));
+        let is_named = self.names.is_empty() || self.names.iter().any(|start| name.starts_with(start));
+        is_named && !self.exclude.iter().any(is_excluded)
     }
 
     /// Whether any program of this package may run.
@@ -103,7 +91,7 @@ impl Test {
     fn stores(&self) -> Vec<&'static Store> {
         let selects_any = |packages: &[&str]| packages.iter().any(|package| self.selects_package(package));
         let is_used = |store: &&Store| {
-            selects_any(&[store.package, "dlocks", "dlock-cli", "dlock-fixtures"])
+            selects_any(&[store.package, "dlocks", "dlock-cli", "dlock-cloud-tests", "dlock-fixtures"])
                 || store.name == "redis" && selects_any(&["dlock-chaos", "dlock-conformance"])
                 || ["redis", "postgres"].contains(&store.name) && selects_any(&["dlock-web-service"])
                 || store.name == "etcd" && selects_any(&["dlock-conformance"])
@@ -128,7 +116,7 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     let built = selection.build(options)?;
 
     let mut jobs: Vec<_> = built.iter().flat_map(|built| jobs_of(built, options, &missing)).collect();
-    jobs.extend(selection.doctests().map(|doctests| Job::new("doctests", doctests, Pace::Background)));
+    jobs.extend(selection.doctests().map(|doctests| Job::new("doctests", doctests, Pace::Alone)));
     jobs.sort_by_key(|job| LONG.iter().position(|long| job.name.ends_with(long)).unwrap_or(LONG.len()));
     let mut not_run =
         selection.left_out.iter().map(|package| format!("the package {package}: it needs protoc")).collect();
@@ -147,10 +135,10 @@ pub(crate) fn test(options: &Test) -> TaskResult {
         // The test servers don't need the authorities of this machine, which each new client would parse.
         job.command.env_remove("AWS_CA_BUNDLE");
     }
-    jobs.splice(..0, options.beside.iter().map(|arguments| job_beside(arguments)));
     let limit = Duration::from_secs(options.limit.unwrap_or(if options.full { 2_400 } else { 900 }));
     let preparation = start.elapsed();
-    let runner = Runner { logs: root().join("target/test-logs"), limit, is_strict: options.strict };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let runner = Runner { logs: root().join("target/test-logs"), limit, is_strict: options.strict, cores };
     let results = runner.run(jobs)?;
     println!(
         "\nInstalling and building took {preparation:.0?}, and the tests took {:.0?}.",
@@ -159,19 +147,14 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     summary::print(&results, &stores, &missing, &not_run)
 }
 
-fn job_beside(arguments: &str) -> Job {
-    let words: Vec<_> = arguments.split_whitespace().collect();
-    Job::new(&format!("cargo/{}", words.join("_")), cargo(&words), Pace::Background)
-}
-
 /// Returns the jobs that run a test program.
 fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
     let job = |suffix: &str, pace| Job::new(&format!("{}{suffix}", built.name), test_command(built, options), pace);
     match built.name.as_str() {
         "dlock-core/unit" => {
-            let mut search = job("/simulation", Pace::Background);
+            let mut search = job("/simulation", Pace::Alone);
             search.command.arg(SIMULATION).env(SECONDS, std::env::var_os(SECONDS).unwrap_or_else(|| "30".into()));
-            let mut others = job("", Pace::Normal);
+            let mut others = job("", Pace::of(&built.name));
             others.command.env_remove(SECONDS);
             vec![others, search]
         }
@@ -188,9 +171,7 @@ fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
             alone.command.arg("--test-threads=1");
             vec![alone]
         }
-        _ if built.package == ONLY_COMPUTES => vec![job("", Pace::Background)],
-        name if name.rsplit('/').next().is_some_and(|program| SUITES.contains(&program)) => vec![job("", Pace::Suite)],
-        _ => vec![job("", Pace::Normal)],
+        name => vec![job("", Pace::of(name))],
     }
 }
 
@@ -248,16 +229,16 @@ fn further_jobs(options: &Test, missing: &[&str]) -> Vec<Job> {
     if options.selects_package("dlocks") {
         // Some tests check the error for a store whose feature is disabled.
         let without_features = cargo_test(&["-p", "dlocks", "--no-default-features"]);
-        jobs.push(Job::new("dlocks/without-features", without_features, Pace::Normal));
+        jobs.push(Job::new("dlocks/without-features", without_features, Pace::Alone));
         let outside = cargo_test(&["--manifest-path", "examples/outside-backend/Cargo.toml"]);
-        jobs.push(Job::new("dlocks/outside-backend", outside, Pace::Normal));
+        jobs.push(Job::new("dlocks/outside-backend", outside, Pace::Alone));
     }
     if options.selects_package("dlock-sql") && !missing.contains(&"postgres") {
         let drivers = cargo_test(&["--locked", "--manifest-path", "examples/fence-drivers/Cargo.toml"]);
-        jobs.push(Job::new("dlock-sql/fence-drivers", drivers, Pace::Normal));
+        jobs.push(Job::new("dlock-sql/fence-drivers", drivers, Pace::Alone));
     }
     if options.selects_package("dlock-chaos") && !missing.contains(&"protoc") {
-        let mut faults = xtask(&["faults", "--minutes", "1", "--at-once", "3", "local"]);
+        let mut faults = xtask(&["faults", "--minutes", "1", "local"]);
         let stores = dlock_fixtures::STORES.iter().filter(|store| is_available(store, missing));
         faults.args(stores.filter(|store| store.name != "etcd-3" || go().is_ok()).map(|store| store.name));
         jobs.push(Job::new("dlock-chaos/every-store", faults, Pace::Alone));

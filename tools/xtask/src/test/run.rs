@@ -1,34 +1,14 @@
 //! [`Runner`]: runs test programs side by side, each with a time limit and a log.
 
-use super::cpu::{Load, time_of_children};
 use super::log::{Log, MAIN};
-use crate::shell::{TaskResult, at, interrupted, succeeds};
-use rustix::process::{Pid, Signal, kill_process_group, setpriority_pgrp};
-use std::collections::VecDeque;
+use super::pace::Pace;
+use crate::shell::{TaskResult, at, interrupted};
+use rustix::process::{Pid, Signal, kill_process_group};
 use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-
-/// This many suites always run at the same time, and one other program. Most tests wait, for example until a lease expires, so more
-/// programs start while the CPUs have time to spare.
-const FEWEST_AT_ONCE: usize = 2;
-const MOST_AT_ONCE: usize = 5;
-const MOST_SUITES_AT_ONCE: usize = 3;
-const LOWEST_PRIORITY: i32 = 19;
-
-/// How a program shares the machine with the others.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pace {
-    Normal,
-    /// The program is idle while its server starts, and then runs many cases with time limits at once.
-    Suite,
-    /// The program only computes. It runs with the lowest priority, and has three times the time limit.
-    Background,
-    /// The program runs after all others, and is not tried again.
-    Alone,
-}
 
 #[derive(Debug)]
 pub(super) struct Job {
@@ -42,10 +22,9 @@ impl Job {
         Self { name: name.to_owned(), command, pace }
     }
 
-    /// Makes the program run only the tests that were late or unchecked, one after the other.
+    /// Makes the program run only the tests that were late, one after the other.
     fn narrow(&mut self, log: &Log) {
-        let failed = log.failures.iter().map(|failure| failure.test.as_str());
-        let tests: Vec<_> = failed.chain(log.too_busy.iter().map(String::as_str)).collect();
+        let tests: Vec<_> = log.failures.iter().map(|failure| failure.test.as_str()).collect();
         let failed_to_start = tests.iter().any(|test| [MAIN, "harness::connects"].contains(test));
         if failed_to_start || Path::new(self.command.get_program()).ends_with("cargo") {
             return;
@@ -89,6 +68,7 @@ pub(super) struct Runner {
     pub(super) logs: PathBuf,
     pub(super) limit: Duration,
     pub(super) is_strict: bool,
+    pub(super) cores: usize,
 }
 
 /// A program in its own process group. Dropping this value kills the group, including the servers that the program has started.
@@ -111,57 +91,35 @@ struct Running {
 impl Runner {
     /// Runs all jobs, even if some fail.
     ///
-    /// Other programs can keep the CPUs busy. So a test runs a second time, alone, if it has marked its failure as a delay, or if the
-    /// machine was too busy for its check. No other failure has a second try.
+    /// A test that ran beside another program runs a second time, alone, if it has marked its failure as a delay. No other failure has a
+    /// second try.
     pub(super) fn run(&self, jobs: Vec<Job>) -> TaskResult<Vec<JobResult>> {
         std::fs::create_dir_all(&self.logs).map_err(at(&self.logs))?;
-        let (alone, together): (Vec<_>, Vec<_>) = jobs.into_iter().partition(|job| job.pace == Pace::Alone);
-        let mut tries = self.run_together(together, "log")?;
-        for job in alone {
-            tries.extend(self.run_together(vec![job], "log")?);
-        }
         let mut results = Vec::new();
-        for (mut job, first) in tries {
+        for (mut job, first) in self.run_once(jobs, "log")? {
             let name = job.name.clone();
             let mut second = None;
-            let is_late = first.was_only_late && !self.is_strict;
-            let is_unchecked = first.failure.is_none() && !first.log.too_busy.is_empty();
-            if (is_late || is_unchecked) && job.pace != Pace::Alone {
-                println!("{name}: the tests that were late or unchecked run again alone");
+            if first.was_only_late && !self.is_strict && job.pace != Pace::Alone {
+                println!("{name}: the tests that were late run again alone");
                 job.narrow(&first.log);
-                second = self.run_together(vec![job], "second.log")?.pop().map(|(_, second)| second);
+                second = self.run_once(vec![job], "second.log")?.pop().map(|(_, second)| second);
             }
             results.push(JobResult { name, first, second });
         }
         Ok(results)
     }
 
-    fn run_together(&self, jobs: Vec<Job>, extension: &str) -> TaskResult<Vec<(Job, Try)>> {
-        let (mut background, mut normal): (VecDeque<_>, VecDeque<_>) =
-            jobs.into_iter().partition(|job| job.pace == Pace::Background);
+    fn run_once(&self, mut waiting: Vec<Job>, extension: &str) -> TaskResult<Vec<(Job, Try)>> {
+        waiting.sort_by_key(|job| job.pace);
         let mut running: Vec<Running> = Vec::new();
         let mut ended = Vec::new();
-        let mut load = Load::measure();
-        while !(running.is_empty() && normal.is_empty() && background.is_empty()) {
+        while !(running.is_empty() && waiting.is_empty()) {
             if interrupted() {
                 return Err("interrupted".to_owned());
             }
-            let in_background = running.iter().filter(|one| one.job.pace == Pace::Background).count();
-            let count = running.len() - in_background;
-            let has_room = load.found_room() && count < MOST_AT_ONCE;
-            let suites = running.iter().filter(|one| one.job.pace == Pace::Suite).count();
-            let may_start = |job: &Job| match job.pace {
-                Pace::Suite => {
-                    suites < FEWEST_AT_ONCE && count < MOST_AT_ONCE || has_room && suites < MOST_SUITES_AT_ONCE
-                }
-                _ => count == suites || count < FEWEST_AT_ONCE || has_room,
-            };
-            if let Some(job) = normal.iter().position(may_start).and_then(|index| normal.remove(index)) {
-                running.push(self.start(job, extension)?);
-                load = Load::measure();
-            }
-            if let Some(job) = (in_background == 0).then(|| background.pop_front()).flatten() {
-                running.push(self.start(job, extension)?);
+            let paces: Vec<_> = running.iter().map(|one| one.job.pace).collect();
+            if let Some(index) = waiting.iter().position(|job| job.pace.fits_beside(&paces, self.cores)) {
+                running.push(self.start(waiting.remove(index), extension)?);
             }
             for index in (0..running.len()).rev() {
                 if let Some(tried) = self.result(&mut running[index])? {
@@ -179,12 +137,6 @@ impl Runner {
         let errors = output.try_clone().map_err(at(&file))?;
         let child = job.command.stdin(Stdio::null()).stdout(output).stderr(errors).process_group(0).spawn();
         let child = child.map_err(|error| format!("{}: {error}", job.name))?;
-        if job.pace == Pace::Background {
-            // This fails only if the program has already ended.
-            let _ = setpriority_pgrp(Some(Pid::from_child(&child)), LOWEST_PRIORITY);
-            // With the idle policy, the program also gives up its CPU at once when a test wakes. The priority suffices without `chrt`.
-            succeeds(Command::new("chrt").args(["--idle", "--all-tasks", "--pid", "0", &child.id().to_string()]));
-        }
         Ok(Running { job, process: Process(child), file, start: Instant::now() })
     }
 
@@ -193,7 +145,7 @@ impl Runner {
         let Running { job, process, file, start } = running;
         let cpu_time_before = time_of_children();
         let status = process.0.try_wait().map_err(|error| format!("{}: {error}", job.name))?;
-        let limit = if job.pace == Pace::Background { 3 * self.limit } else { self.limit };
+        let limit = self.limit;
         if status.is_none() && start.elapsed() < limit {
             return Ok(None);
         }
@@ -227,6 +179,15 @@ impl Runner {
     }
 }
 
+/// The CPU time of all child processes that have ended and were waited for, from Linux's `/proc`.
+fn time_of_children() -> Duration {
+    const TICK: Duration = Duration::from_millis(10);
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    // `cutime` and `cstime` are the 14th and 15th fields after the process name.
+    let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(13).take(2);
+    TICK * fields.filter_map(|field| field.parse::<u32>().ok()).sum::<u32>()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -237,7 +198,7 @@ mod tests {
         let folder = TempDir::new().unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", script]).current_dir(folder.path());
-        let runner = Runner { logs: folder.path().to_owned(), limit, is_strict };
+        let runner = Runner { logs: folder.path().to_owned(), limit, is_strict, cores: 2 };
         (runner.run(vec![Job::new("a/b", command, Pace::Normal)]).unwrap().remove(0), folder)
     }
 
@@ -290,11 +251,30 @@ mod tests {
     }
 
     #[test]
-    fn case_that_the_machine_was_too_busy_for_runs_again_alone() {
-        let busy = "echo 'too busy: lease::a: it took 2s'; echo 'ignored cases: 1 not checked'";
-        let (result, _folder) = run(&two_tries(busy, "true"), true, LIMIT);
-        assert!(second_log(&result).contains("--test-threads=1  lease::a") && result.last().log.too_busy.is_empty());
-        assert_eq!(run(&two_tries(busy, busy), true, LIMIT).0.last().log.too_busy, ["lease::a"]);
+    fn case_of_the_suite_that_was_late_runs_again_by_its_name() {
+        let late = format!("echo 'ignored cases: 0 not checked'; {}", fails("lease::a", "[delay] 3s"));
+        let (result, _folder) = run(&two_tries(&late, "true"), false, LIMIT);
+        assert!(second_log(&result).contains("--test-threads=1  lease::a"));
+    }
+
+    #[test]
+    fn suite_has_an_ordinary_program_beside_it_but_no_other_suite() {
+        let folder = TempDir::new().unwrap();
+        let job = |name, pace, script| {
+            let mut command = Command::new("sh");
+            command.args(["-ec", script]).current_dir(folder.path());
+            Job::new(name, command, pace)
+        };
+        let suite = "mkdir suite; until test -e ordinary; do sleep 0.02; done; rmdir suite";
+        let jobs = vec![
+            job("crowd", Pace::Alone, "test -e ordinary; test ! -e suite"),
+            job("ordinary", Pace::Normal, "until test -e suite; do sleep 0.02; done; touch ordinary"),
+            job("one", Pace::Suite, suite),
+            job("other", Pace::Suite, suite),
+        ];
+        let runner = Runner { logs: folder.path().to_owned(), limit: LIMIT, is_strict: true, cores: 2 };
+        let results = runner.run(jobs).unwrap();
+        assert!(results.len() == 4 && results.iter().all(|result| result.first.failure.is_none()), "{results:?}");
     }
 
     #[test]

@@ -8,8 +8,7 @@ use dlock_fixtures::Store;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Prints the summary. Fails if a program failed. Under `CI`, also fails if a store or a test did not run, or if the
-/// machine was twice too busy for a case.
+/// Prints the summary. Fails if a program failed. Under `CI`, also fails if a store or a test did not run.
 pub(super) fn print(results: &[JobResult], stores: &[&Store], missing: &[&str], not_run: &[String]) -> TaskResult {
     let sum = |count: fn(&Log) -> u64| results.iter().map(|result| count(&result.first.log)).sum::<u64>();
     let other_level = sum(|log| log.other_level);
@@ -77,10 +76,6 @@ fn did_not_run(results: &[JobResult], stores: &[&Store], missing: &[&str], other
         0 => format!("the tests that need {program}"),
         _ => format!("the tests that need {program} ({count})"),
     }));
-    for result in results {
-        let too_busy = result.last().log.too_busy.iter();
-        lines.extend(too_busy.map(|case| format!("{} {case}: the machine was too busy", result.name)));
-    }
     lines.extend_from_slice(others);
     lines
 }

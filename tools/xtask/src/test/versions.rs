@@ -1,6 +1,7 @@
 //! The further server versions that `cargo xtask test --full` tests.
 
-use super::run::{Job, Pace};
+use super::pace::Pace;
+use super::run::Job;
 use super::workspace::Built;
 use super::{Test, test_command};
 use crate::install::{build_etcd_server, conda_in};
@@ -60,7 +61,7 @@ pub(super) fn jobs(built: &[Built], options: &Test, not_run: &mut Vec<String>) -
             Ok(server) => jobs.extend(tests.into_iter().map(|built| {
                 let mut command = test_command(built, options);
                 command.env(program_variable(version.replaces), &server);
-                Job::new(&name(built), command, Pace::Normal)
+                Job::new(&name(built), command, Pace::of(&built.name))
             })),
         }
     }

@@ -12,6 +12,8 @@ pub(super) struct Workspace {
     packages: Vec<Value>,
     /// The packages that `-p` names.
     named: Vec<String>,
+    /// The packages and programs that `--exclude` names.
+    excluded: Vec<String>,
 }
 
 /// The arguments that tell cargo which packages and features to build.
@@ -33,7 +35,6 @@ pub(super) enum Kind {
 pub(super) struct Built {
     /// Such as `dlock-redis/conformance`, `dlock-core/unit` or `dlocks/example/leader`.
     pub(super) name: String,
-    pub(super) package: String,
     pub(super) kind: Kind,
     pub(super) path: PathBuf,
     /// The folder of the package.
@@ -55,16 +56,19 @@ impl Workspace {
     pub(super) fn read(options: &Test) -> TaskResult<Self> {
         let packages: Vec<_> = items(&metadata(&["--no-deps"])?["packages"]).cloned().collect();
         let names: Vec<_> = packages.iter().map(|package| text(&package["name"])).collect();
-        if let Some(unknown) = options.package.iter().find(|name| !names.contains(&name.as_str())) {
+        let excluded = options.exclude.iter().filter_map(|name| name.split('/').next());
+        if let Some(unknown) =
+            options.package.iter().map(String::as_str).chain(excluded).find(|name| !names.contains(name))
+        {
             return Err(format!("unknown package {unknown:?}; choose from {}", names.join(", ")));
         }
-        Ok(Self { packages, named: options.package.clone() })
+        Ok(Self { packages, named: options.package.clone(), excluded: options.exclude.clone() })
     }
 
     fn wanted(&self) -> impl Iterator<Item = &Value> {
-        let is_wanted =
-            |package: &&Value| self.named.is_empty() || self.named.iter().any(|name| package["name"] == **name);
-        self.packages.iter().filter(is_wanted)
+        let is_in = |names: &[String], package: &Value| names.iter().any(|name| package["name"] == **name);
+        let named = self.packages.iter().filter(move |package| self.named.is_empty() || is_in(&self.named, package));
+        named.filter(move |package| !is_in(&self.excluded, package))
     }
 
     pub(super) fn needs_protoc(&self) -> bool {
@@ -177,7 +181,6 @@ impl Selection {
         };
         Some(Built {
             name: program_name(package, &message["target"]),
-            package: text(&package["name"]).to_owned(),
             kind,
             path: message["executable"].as_str()?.into(),
             folder: Path::new(text(&package["manifest_path"])).parent()?.to_owned(),
@@ -203,6 +206,7 @@ mod tests {
         let of = |named: &[&str]| Workspace {
             packages: packages.clone(),
             named: named.iter().map(|name| (*name).into()).collect(),
+            excluded: Vec::new(),
         };
         assert!(of(&["dlock-cli"]).needs_protoc() && !of(&["dlock-redis"]).needs_protoc());
         let selection = of(&[]).select(false, true);
