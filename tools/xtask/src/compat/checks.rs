@@ -1,7 +1,7 @@
 //! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in both orders.
 
 use super::client::Client;
-use super::{moves, notes, parked};
+use super::{jobs, moves, notes, parked, steps};
 use crate::shell::TaskResult;
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,16 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("ticket ends at its new time", Needs::Parking, parked::ticket_ends_at_its_new_time),
     ("finished job is skipped", Needs::Parking, parked::finished_job_is_skipped),
     ("finished job ends", Needs::Parking, parked::finished_job_ends),
+    ("step keeps the ticket", Needs::Steps, steps::step_keeps_the_ticket),
+    ("release waits for the step", Needs::Steps, steps::release_waits_for_the_step),
+    ("job once for an id", Needs::Jobs, jobs::once_for_an_id),
+    ("job once per period", Needs::Jobs, jobs::once_per_period),
+    ("waiter skips a job that succeeds", Needs::Jobs, jobs::waiter_skips_a_job_that_succeeds),
+    ("failed and killed runs are repeated", Needs::Jobs, jobs::failed_and_killed_runs_are_repeated),
     ("move out of the store", Needs::Moves, moves::out_of_the_store),
     ("move into the store", Needs::Moves, moves::into_the_store),
+    ("notes move out of the store", Needs::Jobs, moves::notes_out_of_the_store),
+    ("notes move into the store", Needs::Jobs, moves::notes_into_the_store),
 ];
 
 /// The exit codes of `dlock`.
@@ -39,6 +47,10 @@ pub(super) enum Needs {
     /// Tickets and finished jobs, which came with the same release.
     Parking,
     Moves,
+    /// Jobs and notes, which came with the same release.
+    Jobs,
+    /// Steps under a ticket, which came with jobs.
+    Steps,
 }
 
 impl Needs {
@@ -47,6 +59,9 @@ impl Needs {
         let code = |arguments: &[&str]| old.output(arguments).map(|output| output.status.code());
         Ok(match self {
             Self::Moves if code(&["move", "--help"])? != Some(0) => Some("the earlier release has no moves"),
+            Self::Jobs if code(&["jobs", "--help"])? != Some(0) => Some("the earlier release has no jobs"),
+            Self::Steps if Self::Jobs.lack(old)?.is_some() => Some("the earlier release has no steps"),
+            Self::Steps => Self::Parking.lack(old)?,
             Self::Parking if code(&["acquire", "--help"])? != Some(0) => Some("the earlier release parks no locks"),
             Self::Parking if code(&["acquire", "--try", "--for=1s", "probe"])? == Some(UNSUPPORTED) => {
                 Some("the store parks no locks")

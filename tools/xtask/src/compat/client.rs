@@ -8,7 +8,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 /// How long a check waits for an event.
-const PATIENCE: Duration = Duration::from_secs(45);
+const PATIENCE: Duration = Duration::from_secs(90);
 
 pub(super) struct Client {
     /// `old` or `new`. This is also the label of the client's locks.
@@ -21,7 +21,7 @@ pub(super) struct Client {
 /// A `dlock run` that waits for its lock, and then holds it until it is told to release it. Dropping this value kills the process.
 pub(super) struct Run {
     child: Child,
-    /// The command writes its fencing token to this file.
+    /// The command writes its fencing token and its process id to this file.
     token_file: tempfile::TempPath,
 }
 
@@ -90,7 +90,7 @@ impl Client {
         let mut command = self.command(&["run", "--label", self.name]);
         command
             .args(options)
-            .args([key, "--", "sh", "-c", r#"echo "$DLOCK_TOKEN" > "$0"; read line; exit 0"#])
+            .args([key, "--", "sh", "-c", r#"echo "$DLOCK_TOKEN $$" > "$0"; read line; exit 0"#])
             .arg(&token_file);
         let child = command.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().map_err(|error| error.to_string())?;
         Ok(Run { child, token_file })
@@ -114,7 +114,17 @@ impl Client {
 impl Run {
     /// The fencing token, once the lock is granted.
     pub(super) fn token(&self) -> Option<u64> {
-        std::fs::read_to_string(&self.token_file).ok()?.strip_suffix('\n')?.parse().ok()
+        self.written(0)
+    }
+
+    fn written(&self, index: usize) -> Option<u64> {
+        std::fs::read_to_string(&self.token_file).ok()?.strip_suffix('\n')?.split(' ').nth(index)?.parse().ok()
+    }
+
+    /// Whether the command has started, and has not ended.
+    pub(super) fn is_working(&self) -> bool {
+        let stat = self.written(1).and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).ok());
+        stat.is_some_and(|stat| !stat.contains(") Z "))
     }
 
     pub(super) fn granted(&mut self) -> TaskResult<u64> {

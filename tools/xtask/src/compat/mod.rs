@@ -2,14 +2,18 @@
 
 mod checks;
 mod client;
+mod jobs;
 mod moves;
 mod notes;
 mod parked;
+mod steps;
 
 use crate::install::{build_programs, built_program, provide_all};
+use crate::package::target_folder;
 use crate::shell::{TaskResult, at, cargo, interrupted, output, root, run};
 use client::Client;
 use dlock_fixtures::Store;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -32,7 +36,7 @@ pub(crate) fn compat(options: &Compat) -> TaskResult {
     let with_server = options.stores.iter().filter(|name| *name != "local");
     let stores = with_server.map(|name| Store::named(name)).collect::<TaskResult<Vec<_>>>()?;
     provide_all(&stores.iter().flat_map(|store| store.programs).copied().chain(["protoc"]).collect::<Vec<_>>())?;
-    let old = options.old.clone().map_or_else(|| build_earlier(&options.commit, &stores), Ok)?;
+    let old = options.old.clone().map_or_else(|| build_earlier(&options.commit), Ok)?;
     let new = options.new.clone().map_or_else(build_checkout, Ok)?;
     let mut failed = Vec::new();
     for name in &options.stores {
@@ -75,8 +79,8 @@ fn build_checkout() -> TaskResult<PathBuf> {
     Ok(built_program("dlock")?.get_program().into())
 }
 
-/// Builds the command of a commit with the features for these stores, and returns its path.
-fn build_earlier(commit: &str, stores: &[&Store]) -> TaskResult<PathBuf> {
+/// Builds the command of a commit, and returns its path. The build reuses the dependencies that were compiled for the checkout's tests.
+fn build_earlier(commit: &str) -> TaskResult<PathBuf> {
     let git = |arguments: &[&str]| output(Command::new("git").args(arguments).current_dir(root()));
     let hash = git(&["rev-parse", "--verify", "--short", "--end-of-options", &format!("{commit}^{{commit}}")])?;
     let folder = root().join("target/compat").join(hash.trim());
@@ -85,8 +89,14 @@ fn build_earlier(commit: &str, stores: &[&Store]) -> TaskResult<PathBuf> {
     std::fs::create_dir_all(&sources).map_err(at(&sources))?;
     git(&["archive", "--output", &archive.to_string_lossy(), hash.trim()])?;
     run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&sources))?;
-    let mut build = cargo(&["build", "--quiet", "--locked", "--package", "dlock-cli"]);
-    build.args(stores.iter().map(|store| format!("--features={}", store.feature)));
+    // Cargo keeps a workspace's own crates apart for each wrapper. Without one, it would take the checkout's crates for the commit's.
+    let wrapper = folder.join("rustc-wrapper");
+    std::fs::write(&wrapper, "#!/bin/sh\nexec \"$@\"\n").map_err(at(&wrapper))?;
+    std::fs::set_permissions(&wrapper, PermissionsExt::from_mode(0o755)).map_err(at(&wrapper))?;
+    let mut build = cargo(&["build", "--quiet", "--locked", "--profile=test", "--workspace", "--all-features"]);
+    // With an example, the dependencies have the same features as in the tests.
+    build.args(["--bin=dlock", "--example=quickstart"]);
+    build.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env("CARGO_BUILD_BUILD_DIR", target_folder()?);
     run(build.arg("--target-dir").arg(&folder).current_dir(sources))?;
     Ok(folder.join("debug/dlock"))
 }

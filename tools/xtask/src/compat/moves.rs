@@ -2,6 +2,7 @@
 
 use super::checks::{ensure, ensure_growth};
 use super::client::Client;
+use super::jobs::{expect_history, expect_run, expect_skip, fail};
 use crate::shell::TaskResult;
 use dlock_fixtures::with_parameters;
 use serde_json::Value;
@@ -16,14 +17,60 @@ pub(super) fn into_the_store(one: &Client, other: &Client, key: &str) -> TaskRes
     all_steps(one, other, key, [&one.local_url(key), &one.url])
 }
 
-/// `one` makes the switch. In each rollout, one release already has the next URL.
-fn all_steps(one: &Client, other: &Client, key: &str, stores: [&str; 2]) -> TaskResult {
+pub(super) fn notes_out_of_the_store(one: &Client, other: &Client, key: &str) -> TaskResult {
+    let offset = if one.name == "old" { 3 } else { 4 };
+    let old = with_parameters(&one.url, &format!("token_offset={offset}"));
+    notes_through_the_switch(one, other, key, [&old, &one.local_url(key)], offset)
+}
+
+pub(super) fn notes_into_the_store(one: &Client, other: &Client, key: &str) -> TaskResult {
+    notes_through_the_switch(one, other, key, [&one.local_url(key), &one.url], 0)
+}
+
+/// Returns the URLs of the three steps of a move, and its offset.
+fn prepare(client: &Client, key: &str, stores: [&str; 2]) -> TaskResult<([String; 3], u64)> {
     // Without a prefix, the switch would wait for the locks that other checks have left.
     let [old, new] = stores.map(|url| with_parameters(url, &format!("prefix={key}")));
-    let offset = plan(other, &old, &new)?["token_offset"].as_str().and_then(|text| text.parse::<u64>().ok());
+    let offset = plan(client, &old, &new)?["token_offset"].as_str().and_then(|text| text.parse::<u64>().ok());
     let offset = offset.ok_or("`dlock move` has printed no token_offset")?;
     let new = with_parameters(&new, &format!("token_offset={offset}"));
     let both = format!("move:{old}|{new}");
+    Ok(([old, both, new], offset))
+}
+
+/// `one` makes the switch, and so copies the notes that `other` has written.
+fn notes_through_the_switch(one: &Client, other: &Client, key: &str, stores: [&str; 2], old_offset: u64) -> TaskResult {
+    let ([old, both, new], offset) = prepare(other, key, stores)?;
+    // Nobody calls the job `rare` while the clients use both stores.
+    fail(&other.at(&old), "rare", "--once-for=1")?;
+    expect_run(&other.at(&old), "rare", "--once-for=1")?;
+    expect_run(&other.at(&both), "frequent", "--once-for=before")?;
+    expect_skip(&one.at(&old), "frequent", "--once-for=before")?;
+    one.expect(0, &["move", "--switch", &old, &new])?;
+    expect_run(&one.at(&both), "frequent", "--once-for=after")?;
+
+    let moved = [&one.at(&new), &other.at(&new)];
+    for client in moved {
+        expect_skip(client, "rare", "--once-for=1")?;
+        expect_skip(client, "frequent", "--once-for=before")?;
+        expect_skip(client, "frequent", "--once-for=after")?;
+    }
+    expect_history(moved, "rare", &[("failed", other), ("succeeded", other)])?;
+
+    // Without its lock, the switch is only in the note of the switches.
+    let lock = format!("dlock-move/{old_offset}-{offset}");
+    for store in stores.map(|url| one.at(url)) {
+        store.output(&["break", "--force", &lock])?;
+        store.expect(1, &["show", "--quiet", &lock])?;
+    }
+    let mut holder = other.at(&both).start(key, &[])?;
+    ensure(holder.granted()? >= offset, || format!("{} does not find the switch in its note", other.name))?;
+    holder.release()
+}
+
+/// `one` makes the switch. In each rollout, one release already has the next URL.
+fn all_steps(one: &Client, other: &Client, key: &str, stores: [&str; 2]) -> TaskResult {
+    let ([old, both, new], offset) = prepare(other, key, stores)?;
     let mut tokens = Vec::new();
 
     tokens.extend(take_turns(&one.at(&old), &other.at(&both), key)?);

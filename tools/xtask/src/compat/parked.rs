@@ -16,7 +16,7 @@ fn shows(client: &Client, key: &str, mark: &str) -> TaskResult {
 }
 
 /// Returns the text and the token of a new ticket, whose time outlasts the check.
-fn ticket(client: &Client, key: &str) -> TaskResult<(String, Option<u64>)> {
+pub(super) fn ticket(client: &Client, key: &str) -> TaskResult<(String, Option<u64>)> {
     let output = client.expect(0, &["acquire", "--json", "--for=10m", key])?;
     let made: Value = serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
     let text = made["ticket"].as_str().ok_or_else(|| format!("`dlock acquire` has printed no ticket: {made}"))?;
@@ -43,12 +43,13 @@ pub(super) fn ticket_is_adopted_once(one: &Client, other: &Client, key: &str) ->
     waiter.release()
 }
 
+/// No renewal sets less than 30 seconds.
 pub(super) fn ticket_ends_at_its_new_time(one: &Client, other: &Client, key: &str) -> TaskResult {
     let (ticket, _) = ticket(one, key)?;
     let start = Instant::now();
-    other.expect(0, &["renew", "--for=2s", &ticket])?;
+    other.expect(0, &["renew", "--for=30s", &ticket])?;
     let next = one.hold(key, &[])?;
-    ensure_duration(start, Duration::from_secs(2))?;
+    ensure_duration(start, Duration::from_secs(30))?;
     other.expect(LOST, &["release", &ticket])?;
     next.release()
 }
