@@ -6,6 +6,8 @@
 mod commit_7c605ca7;
 mod commit_953303f;
 #[rustfmt::skip]
+mod commit_a3f40433;
+#[rustfmt::skip]
 mod commit_b98f3f50;
 
 /// A type from outside dlock, which implements dlock's traits.

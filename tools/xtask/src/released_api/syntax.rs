@@ -4,12 +4,14 @@ use serde_json::Value;
 use std::collections::HashMap;
 
 /// The crates that define a type in a private module, and export it from the crate's root.
-const EXPORTED_AT_ROOT: [(&str, &str); 9] = [
+const EXPORTED_AT_ROOT: [(&str, &str); 11] = [
     ("aws_credential_types", "aws_credential_types"),
     ("bytes", "bytes"),
     ("http", "http"),
     ("object_store", "object_store"),
     ("redis", "redis"),
+    ("rustls", "rustls"),
+    ("rustls_pki_types", "rustls::pki_types"),
     ("serde_core", "serde"),
     ("sqlx_core", "sqlx"),
     ("sqlx_mysql", "sqlx"),
@@ -68,6 +70,7 @@ impl Syntax<'_> {
             ["aws_credential_types", "provider", "credentials", _] => format!("aws_credential_types::provider::{name}"),
             ["aws_credential_types", "provider", ..] => defined.clone(),
             ["object_store", cloud @ ("aws" | "azure" | "gcp"), ..] => format!("object_store::{cloud}::{name}"),
+            ["rustls", "crypto", _] => defined.clone(),
             [first, ..] => match EXPORTED_AT_ROOT.iter().find(|(defining, _)| *defining == first) {
                 Some((_, exporting)) => format!("{exporting}::{name}"),
                 None => defined.clone(),
