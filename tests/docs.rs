@@ -89,11 +89,13 @@ fn no_document_sends_readers_to_a_registry_that_lacks_dlock() {
 }
 
 #[test]
-fn ci_runs_the_test_command_of_the_readme() {
+fn ci_runs_the_checks_and_the_test_command_of_the_readme() {
     let read = |file| read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).expect("text");
     let readme = read("README.md");
     let command = readme.lines().find(|line| line.starts_with("cargo test")).expect("a test command");
-    assert!(read(".ci/run").lines().any(|line| line == command), ".ci/run lacks the line {command:?}");
+    for command in [command, "cargo xtask verify"] {
+        assert!(read(".ci/run").lines().any(|line| line == command), ".ci/run lacks the line {command:?}");
+    }
 }
 
 #[test]

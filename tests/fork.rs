@@ -1,5 +1,5 @@
 //! Tests clients in the workers of a prefork server.
-#![cfg(all(unix, feature = "full"))]
+#![cfg(unix)]
 #![allow(clippy::unwrap_used)]
 
 use dlock_fixtures::{MariaDbServer, PostgresServer, RedisServer, ZooKeeperServer};

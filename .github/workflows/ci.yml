@@ -21,23 +21,27 @@ jobs:
       image: rust:1.95.0-bookworm
       # The test servers keep their data there.
       options: --shm-size 8g
-    timeout-minutes: 180
+    timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
         include:
+          - name: tests without servers
+            arguments: test
           - name: checks
-            task: verify --full
+            arguments: xtask verify --full
           - name: tests
-            task: test --full
+            arguments: xtask test --full
           - name: release 7c605ca7
-            task: compat 7c605ca7
+            arguments: xtask compat 7c605ca7
           - name: release b98f3f50
-            task: compat b98f3f50
+            arguments: xtask compat b98f3f50
+          - name: release a3f40433
+            arguments: xtask compat a3f40433
           - name: minimum Rust versions
-            task: minimum-rust
+            arguments: xtask minimum-rust
           - name: packages
-            task: package --full
+            arguments: xtask package --full
     env:
       CARGO_INCREMENTAL: "0"
       CARGO_TERM_COLOR: always
@@ -62,7 +66,7 @@ jobs:
           curl -LsSf -o /usr/local/bin/micromamba \
             https://github.com/mamba-org/micromamba-releases/releases/download/2.9.0-0/micromamba-linux-64
           chmod +x /usr/local/bin/micromamba
-      - run: cargo xtask ${{ matrix.task }}
+      - run: cargo ${{ matrix.arguments }}
       - if: failure()
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:

@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{TestStore, stderr};
+use common::{TestStore, on_every, stderr};
 use dlock_fixtures::{RedisOptions, RedisServer, free_port};
 use std::process::Command;
 
@@ -71,9 +71,14 @@ fn wrong_keys_and_options_are_refused() {
     }
 }
 
-#[test]
-fn too_long_grace_is_refused_before_the_lock_is_requested() {
-    let store = TestStore::redis();
+on_every!(
+    local_and_redis,
+    too_long_grace_is_refused_before_the_lock_is_requested,
+    too_long_grace_is_refused_before_the_lock_is_requested
+);
+
+fn too_long_grace_is_refused_before_the_lock_is_requested(store: TestStore) {
+    let store = store.patient();
     let mut holder = store.start(&["run", "k", "--", "sh", "-c", "echo holds >> $J; sleep 60"], "holds");
     assert_refused(&store.url, &["--grace", "20s", "k"], 64, &["a third of the TTL"]);
     assert_refused(&store.url, &["--grace", "20s", "free"], 64, &["a third of the TTL"]);
@@ -117,6 +122,7 @@ fn file_that_is_not_a_database_is_refused_and_not_changed() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn refused_credentials_and_missing_servers_have_different_exit_codes() {
     let password = Some("correct".to_owned());
     let users = vec!["worker on >hunter2 ~other:* +@all".to_owned()];
@@ -133,6 +139,7 @@ fn refused_credentials_and_missing_servers_have_different_exit_codes() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn corrupt_record_is_reported_and_not_changed() {
     let store = TestStore::redis();
     let client = |arguments: &[&str]| {

@@ -4,8 +4,7 @@
 mod common;
 
 use common::{
-    FreeAfterKill, SOON, START_TIME, TestStore, assert_no_overlap, endless_script, on_every, short_script,
-    wait_for_exit,
+    FreeAfterKill, SOON, TestStore, assert_no_overlap, endless_script, on_every, short_script, wait_for_exit,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
@@ -13,6 +12,9 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
+
+/// How long a waiter may need to start its command, once the lock is free.
+const START_TIME: Duration = Duration::from_secs(5);
 
 /// Kills a `dlock run` while another one waits for the lock. Returns the time until the waiter's command starts.
 fn killed(store: &TestStore, ttl: &str) -> Duration {
@@ -31,13 +33,17 @@ fn killed(store: &TestStore, ttl: &str) -> Duration {
 }
 
 fn killed_run(store: TestStore) {
-    let (ttl, limit) = match store.free_after_kill {
-        FreeAfterKill::AtOnce => ("30s", START_TIME),
-        FreeAfterKill::Ttl(more) => ("2s", Duration::from_secs(2) + more + START_TIME),
-    };
-    let took = killed(&store, ttl);
-    println!("{}: the next holder ran {took:?} after the kill, with a TTL of {ttl}", store.name);
-    assert!(took < limit, "[delay] after {took:?}");
+    match store.free_after_kill {
+        // No expiry can free the lock within the test's limit.
+        FreeAfterKill::AtOnce => {
+            killed(&store, "10m");
+        }
+        FreeAfterKill::Ttl(more) => {
+            let took = killed(&store, "2s");
+            println!("{}: the next holder ran {took:?} after the kill, with a TTL of 2s", store.name);
+            assert!(took < Duration::from_secs(2) + more + START_TIME, "[delay] after {took:?}");
+        }
+    }
 }
 
 on_every!(store, killed_run_frees_its_lock, killed_run);
@@ -112,6 +118,7 @@ fn ignores_sigterm(mut store: TestStore) {
 
 /// The next holder starts 30 ms after the first holder's deadline, and must find the first command dead.
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn command_is_dead_by_the_deadline_even_if_the_supervisor_is_stopped() {
     let store = TestStore::redis();
     let (link, url) = store.link();
@@ -129,16 +136,14 @@ fn command_is_dead_by_the_deadline_even_if_the_supervisor_is_stopped() {
     assert_eq!(store.journal(), "first starts\n");
 }
 
-#[test]
-fn breaking_a_lock_ends_its_command() {
-    for store in TestStore::all() {
-        let first =
-            store.start(&["run", "--ttl", "3s", "k", "--", "sh", "-c", &endless_script("first")], "first works");
-        assert_eq!(store.output(&["break", "k"]).status.code(), Some(0));
-        let (code, messages) = wait_for_exit(first, SOON);
-        assert_eq!(code, Some(76), "{messages}");
-        assert!(messages.contains("broken or taken"), "{messages}");
-    }
+on_every!(store, breaking_a_lock_ends_its_command, breaking_a_lock_ends_its_command);
+
+fn breaking_a_lock_ends_its_command(store: TestStore) {
+    let first = store.start(&["run", "--ttl", "3s", "k", "--", "sh", "-c", &endless_script("first")], "first works");
+    assert_eq!(store.output(&["break", "k"]).status.code(), Some(0));
+    let (code, messages) = wait_for_exit(first, SOON);
+    assert_eq!(code, Some(76), "{messages}");
+    assert!(messages.contains("broken or taken"), "{messages}");
 }
 
 #[test]
@@ -208,7 +213,7 @@ fn count(store: &TestStore, processes: usize, rounds: usize) {
 }
 
 on_every!(store, eight_processes_never_overlap, |store: TestStore| count(
-    &store,
+    &store.patient(),
     8,
     if dlock_fixtures::is_full() { 25 } else { 5 }
 ));

@@ -22,12 +22,14 @@ fn init_fails_when_the_store_is_down() {
 
 #[cfg(feature = "dynamo")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn init_creates_the_table_of_dynamodb() {
     check_creation(&TestStore::dynamo(), "table");
 }
 
 #[cfg(feature = "cosmos")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn init_creates_the_container_of_cosmos_db() {
     check_creation(&TestStore::cosmos(), "container");
 }
@@ -48,6 +50,7 @@ fn check_creation(store: &TestStore, what: &str) {
 
 #[cfg(feature = "firestore")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn init_checks_the_collection_of_firestore() {
     let output = TestStore::firestore().output(&["init"]);
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
@@ -56,6 +59,7 @@ fn init_checks_the_collection_of_firestore() {
 
 #[cfg(feature = "object")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn init_creates_the_bucket_with_the_credentials_of_a_profile() {
     use dlock_fixtures::{ObjectServer, ObjectServerKind};
     // This server checks the signature of each request, so it refuses wrong credentials.
@@ -91,6 +95,7 @@ fn google_key_that_is_given_instead_of_its_path_is_not_shown() {
 
 #[cfg(feature = "sql")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn error_for_a_missing_sql_table_names_dlock_init() {
     use dlock_fixtures::{MariaDbServer, PostgresServer};
     let postgres = PostgresServer::start();

@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{SOON, TestStore, stderr};
+use common::{SOON, TestStore, on_every, stderr};
 use std::process::{Command, Stdio};
 
 fn stdout(store: &TestStore, arguments: &[&str]) -> String {
@@ -12,46 +12,46 @@ fn stdout(store: &TestStore, arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[test]
-fn held_locks_are_listed_shown_and_broken() {
-    for store in TestStore::all() {
-        assert_eq!(stdout(&store, &["ls"]), "no lock has a holder or a waiter\n");
-        assert!(stdout(&store, &["show", "jobs/1"]).starts_with("free"));
-        let hold = |key: &str, label: &str| {
-            let script = format!("echo {key} >> $J; read line");
-            let child = store
-                .dlock(&["run", "--label", label, key, "--", "sh", "-c", &script])
-                .stdin(Stdio::piped())
-                .stderr(Stdio::null())
-                .spawn()
-                .unwrap();
-            store.wait_for(key, SOON);
-            child
-        };
-        let mut held = [hold("jobs/1", "the first"), hold("jobs/2", "the second"), hold("other", "the third")];
-        let table = stdout(&store, &["ls"]);
-        let lines: Vec<_> = table.lines().collect();
-        assert_eq!(lines.len(), 4, "{table}");
-        assert!(lines[0].starts_with("KEY") && lines[1].starts_with("jobs/1"), "{table}");
-        let column = lines[0].find("HOLDER").unwrap();
-        assert!(lines[1][column..].starts_with("the first") && lines[3][column..].starts_with("the third"), "{table}");
-        assert_eq!(stdout(&store, &["ls", "jobs/"]).lines().count(), 3);
-        let json = stdout(&store, &["ls", "--json", "jobs/"]);
-        let first: serde_json::Value = serde_json::from_str(json.lines().next().unwrap()).unwrap();
-        assert_eq!((first["key"].as_str(), first["holders"][0]["label"].as_str()), (Some("jobs/1"), Some("the first")));
-        let token = first["holders"][0]["token"].as_u64().unwrap();
-        assert!(stdout(&store, &["show", "jobs/1"]).contains("the first"));
-        // `dlock break` must take the lock only from the given holder.
-        let wrong = store.output(&["break", "jobs/1", "--token", &(token + 1).to_string()]);
-        assert_eq!(wrong.status.code(), Some(75), "{}", stderr(&wrong));
-        let wrong = store.output(&["break", "jobs/1", "--holder", "0123"]);
-        assert_eq!(wrong.status.code(), Some(75), "{}", stderr(&wrong));
-        assert!(stdout(&store, &["break", "jobs/1", "--token", &token.to_string()]).contains("took \"jobs/1\""));
-        assert!(stdout(&store, &["show", "jobs/1"]).starts_with("free"));
-        for child in &mut held {
-            drop(child.stdin.take());
-            child.wait().unwrap();
-        }
+on_every!(store, held_locks_are_listed_shown_and_broken, held_locks_are_listed_shown_and_broken);
+
+fn held_locks_are_listed_shown_and_broken(store: TestStore) {
+    let store = store.patient();
+    assert_eq!(stdout(&store, &["ls"]), "no lock has a holder or a waiter\n");
+    assert!(stdout(&store, &["show", "jobs/1"]).starts_with("free"));
+    let hold = |key: &str, label: &str| {
+        let script = format!("echo {key} >> $J; read line");
+        let child = store
+            .dlock(&["run", "--label", label, key, "--", "sh", "-c", &script])
+            .stdin(Stdio::piped())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        store.wait_for(key, SOON);
+        child
+    };
+    let mut held = [hold("jobs/1", "the first"), hold("jobs/2", "the second"), hold("other", "the third")];
+    let table = stdout(&store, &["ls"]);
+    let lines: Vec<_> = table.lines().collect();
+    assert_eq!(lines.len(), 4, "{table}");
+    assert!(lines[0].starts_with("KEY") && lines[1].starts_with("jobs/1"), "{table}");
+    let column = lines[0].find("HOLDER").unwrap();
+    assert!(lines[1][column..].starts_with("the first") && lines[3][column..].starts_with("the third"), "{table}");
+    assert_eq!(stdout(&store, &["ls", "jobs/"]).lines().count(), 3);
+    let json = stdout(&store, &["ls", "--json", "jobs/"]);
+    let first: serde_json::Value = serde_json::from_str(json.lines().next().unwrap()).unwrap();
+    assert_eq!((first["key"].as_str(), first["holders"][0]["label"].as_str()), (Some("jobs/1"), Some("the first")));
+    let token = first["holders"][0]["token"].as_u64().unwrap();
+    assert!(stdout(&store, &["show", "jobs/1"]).contains("the first"));
+    // `dlock break` must take the lock only from the given holder.
+    let wrong = store.output(&["break", "jobs/1", "--token", &(token + 1).to_string()]);
+    assert_eq!(wrong.status.code(), Some(75), "{}", stderr(&wrong));
+    let wrong = store.output(&["break", "jobs/1", "--holder", "0123"]);
+    assert_eq!(wrong.status.code(), Some(75), "{}", stderr(&wrong));
+    assert!(stdout(&store, &["break", "jobs/1", "--token", &token.to_string()]).contains("took \"jobs/1\""));
+    assert!(stdout(&store, &["show", "jobs/1"]).starts_with("free"));
+    for child in &mut held {
+        drop(child.stdin.take());
+        child.wait().unwrap();
     }
 }
 
@@ -75,6 +75,7 @@ fn completions_exist_for_each_shell() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn check_runs_the_suite_on_a_live_store() {
     let store = TestStore::redis();
     let text = stdout(&store, &["check", "second_try"]);
@@ -90,6 +91,7 @@ fn check_runs_the_suite_on_a_live_store() {
 
 #[cfg(unix)]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn interrupted_check_removes_its_locks() {
     use std::io::BufRead;
     let store = TestStore::redis();
@@ -136,6 +138,7 @@ fn bench_measures_and_leaves_no_lock() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn corrupt_locks_do_not_hide_others_and_labels_have_no_control_characters() {
     let store = TestStore::redis();
     let label = "\u{1b}[2K\rforged";

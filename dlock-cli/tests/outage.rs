@@ -37,8 +37,8 @@ impl Outage {
         let (server, other) = (RedisServer::start(), RedisServer::start());
         if matches!(self, Outage::Loading) {
             let url = server.url();
-            // The server must load 10,000 keys, which takes 2 ms per key.
-            let fill = "for i = 1, 10000 do redis.call('set', 'data:' .. i, string.rep('x', 1000)) end";
+            // The server must load 50,000 keys at 2 ms per key, which outlasts the test.
+            let fill = "for i = 1, 50000 do redis.call('set', 'data:' .. i, string.rep('x', 1000)) end";
             redis_cli(&other.url(), &["eval", fill, "0"]);
             redis_cli(&other.url(), &["config", "set", "repl-diskless-sync-delay", "0"]);
             redis_cli(&url, &["config", "set", "key-load-delay", "2000"]);
@@ -62,6 +62,7 @@ impl Outage {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn outage_before_the_start_is_not_contention() {
     for (outage, reason) in OUTAGES {
         let (mut server, other) = outage.servers();
@@ -85,6 +86,7 @@ fn outage_before_the_start_is_not_contention() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn outage_during_the_wait_is_not_contention() {
     // Skip `NoMemory`. Redis still reports the holder when it is out of memory, so `dlock` correctly reports the lock as held.
     for (outage, reason) in OUTAGES.into_iter().filter(|(outage, _)| !matches!(outage, Outage::NoMemory)) {
@@ -105,6 +107,7 @@ fn outage_during_the_wait_is_not_contention() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn wait_outlasts_a_failure_that_begins_before_the_first_grant() {
     let server = RedisServer::start();
     let store = TestStore { url: server.url() + "?op_timeout=500ms", ..TestStore::local() };

@@ -4,7 +4,7 @@
 
 mod common;
 
-use common::{SOON, TestStore, stderr, wait_for_exit};
+use common::{SOON, TestStore, on_every, stderr, wait_for_exit};
 use std::io::{Read, Write};
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
@@ -13,73 +13,73 @@ fn stdout(output: &Output) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Runs `check` on all stores at the same time.
-fn on_all_stores(check: impl Fn(&TestStore) + Sync) {
-    let check = &check;
-    std::thread::scope(|scope| TestStore::all().into_iter().for_each(|store| drop(scope.spawn(move || check(&store)))));
+on_every!(
+    store,
+    job_that_three_machines_start_two_seconds_apart_runs_once,
+    job_that_three_machines_start_two_seconds_apart_runs_once
+);
+
+fn job_that_three_machines_start_two_seconds_apart_runs_once(store: TestStore) {
+    let store = store.patient();
+    let least = if store.name == "zk" { "1s" } else { "10m" };
+    let job = |key, flags: &[&str], line| {
+        store.output(&[&["run", "--try", "--at-least", least, "--exit-early"], flags, &[key, "-c", line]].concat())
+    };
+    let started = Instant::now();
+    let first = job("nightly", &[], "echo ran >> $J");
+    assert_eq!((first.status.code(), stderr(&first)), (Some(0), String::new()), "{}", store.name);
+    if store.name == "zk" {
+        return assert!(started.elapsed() >= Duration::from_secs(1), "dlock has not waited");
+    }
+    for _ in 0..2 {
+        std::thread::sleep(Duration::from_secs(2));
+        assert_eq!(job("nightly", &[], "echo ran >> $J").status.code(), Some(75), "{}", store.name);
+    }
+    assert_eq!(store.journal(), "ran\n", "{}", store.name);
+    assert!(stdout(&store.output(&["show", "nightly"])).contains("the job has finished"), "{}", store.name);
+
+    assert_eq!(job("retried", &["--release-on-failure"], "exit 3").status.code(), Some(3));
+    assert_eq!(job("retried", &[], "exit 4").status.code(), Some(4), "{}", store.name);
+    assert_eq!(job("retried", &[], "true").status.code(), Some(75), "{}", store.name);
 }
 
-#[test]
-fn job_that_three_machines_start_two_seconds_apart_runs_once() {
-    on_all_stores(|store| {
-        let least = if store.name == "zk" { "1s" } else { "10m" };
-        let job = |key, flags: &[&str], line| {
-            store.output(&[&["run", "--try", "--at-least", least, "--exit-early"], flags, &[key, "-c", line]].concat())
-        };
-        let started = Instant::now();
-        let first = job("nightly", &[], "echo ran >> $J");
-        assert_eq!((first.status.code(), stderr(&first)), (Some(0), String::new()), "{}", store.name);
-        if store.name == "zk" {
-            return assert!(started.elapsed() >= Duration::from_secs(1), "dlock has not waited");
-        }
-        for _ in 0..2 {
-            std::thread::sleep(Duration::from_secs(2));
-            assert_eq!(job("nightly", &[], "echo ran >> $J").status.code(), Some(75), "{}", store.name);
-        }
-        assert_eq!(store.journal(), "ran\n", "{}", store.name);
-        assert!(stdout(&store.output(&["show", "nightly"])).contains("the job has finished"), "{}", store.name);
+on_every!(store, pipeline_holds_a_lock_across_its_steps, pipeline_holds_a_lock_across_its_steps);
 
-        assert_eq!(job("retried", &["--release-on-failure"], "exit 3").status.code(), Some(3));
-        assert_eq!(job("retried", &[], "exit 4").status.code(), Some(4), "{}", store.name);
-        assert_eq!(job("retried", &[], "true").status.code(), Some(75), "{}", store.name);
-    });
+fn pipeline_holds_a_lock_across_its_steps(store: TestStore) {
+    let store = store.patient();
+    let status = |arguments: &[&str]| store.output(arguments).status.code().unwrap();
+    let acquired = store.output(&["--prefix", "ci", "acquire", "deploy prod", "--for", "10m"]);
+    if store.name == "zk" {
+        return assert!(acquired.status.code() == Some(78) && stderr(&acquired).contains("no tickets"), "{acquired:?}");
+    }
+    // The text keeps its line feed, as it does in a file.
+    let ticket = stdout(&acquired);
+    assert!(acquired.status.success() && ticket.starts_with("dlock1.ci/deploy"), "{}: {acquired:?}", store.name);
+    assert_eq!(status(&["acquire", "ci/deploy prod", "--for", "1m", "--try"]), 75, "{}", store.name);
+    assert_eq!(status(&["renew", &ticket, "--for", "20m"]), 0, "{}", store.name);
+    assert_eq!(status(&["--prefix", "other", "release", &ticket]), 64, "{}", store.name);
+    assert!(stdout(&store.output(&["show", "ci/deploy prod"])).contains("kept for a ticket"), "{}", store.name);
+
+    let mut next = store.dlock(&["acquire", "ci/deploy prod", "--for", "1m", "--json"]);
+    let next = next.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    store.wait_for_waiter("ci/deploy prod");
+    assert_eq!(status(&["--prefix", "ci", "release", &ticket]), 0, "{}", store.name);
+    let next: serde_json::Value = serde_json::from_slice(&next.wait_with_output().unwrap().stdout).unwrap();
+    assert!(next["token"].as_u64().unwrap() > ticket.parse::<dlocks::Ticket>().unwrap().token().0);
+    assert_eq!(status(&["release", &ticket]), 76, "{}", store.name);
+    assert_eq!(status(&["renew", &ticket, "--for", "1m"]), 76, "{}", store.name);
+    assert_eq!(status(&["release", next["ticket"].as_str().unwrap()]), 0, "{}", store.name);
+    assert_eq!(status(&["show", "-q", "ci/deploy prod"]), 1, "{}", store.name);
 }
 
-#[test]
-fn pipeline_holds_a_lock_across_its_steps() {
-    on_all_stores(|store| {
-        let status = |arguments: &[&str]| store.output(arguments).status.code().unwrap();
-        let acquired = store.output(&["--prefix", "ci", "acquire", "deploy prod", "--for", "10m"]);
-        if store.name == "zk" {
-            return assert!(
-                acquired.status.code() == Some(78) && stderr(&acquired).contains("no tickets"),
-                "{acquired:?}"
-            );
-        }
-        // The text keeps its line feed, as it does in a file.
-        let ticket = stdout(&acquired);
-        assert!(acquired.status.success() && ticket.starts_with("dlock1.ci/deploy"), "{}: {acquired:?}", store.name);
-        assert_eq!(status(&["acquire", "ci/deploy prod", "--for", "1m", "--try"]), 75, "{}", store.name);
-        assert_eq!(status(&["renew", &ticket, "--for", "20m"]), 0, "{}", store.name);
-        assert_eq!(status(&["--prefix", "other", "release", &ticket]), 64, "{}", store.name);
-        assert!(stdout(&store.output(&["show", "ci/deploy prod"])).contains("kept for a ticket"), "{}", store.name);
+on_every!(
+    local_and_redis,
+    acquire_that_is_stopped_or_cannot_print_leaves_nothing,
+    acquire_that_is_stopped_or_cannot_print_leaves_nothing
+);
 
-        let mut next = store.dlock(&["acquire", "ci/deploy prod", "--for", "1m", "--json"]);
-        let next = next.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        store.wait_for_waiter("ci/deploy prod");
-        assert_eq!(status(&["--prefix", "ci", "release", &ticket]), 0, "{}", store.name);
-        let next: serde_json::Value = serde_json::from_slice(&next.wait_with_output().unwrap().stdout).unwrap();
-        assert!(next["token"].as_u64().unwrap() > ticket.parse::<dlocks::Ticket>().unwrap().token().0);
-        assert_eq!(status(&["release", &ticket]), 76, "{}", store.name);
-        assert_eq!(status(&["renew", &ticket, "--for", "1m"]), 76, "{}", store.name);
-        assert_eq!(status(&["release", next["ticket"].as_str().unwrap()]), 0, "{}", store.name);
-        assert_eq!(status(&["show", "-q", "ci/deploy prod"]), 1, "{}", store.name);
-    });
-}
-
-#[test]
-fn acquire_that_is_stopped_or_cannot_print_leaves_nothing() {
-    let store = TestStore::redis();
+fn acquire_that_is_stopped_or_cannot_print_leaves_nothing(store: TestStore) {
+    let store = store.patient();
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
     let failed = store.dlock(&["acquire", "k", "--for", "10m"]).stdout(full).output().unwrap();
     assert!(stderr(&failed).contains("released the lock"), "{failed:?}");
@@ -111,6 +111,7 @@ fn wrong_arguments_get_a_hint() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 async fn deadlocks_prints_a_cycle_whose_scopes_are_not_polled() {
     let store = TestStore::redis();
     assert!(store.output(&["deadlocks"]).status.success());
@@ -141,6 +142,7 @@ async fn deadlocks_prints_a_cycle_whose_scopes_are_not_polled() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn job_is_kept_although_the_store_is_away_when_it_ends() {
     let store = TestStore::redis();
     let server = store.server.as_ref().unwrap();
@@ -156,7 +158,7 @@ fn job_is_kept_although_the_store_is_away_when_it_ends() {
             "run",
             "--ttl",
             ttl,
-            "--try",
+            "--wait=30s",
             "--at-least",
             least,
             "--exit-early",
@@ -180,6 +182,7 @@ fn job_is_kept_although_the_store_is_away_when_it_ends() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn acquire_says_how_to_free_a_ticket_whose_reply_was_lost() {
     let store = TestStore::redis();
     let port = store.server.as_ref().unwrap().port();

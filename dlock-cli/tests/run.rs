@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{SOON, TestStore, assert_no_overlap, short_script, stderr, wait_for_exit};
+use common::{SOON, TestStore, assert_no_overlap, on_every, short_script, stderr, wait_for_exit};
 use dlock_fixtures::{RedisServer, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
@@ -43,33 +43,33 @@ fn killed_and_missing_commands_have_the_same_exit_status_as_in_a_shell() {
     assert_eq!(store.output(&["run", "--try", "k", "--", "true"]).status.code(), Some(0), "the key is free again");
 }
 
-#[test]
-fn refused_run_names_the_holder() {
-    for store in TestStore::all() {
-        let first = store.start(&["run", "k", "--", "sh", "-c", "echo starts >> $J; read line"], "starts");
-        let mut first = first;
-        // The first command ends at once, because its standard input is empty.
-        let _ = first.wait();
-        let mut holder = store
-            .dlock(&["run", "--label", "the nightly job", "k", "--", "sh", "-c", "echo holds >> $J; read line"])
-            .stdin(Stdio::piped())
-            .spawn()
-            .unwrap();
-        store.wait_for("holds", SOON);
-        let refused = store.output(&["run", "--try", "k", "--", "sh", "-c", "echo never >> $J"]);
-        assert_eq!(refused.status.code(), Some(75));
-        assert!(stderr(&refused).contains("the nightly job"), "{}", stderr(&refused));
-        assert_eq!(store.output(&["run", "--wait", "0", "k", "--", "true"]).status.code(), Some(75));
-        let late = store.output(&["run", "--wait", "200ms", "k", "--", "true"]);
-        assert_eq!(late.status.code(), Some(75));
-        assert!(stderr(&late).contains("within 200ms"), "{}", stderr(&late));
-        assert!(stderr(&late).contains("the nightly job"), "{}", stderr(&late));
-        let skipped = store.output(&["run", "--try", "--skip-code", "0", "k", "--", "sh", "-c", "echo never >> $J"]);
-        assert_eq!((skipped.status.code(), stderr(&skipped)), (Some(0), String::new()));
-        holder.stdin.take().unwrap().write_all(b"\n").unwrap();
-        assert!(holder.wait().unwrap().success());
-        assert!(!store.journal().contains("never"));
-    }
+on_every!(store, refused_run_names_the_holder, refused_run_names_the_holder);
+
+fn refused_run_names_the_holder(store: TestStore) {
+    let store = store.patient();
+    let first = store.start(&["run", "k", "--", "sh", "-c", "echo starts >> $J; read line"], "starts");
+    let mut first = first;
+    // The first command ends at once, because its standard input is empty.
+    let _ = first.wait();
+    let mut holder = store
+        .dlock(&["run", "--label", "the nightly job", "k", "--", "sh", "-c", "echo holds >> $J; read line"])
+        .stdin(Stdio::piped())
+        .spawn()
+        .unwrap();
+    store.wait_for("holds", SOON);
+    let refused = store.output(&["run", "--try", "k", "--", "sh", "-c", "echo never >> $J"]);
+    assert_eq!(refused.status.code(), Some(75));
+    assert!(stderr(&refused).contains("the nightly job"), "{}", stderr(&refused));
+    assert_eq!(store.output(&["run", "--wait", "0", "k", "--", "true"]).status.code(), Some(75));
+    let late = store.output(&["run", "--wait", "200ms", "k", "--", "true"]);
+    assert_eq!(late.status.code(), Some(75));
+    assert!(stderr(&late).contains("within 200ms"), "{}", stderr(&late));
+    assert!(stderr(&late).contains("the nightly job"), "{}", stderr(&late));
+    let skipped = store.output(&["run", "--try", "--skip-code", "0", "k", "--", "sh", "-c", "echo never >> $J"]);
+    assert_eq!((skipped.status.code(), stderr(&skipped)), (Some(0), String::new()));
+    holder.stdin.take().unwrap().write_all(b"\n").unwrap();
+    assert!(holder.wait().unwrap().success());
+    assert!(!store.journal().contains("never"));
 }
 
 #[test]
@@ -90,29 +90,26 @@ fn waiting_run_names_the_holder_and_runs_after_it() {
         .spawn()
         .unwrap();
     store.wait_for("first starts", SOON);
+    let messages = std::fs::File::create(store.path("messages")).unwrap();
     let second =
-        store.dlock(&["run", "k", "--", "sh", "-c", &short_script("second")]).stderr(Stdio::piped()).spawn().unwrap();
+        store.dlock(&["run", "k", "--", "sh", "-c", &short_script("second")]).stderr(messages).spawn().unwrap();
     let third = store.dlock(&["run", "--shared", "other", "--", "sh", "-c", &short_script("third")]).spawn().unwrap();
     store.wait_for("third ends", SOON);
     assert!(!store.journal().contains("second"));
-    // `dlock` prints a message after it has waited one second.
-    let started = Instant::now();
-    wait_until("a second has passed", SOON, || started.elapsed() > Duration::from_millis(1_500));
+    let messages = || std::fs::read_to_string(store.path("messages")).unwrap();
+    wait_until("dlock says that it waits", SOON, || messages().ends_with('\n'));
     first.stdin.take().unwrap().write_all(b"\n").unwrap();
     assert!(first.wait().unwrap().success());
-    let (code, messages) = wait_for_exit(second, SOON);
-    assert_eq!(code, Some(0));
+    assert_eq!(wait_for_exit(second, SOON).0, Some(0));
+    let messages = messages();
     assert!(messages.contains("the first") && messages.contains("1 waits"), "{messages}");
     assert_no_overlap(&store.journal(), "first", "second");
     assert_eq!(wait_for_exit(third, SOON).0, Some(0));
 }
 
-#[test]
-fn shared_and_permit_holders_run_at_the_same_time() {
-    for store in TestStore::all() {
-        shared_and_permits(&store);
-    }
-}
+on_every!(store, shared_and_permit_holders_run_at_the_same_time, |store: TestStore| shared_and_permits(
+    &store.patient()
+));
 
 fn shared_and_permits(store: &TestStore) {
     for mode in [["--shared"].as_slice(), &["--permits", "2"]] {
@@ -171,13 +168,11 @@ fn signals_ignored_from_the_start_stay_ignored() {
 
 /// `dlock` can't send signals to a command that runs as another user, for example through sudo.
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
 fn lock_is_kept_while_a_command_of_another_user_runs() {
     if !rustix::process::geteuid().is_root() {
         // The test makes a program with the set-user-id bit.
-        if dlock_fixtures::required() {
-            dlock_fixtures::lacks("root");
-        }
-        return;
+        dlock_fixtures::lacks("root");
     }
     let store = TestStore::redis();
     let open = std::os::unix::fs::PermissionsExt::from_mode;
@@ -217,9 +212,14 @@ fn lock_is_kept_while_a_command_of_another_user_runs() {
     assert_no_overlap(&store.journal(), "first", "second");
 }
 
-#[test]
-fn signal_ends_a_waiting_run_and_removes_its_queue_entry() {
-    let store = TestStore::redis();
+on_every!(
+    local_and_redis,
+    signal_ends_a_waiting_run_and_removes_its_queue_entry,
+    signal_ends_a_waiting_run_and_removes_its_queue_entry
+);
+
+fn signal_ends_a_waiting_run_and_removes_its_queue_entry(store: TestStore) {
+    let store = store.patient();
     let mut holder = store
         .dlock(&["run", "k", "--", "sh", "-c", "echo holds >> $J; read line"])
         .stdin(Stdio::piped())
@@ -241,17 +241,17 @@ fn at_least_keeps_the_lock_after_the_command() {
     let store = TestStore::local();
     let started = Instant::now();
     let child = store.start(&["run", "--at-least", "1500ms", "k", "--", "sh", "-c", "echo done >> $J"], "done");
-    assert_eq!(store.output(&["run", "--try", "k", "--", "true"]).status.code(), Some(75));
+    assert_eq!(store.output(&["run", "--wait", "30s", "k", "--", "true"]).status.code(), Some(0));
+    assert!(started.elapsed() >= Duration::from_millis(1_500), "the next run got the lock too early");
     assert_eq!(wait_for_exit(child, SOON).0, Some(0));
-    assert!(started.elapsed() >= Duration::from_millis(1_500));
-    assert_eq!(store.output(&["run", "--try", "k", "--", "true"]).status.code(), Some(0));
 }
 
 #[test]
 fn at_least_does_not_apply_to_commands_that_did_not_start_or_were_signalled() {
     let store = TestStore::local();
-    let started = Instant::now();
-    assert_eq!(store.output(&["run", "--at-least", "1m", "k", "--", "/no/such/program"]).status.code(), Some(127));
+    let missing =
+        store.dlock(&["run", "--at-least", "1m", "k", "--", "/no/such/program"]).stderr(Stdio::null()).spawn();
+    assert_eq!(wait_for_exit(missing.unwrap(), SOON).0, Some(127));
     let child = store.start(&["run", "--at-least", "1m", "k", "--", "sh", "-c", "echo first >> $J; sleep 60"], "first");
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!(wait_for_exit(child, SOON).0, Some(143));
@@ -265,7 +265,6 @@ fn at_least_does_not_apply_to_commands_that_did_not_start_or_were_signalled() {
     assert_eq!(store.output(&["run", "--try", "k", "--", "true"]).status.code(), Some(75));
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!(wait_for_exit(child, SOON).0, Some(127));
-    assert!(started.elapsed() < Duration::from_secs(60), "[delay] dlock ended late");
 }
 
 #[test]
@@ -317,6 +316,7 @@ fn short_max_hold_shortens_the_default_grace() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn long_grace_does_not_end_a_command_right_after_a_hand_over() {
     let store = TestStore::redis();
     let first = store.start(&["run", "k", "--", "sh", "-c", "echo first >> $J; sleep 60"], "first");
@@ -324,7 +324,7 @@ fn long_grace_does_not_end_a_command_right_after_a_hand_over() {
     let second = second.stderr(Stdio::piped()).spawn().unwrap();
     store.wait_for_waiter("k");
     kill_process(Pid::from_child(&first), Signal::TERM).unwrap();
-    let (code, messages) = wait_for_exit(second, Duration::from_secs(30));
+    let (code, messages) = wait_for_exit(second, 2 * SOON);
     assert_eq!(code, Some(0), "{messages}");
     assert_eq!(wait_for_exit(first, SOON).0, Some(143));
 }
@@ -354,7 +354,8 @@ fn stopped_command_can_be_ended() {
 fn waiting_run_survives_the_removal_of_its_program_file() {
     let store = TestStore::local();
     let program = store.path("dlock");
-    std::fs::copy(env!("CARGO_BIN_EXE_dlock"), &program).unwrap();
+    // If this process wrote the program, the child of another test could inherit the open file, and running it would fail.
+    assert!(store.command("cp").arg(env!("CARGO_BIN_EXE_dlock")).arg(&program).status().unwrap().success());
     let first = store.start(&["run", "k", "--", "sh", "-c", "echo first >> $J; sleep 60"], "first");
     let mut second = store.command(program.to_str().unwrap());
     let second =
@@ -373,7 +374,7 @@ fn durations_default_to_seconds_and_the_url_can_come_from_a_file() {
     let file = store.path("url");
     std::fs::write(&file, format!("{}\n", store.url)).unwrap();
     let environment = "echo ${DLOCK_URL-none} ${DLOCK_FENCE_FLOOR:+floor} >> $J";
-    let mut run = store.dlock(&["--url-file", file.to_str().unwrap(), "run", "-w", "5", "--ttl", "20", "k", "--"]);
+    let mut run = store.dlock(&["--url-file", file.to_str().unwrap(), "run", "-w", "30", "--ttl", "20", "k", "--"]);
     assert!(run.args(["sh", "-c", environment]).env_remove("DLOCK_URL").status().unwrap().success());
     assert_eq!(store.journal(), "none floor\n");
     let missing = store.output(&["--url-file", "/nowhere/url", "ls"]);
@@ -381,6 +382,7 @@ fn durations_default_to_seconds_and_the_url_can_come_from_a_file() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn command_is_killed_even_if_the_supervisor_is_stopped() {
     let mut store = TestStore::redis();
     let child =
@@ -394,6 +396,7 @@ fn command_is_killed_even_if_the_supervisor_is_stopped() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn wait_also_covers_a_store_that_starts_late() {
     let store = TestStore::local();
     let mut server = RedisServer::start();

@@ -28,7 +28,8 @@ fn connecting_survives_a_failure_of_any_of_its_requests() {
                 true => cloud.error(500),
                 false => HttpAction::Pass,
             });
-            connect(&url).unwrap_or_else(|error| panic!("{cloud:?}, request {failing}: {error:?}"));
+            connect(&format!("{url}&op_timeout=30s"))
+                .unwrap_or_else(|error| panic!("{cloud:?}, request {failing}: {error:?}"));
         }
         store.front.act(move |_| cloud.error(500));
         assert_eq!(connect(&format!("{url}&op_timeout=300ms")).unwrap_err().kind(), ErrorKind::Unavailable);

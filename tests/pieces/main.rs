@@ -1,11 +1,11 @@
 //! Tests leaders, several locks at once, tickets and scopes with real processes on real servers.
-#![cfg(all(unix, feature = "full"))]
+#![cfg(unix)]
 #![allow(clippy::unwrap_used)]
 
 mod round_trips;
 mod worker;
 
-use dlock_fixtures::{Store, is_full};
+use dlock_fixtures::{PATIENT, Store, is_full, with_parameters};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::HashMap;
@@ -15,11 +15,11 @@ use worker::Worker;
 /// Runs `check` with the URL of each kind of store.
 fn on_each_store(check: impl Fn(&str)) {
     let folder = tempfile::tempdir().unwrap();
-    check(&format!("local:{}/locks.db", folder.path().display()));
+    check(&format!("local:{}/locks.db?{PATIENT}", folder.path().display()));
     for name in ["redis-volatile", "postgres", "etcd"] {
         let (_server, url) = Store::named(name).unwrap().start();
         println!("on {name}");
-        check(&url);
+        check(&with_parameters(&url, PATIENT));
     }
 }
 
@@ -138,6 +138,7 @@ fn one_scope_of_each_cycle_gets_the_error() {
 #[test]
 fn long_waits_without_a_cycle_get_no_error() {
     let (_server, url) = Store::named("redis-volatile").unwrap().start();
+    let url = with_parameters(&url, PATIENT);
     let locks = dlocks::blocking::connect(&url).unwrap();
     let mut workers = workers(&url, 4);
     for seed in 0..if is_full() { 5 } else { 1 } {

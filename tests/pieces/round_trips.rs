@@ -1,6 +1,6 @@
 //! Counts the round trips of a client.
 
-use dlock_fixtures::{Relay, Store};
+use dlock_fixtures::{PATIENT, Relay, Store, with_parameters};
 use std::time::{Duration, Instant};
 
 /// Returns the result of a call and its round trips, without those that only the passing of time may cause, such as checks of
@@ -18,13 +18,16 @@ fn thousand_free_keys_take_a_few_round_trips() {
     for name in ["redis-volatile", "postgres", "mariadb"] {
         let (server, url) = Store::named(name).unwrap().start();
         let relay = Relay::to(server.port());
-        let through = relay.url(&url);
+        let through = with_parameters(&relay.url(&url), PATIENT);
         // The keys are new, then in the client's cache, and then used but unknown to the client.
         let first = dlocks::blocking::connect(&through).unwrap();
         for locks in [&first, &first, &dlocks::blocking::connect(&through).unwrap()] {
             let all = locks.all((0..1_000).map(|key| format!("item/{key}"))).ttl(Duration::from_secs(600));
             let (guard, to_acquire) = round_trips_of(&relay, || all.acquire().unwrap());
-            assert_eq!(dlocks::blocking::connect(&url).unwrap().list("item/").count(), 1_000);
+            assert_eq!(
+                dlocks::blocking::connect(&with_parameters(&url, PATIENT)).unwrap().list("item/").count(),
+                1_000
+            );
             let ((), to_release) = round_trips_of(&relay, || guard.release().unwrap());
             println!("{name}: {to_acquire} round trips to acquire, {to_release} to release");
             assert!(to_acquire <= 30 && to_release <= 30, "{name}: {to_acquire} and {to_release}");
@@ -46,7 +49,7 @@ fn short_wait_in_a_scope_costs_no_more_than_a_plain_one() {
     let count = |call: &dyn Fn()| {
         let before = scripts();
         call();
-        dlock_fixtures::wait_until("the wait is withdrawn", Duration::from_secs(20), || scripts() >= before + 2);
+        dlock_fixtures::wait_until("the wait is withdrawn", Duration::from_secs(30), || scripts() >= before + 2);
         scripts() - before
     };
     assert_eq!(count(&|| drop(lock.acquire().unwrap_err())), 2);

@@ -14,9 +14,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-pub const SOON: Duration = Duration::from_secs(20);
-/// How long a waiter may need on a loaded machine to notice a free lock and to start its command.
-pub const START_TIME: Duration = Duration::from_secs(5);
+/// The limit of a wait that is not about time. Only a test that hangs reaches it.
+pub const SOON: Duration = Duration::from_secs(30);
 
 impl TestStore {
     pub fn path(&self, name: &str) -> PathBuf {

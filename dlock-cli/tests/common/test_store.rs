@@ -1,6 +1,6 @@
 //! [`TestStore`]: a test's store and journal folder. The servers come from `dlock_fixtures::STORES`.
 
-use dlock_fixtures::{Store, TestServer, is_full};
+use dlock_fixtures::{PATIENT, Store, TestServer, with_parameters};
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -31,28 +31,14 @@ const TTL: Duration = Duration::from_secs(2);
 macro_rules! stores {
     ($($name:ident $feature:literal $capabilities:expr;)*) => {
         impl TestStore {
-    /// Returns one client's own network path to a Redis server, and the URL that uses it.
-    pub fn link(&self) -> (dlock_fixtures::Relay, String) {
-        let port = self.url.trim_end_matches('/').rsplit(':').next().unwrap();
-        let link = dlock_fixtures::Relay::to(port.parse().unwrap());
-        let url = link.url(&self.url);
-        (link, url)
-    }
-
             $(#[cfg(feature = $feature)]
             pub fn $name() -> Self {
                 Self::on(stringify!($name), stringify!($name), $capabilities.expires_within(TTL) - TTL)
             })*
 
-            /// Starts the stores. Only `cargo xtask test --full` uses every store. Other runs use one of each kind, and
-            /// leave out a store whose server is not installed.
+            /// Starts every store, for a test of the full level.
             pub fn all() -> Vec<Self> {
-                let stores: Vec<(&str, fn() -> Self)> =
-                    vec![("redis", Self::redis), $(#[cfg(feature = $feature)] (stringify!($name), Self::$name)),*];
-                let is_installed = |name| Store::named(name).unwrap().missing_programs().is_empty();
-                let is_used = |name| is_full() || ["redis", "etcd", "postgres", "dynamo"].contains(&name) && is_installed(name);
-                let used = stores.into_iter().filter(|(name, _)| is_used(name));
-                std::iter::once_with(Self::local).chain(used.map(|(_, start)| start())).collect()
+                vec![Self::local(), Self::redis(), $(#[cfg(feature = $feature)] Self::$name()),*]
             }
         }
     };
@@ -92,6 +78,19 @@ impl TestStore {
         Self { folder: TempDir::new().unwrap(), name, url, server: Some(server), free_after_kill }
     }
 
+    /// Gives each request 30 seconds, for a test that is not about time.
+    pub fn patient(mut self) -> Self {
+        self.url = with_parameters(&self.url, PATIENT);
+        self
+    }
+
+    /// Returns one client's own network path to a Redis server, and the URL that uses it.
+    pub fn link(&self) -> (dlock_fixtures::Relay, String) {
+        let link = dlock_fixtures::Relay::to(self.server.as_ref().expect("a store with a server").port());
+        let url = link.url(&self.url);
+        (link, url)
+    }
+
     /// Pauses a client's process between its writes. In the middle of one, it would block a local store for all clients.
     pub fn pause_client(&self, process: rustix::process::Pid) {
         let _writer = self.url.strip_prefix("local:").map(|file| {
@@ -109,7 +108,7 @@ impl TestStore {
 }
 
 /// Defines one test per store. Each test passes its store to `$check`. If the first argument is `server`, only stores that have a
-/// server are tested.
+/// server are tested. Only the feature `__all-tests` runs the tests that need a server.
 #[allow(unused_macros, reason = "each test file uses its part")]
 macro_rules! on_every {
     (store, $name:ident, $check:expr) => {
@@ -118,6 +117,13 @@ macro_rules! on_every {
 
             on_every!(@tests $check; on_local local "local";);
             on_every!(@servers $check);
+        }
+    };
+    (local_and_redis, $name:ident, $check:expr) => {
+        mod $name {
+            use super::*;
+
+            on_every!(@tests $check; on_local local "local"; on_redis redis "redis";);
         }
     };
     (server, $name:ident, $check:expr) => {
@@ -147,11 +153,27 @@ macro_rules! on_every {
     };
     (@tests $check:expr; $($test:ident $store:ident $feature:literal $($level:literal)?;)*) => {
         $(#[cfg(feature = $feature)]
+        on_every!(@test $check; $test $store $($level)?);)*
+    };
+    (@test $check:expr; $test:ident $store:ident $level:literal) => {
         #[test]
-        $(#[ignore = $level])?
+        #[ignore = $level]
         fn $test() {
             $check(TestStore::$store());
-        })*
+        }
+    };
+    (@test $check:expr; $test:ident local) => {
+        #[test]
+        fn $test() {
+            $check(TestStore::local());
+        }
+    };
+    (@test $check:expr; $test:ident $store:ident) => {
+        #[test]
+        #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+        fn $test() {
+            $check(TestStore::$store());
+        }
     };
 }
 #[allow(unused_imports, reason = "each test file uses its part")]

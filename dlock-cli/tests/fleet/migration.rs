@@ -7,6 +7,7 @@ const MIGRATION: &str =
     r#"if mkdir "$J.first"; then echo "$INSTANCE hangs" >> $J; read line; else sleep 0.5; echo migrated >> $J; fi"#;
 
 fn migration_succeeds_once_and_nobody_goes_on_before(store: TestStore) {
+    let store = store.patient();
     let start = |number: usize| {
         let mut command = store.detached(&["run", "--once-for=schema-42", "--ttl=5s", "migration", "-c", MIGRATION]);
         Instance::start(command.env("INSTANCE", number.to_string()))

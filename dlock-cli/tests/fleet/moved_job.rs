@@ -6,6 +6,7 @@ use dlock_fixtures::RedisServer;
 use serde_json::Value;
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn job_stays_done_after_a_move_from_redis_to_zookeeper_and_tokens_grow() {
     let redis = RedisServer::start();
     let store = TestStore::zk();

@@ -37,6 +37,7 @@ fn cancelled_calls_leave_nothing(store: &TestStore) {
 }
 
 fn each_resource_has_one_user_while_processes_wait(store: TestStore) {
+    let store = store.patient();
     let names = (0..12).map(|number| format!("process-{number}"));
     let mut alive: BTreeMap<_, _> = names.map(|name| (name.clone(), start(&store, &name, "10m"))).collect();
     wait_until("three processes work", PATIENCE, || store.journal().lines().count() >= RESOURCES.len());

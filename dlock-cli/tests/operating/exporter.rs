@@ -1,6 +1,6 @@
 //! `dlock exporter`.
 
-use crate::common::{SOON, TestStore};
+use crate::common::{SOON, TestStore, on_every};
 use crate::{dlock, fails, succeeds};
 use dlock_fixtures::{free_port, http, wait_until};
 use std::process::{Child, Stdio};
@@ -42,6 +42,7 @@ impl Drop for Exporter {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn page_shows_holders_and_waiters_by_group_and_keeps_their_names_as_text() {
     let store = TestStore::redis();
     let locks = dlocks::blocking::connect(&store.url).unwrap();
@@ -71,6 +72,7 @@ fn page_shows_holders_and_waiters_by_group_and_keeps_their_names_as_text() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn exporter_starts_during_an_outage_and_reports_it() {
     let mut store = TestStore::redis();
     store.kill_server();
@@ -101,9 +103,10 @@ fn scrapes_within_the_interval_share_one_read() {
     assert!(pages.iter().all(|page| *page == exporter.page()));
 }
 
-#[test]
-fn stuck_job_is_named_beside_many_leaders() {
-    let store = TestStore::redis();
+on_every!(local_and_redis, stuck_job_is_named_beside_many_leaders, stuck_job_is_named_beside_many_leaders);
+
+fn stuck_job_is_named_beside_many_leaders(store: TestStore) {
+    let store = store.patient();
     let locks = dlocks::blocking::connect(&store.url).unwrap();
     let keys = (1..=12).map(|number| format!("leader/{number}")).chain(["nightly".into(), "k8s".into()]);
     let _held: Vec<_> = keys.map(|key| locks.lock(key).acquire().unwrap()).collect();
@@ -114,6 +117,7 @@ fn stuck_job_is_named_beside_many_leaders() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn exporter_creates_no_file_and_shows_the_jobs_that_run_later() {
     let store = TestStore::redis();
     let file = store.path("later.db");
@@ -141,9 +145,14 @@ fn exporter_creates_no_file_and_shows_the_jobs_that_run_later() {
     }
 }
 
-#[test]
-fn ended_job_is_no_holder_while_its_command_waits_for_at_least() {
-    let store = TestStore::redis();
+on_every!(
+    local_and_redis,
+    ended_job_is_no_holder_while_its_command_waits_for_at_least,
+    ended_job_is_no_holder_while_its_command_waits_for_at_least
+);
+
+fn ended_job_is_no_holder_while_its_command_waits_for_at_least(store: TestStore) {
+    let store = store.patient();
     let exporter = Exporter::start(&store.url, &["--interval", "100ms"]);
     let mut job = store.dlock(&["run", "--at-least", "10m", "nightly", "--", "true"]).spawn().unwrap();
     let page = exporter.wait_for(r#"dlock_store_finished_jobs{group="nightly"} 1"#);
@@ -153,6 +162,7 @@ fn ended_job_is_no_holder_while_its_command_waits_for_at_least() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn applications_data_is_reported_but_neither_shown_nor_deleted_without_force() {
     let options = dlock_fixtures::RedisOptions::default().with_settings(&["--rename-command", "CLIENT", ""]);
     let server = dlock_fixtures::RedisServer::start_with(&options);

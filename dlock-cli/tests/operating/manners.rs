@@ -15,6 +15,7 @@ const EACH_KIND: [&str; 7] = [
 ];
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn each_command_warns_of_eviction_and_of_an_ignored_prefix() {
     let store = TestStore::redis();
     expect(&store, "redis-cli -u $DLOCK_URL config set maxmemory 1gb maxmemory-policy allkeys-lru", 0, "OK");
@@ -25,6 +26,7 @@ fn each_command_warns_of_eviction_and_of_an_ignored_prefix() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn each_command_warns_of_a_url_from_before_a_move() {
     let [old, new] = [TestStore::redis(), TestStore::local()];
     let steps = Steps::of(&old.url, &new.url);
@@ -38,6 +40,7 @@ fn each_command_warns_of_a_url_from_before_a_move() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn silent_pipe_outlasts_neither_the_wait_nor_a_signal() {
     let store = TestStore::redis();
     let secret = "--url \"$DLOCK_URL?op_timeout=10m&password_file=$PWD/pipe\"";
@@ -66,6 +69,7 @@ fn silent_pipe_does_not_hang_a_single_attempt() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn hangup_removes_the_queue_entry_of_acquire() {
     let store = TestStore::redis();
     expect(&store, "dlock acquire k --for 5m", 0, "");
@@ -104,6 +108,7 @@ fn slips_get_a_hint_and_pod_names_fit_the_screen() {
 
 #[test]
 #[cfg(feature = "object")]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn deadlocks_fails_if_it_cannot_search_the_other_prefixes() {
     use dlock_fixtures::{HttpProxy, ObjectServer, ObjectServerKind};
     let store = TestStore::s3();
@@ -120,6 +125,7 @@ fn deadlocks_fails_if_it_cannot_search_the_other_prefixes() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn command_tries_a_store_that_is_down_for_its_whole_wait() {
     let mut server = dlock_fixtures::RedisServer::start();
     let store = TestStore { url: server.url(), ..TestStore::local() };

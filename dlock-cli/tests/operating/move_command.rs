@@ -19,6 +19,7 @@ fn hold(url: &str, key: &str) -> Child {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn printed_steps_work_in_a_shell_and_tokens_grow() {
     let (old, new) = (TestStore::redis(), TestStore::local());
     let new_url = format!("{}-it's%20new?ttl=20s", new.url);
@@ -76,6 +77,7 @@ fn switch_warns_about_a_waiter_whose_url_it_cannot_see() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn wrong_moves_are_refused_and_no_password_is_printed() {
     let redis = RedisServer::start_with(&RedisOptions { password: Some("hunter2".into()), ..RedisOptions::default() });
     let url = format!("redis://:hunter2@127.0.0.1:{}", redis.port());
@@ -101,6 +103,7 @@ fn wrong_moves_are_refused_and_no_password_is_printed() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn outage_is_reported_as_that_of_the_store_that_is_down() {
     for role in ["old", "new"] {
         let (mut redis, file) = (TestStore::redis(), TestStore::local());
@@ -242,6 +245,7 @@ fn switch_in_the_note_stops_a_second_offset_and_warns_the_programs_that_took_par
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn printed_sentinel_url_works_as_it_is_and_shows_no_password() {
     let options = RedisOptions::default();
     let (old, new) =

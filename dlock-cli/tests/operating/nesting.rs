@@ -22,6 +22,7 @@ fn assert_one_job_ends_the_cycle(store: &TestStore, jobs: Vec<std::process::Chil
 }
 
 on_every!(store, job_gets_its_own_lock_and_a_cycle_ends, |store: TestStore| {
+    let store = store.patient();
     let script = "dlock run k -c 'OUTER=$DLOCK_TOKEN dlock run j -- dlock run k -- printenv OUTER DLOCK_TOKEN && dlock show -q k'";
     let text = expect(&store, script, 0, "\n");
     assert_eq!(text.lines().next(), text.lines().nth(1));
@@ -30,9 +31,10 @@ on_every!(store, job_gets_its_own_lock_and_a_cycle_ends, |store: TestStore| {
     assert_one_job_ends_the_cycle(&store, jobs.into());
 });
 
-#[test]
-fn cycle_through_a_ticket_and_several_keys_ends() {
-    let store = TestStore::redis();
+on_every!(local_and_redis, cycle_through_a_ticket_and_several_keys_ends, cycle_through_a_ticket_and_several_keys_ends);
+
+fn cycle_through_a_ticket_and_several_keys_ends(store: TestStore) {
+    let store = store.patient();
     let nested =
         start(&store, &format!("T=$(dlock acquire b --for 5m); trap 'dlock release $T' EXIT; {}", job("$T", "a")));
     store.wait_for("holds", SOON);
@@ -42,6 +44,7 @@ fn cycle_through_a_ticket_and_several_keys_ends() {
 }
 
 #[tokio::test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 async fn deadlocks_shows_a_cycle_whose_command_is_suspended() {
     let store = TestStore::redis();
     let script = |own, next| {
@@ -91,9 +94,9 @@ fn commands_of_one_job_take_turns_with_another_lock() {
     assert_eq!(store.journal(), "in\nout\nin\nout\n");
 }
 
-#[test]
-fn job_ends_with_any_of_its_locks() {
-    let store = TestStore::redis();
+on_every!(local_and_redis, job_ends_with_any_of_its_locks, job_ends_with_any_of_its_locks);
+
+fn job_ends_with_any_of_its_locks(store: TestStore) {
     let script = "dlock run --ttl 6s --all b a -c 'echo $DLOCK_KEY $DLOCK_TOKENS >tokens; dlock run a -c \"echo works >>$J; sleep 200\"'";
     let job = start(&store, script);
     store.wait_for("works", SOON);
@@ -101,6 +104,6 @@ fn job_ends_with_any_of_its_locks() {
     expect(&store, "read key b a <tokens; test $key = b && dlock break a --token $a", 0, "took");
     let (code, text) = finish(job);
     assert!(code == Some(76) && text.contains("the lock \"a\" was lost"), "{text}");
-    expect(&store, "dlock run --wait 20s --all 0 a b -- true", 0, "");
+    expect(&store, "dlock run --wait 30s --all 0 a b -- true", 0, "");
     expect(&store, "dlock run k git checkout -- true", 64, "--all or --any");
 }

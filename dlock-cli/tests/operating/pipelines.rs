@@ -41,6 +41,7 @@ fn step_that_outlasts_its_ticket_keeps_the_lock() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn step_ends_at_max_hold_and_when_the_store_is_cut_off() {
     let store = TestStore::redis();
     expect(&store, "dlock acquire k --for 10m >t; dlock run --max-hold 1s $(cat t) -- sleep 200", 76, "--max-hold");
@@ -55,6 +56,7 @@ fn step_ends_at_max_hold_and_when_the_store_is_cut_off() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn step_that_ends_in_an_outage_warns_and_keeps_its_status() {
     let mut server = RedisServer::start();
     let store = TestStore { url: server.url(), ..TestStore::local() };
@@ -145,6 +147,7 @@ fn run_pipeline(outages: &[usize]) {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn pipeline_of_the_manual_survives_an_outage_before_each_command() {
     std::thread::scope(|scope| {
         for outages in [&[1, 4][..], &[2, 5], &[3]] {
@@ -153,9 +156,14 @@ fn pipeline_of_the_manual_survives_an_outage_before_each_command() {
     });
 }
 
-#[test]
-fn reboots_of_the_manual_take_two_machines_out_at_a_time() {
-    let store = TestStore::redis();
+on_every!(
+    local_and_redis,
+    reboots_of_the_manual_take_two_machines_out_at_a_time,
+    reboots_of_the_manual_take_two_machines_out_at_a_time
+);
+
+fn reboots_of_the_manual_take_two_machines_out_at_a_time(store: TestStore) {
+    let store = store.patient();
     program(&store, "drain", "echo out >>$J");
     program(&store, "reboot", "until [ -e ../go ]; do sleep 0.05; done");
     program(&store, "wait-until-healthy", "echo back >>$J");

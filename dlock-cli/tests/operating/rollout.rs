@@ -184,8 +184,9 @@ impl Drop for Fleet {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn counter_is_exact_through_a_move_from_redis_to_a_file() {
-    let (old, new) = (TestStore::redis(), TestStore::local());
+    let (old, new) = (TestStore::redis().patient(), TestStore::local().patient());
     let mut fleet = Fleet::start(2, &old.url);
     fleet.move_to(&old.url, &new.url);
     fleet.assert_exact();

@@ -15,7 +15,7 @@ pub(crate) fn start(store: &TestStore, script: &str) -> Child {
 
 /// Returns the exit status, and standard output followed by standard error.
 pub(crate) fn finish(mut child: Child) -> (Option<i32>, String) {
-    dlock_fixtures::wait_until("the script ends", 6 * SOON, || child.try_wait().unwrap().is_some());
+    dlock_fixtures::wait_until("the script ends", 4 * SOON, || child.try_wait().unwrap().is_some());
     let output = child.wait_with_output().unwrap();
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &stderr(&output))
 }

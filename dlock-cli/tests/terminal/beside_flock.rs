@@ -91,7 +91,7 @@ fn scripts_behave_as_under_flock() {
     let failures = Mutex::new(Vec::new());
     let next = || work.lock().unwrap().pop();
     std::thread::scope(|scope| {
-        for _ in 0..8 {
+        for _ in 0..2 * std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some((case, run)) = next() {
                     let failure = check(case, run).err();

@@ -39,8 +39,11 @@ fn no_worker_runs_beside_the_next_holder(store: &TestStore, end: End, has_termin
     std::fs::write(store.path("job"), SCATTERED_JOB).unwrap();
     let link = matches!(end, End::StoreCutOff).then(|| store.link());
     let limit = if matches!(end, End::MaxHold) { "--max-hold 6s" } else { "" };
+    // A short TTL only serves the ends that wait for an expiry.
+    let is_alive = matches!(end, End::ToDlock(Signal::TERM) | End::SupervisorKilled | End::MaxHold);
+    let ttl = if is_alive { "--ttl 1m --grace 1s" } else { "--ttl 4s" };
     let script = format!(
-        "$DLOCK run --ttl 4s --linger 1s {limit} k -- sh job & echo $! >dlock; sh -c 'until [ -e end ]; do sleep 0.1; done'"
+        "$DLOCK run {ttl} --linger 1s {limit} k -- sh job & echo $! >dlock; sh -c 'until [ -e end ]; do sleep 0.1; done'"
     );
     let mut shell = Terminal::shell(store, &script, has_terminal);
     shell.envs(link.as_ref().map(|(_, url)| ("DLOCK_URL", url)));
@@ -70,20 +73,28 @@ fn no_worker_runs_beside_the_next_holder(store: &TestStore, end: End, has_termin
     assert!(daemon_has_survived, "{} {end:?}", store.name);
 }
 
-#[test]
-fn nothing_of_the_job_runs_beside_the_next_holder() {
-    let ends =
-        [End::ToDlock(Signal::TERM), End::ToDlock(Signal::KILL), End::SupervisorKilled, End::Suspended, End::MaxHold];
+const ENDS: [End; 5] =
+    [End::ToDlock(Signal::TERM), End::ToDlock(Signal::KILL), End::SupervisorKilled, End::Suspended, End::MaxHold];
+
+fn check_ends(store: fn() -> TestStore, ends: &[End]) {
     for has_terminal in [true, false] {
         std::thread::scope(|scope| {
             for end in ends {
-                scope.spawn(move || no_worker_runs_beside_the_next_holder(&TestStore::local(), end, has_terminal));
-            }
-            for end in ends.into_iter().chain([End::StoreCutOff]) {
-                scope.spawn(move || no_worker_runs_beside_the_next_holder(&TestStore::redis(), end, has_terminal));
+                scope.spawn(move || no_worker_runs_beside_the_next_holder(&store(), *end, has_terminal));
             }
         });
     }
+}
+
+#[test]
+fn nothing_of_the_job_runs_beside_the_next_holder() {
+    check_ends(TestStore::local, &ENDS);
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn nothing_of_the_job_runs_beside_the_next_holder_on_redis() {
+    check_ends(TestStore::redis, &[ENDS.as_slice(), &[End::StoreCutOff]].concat());
 }
 
 #[test]
@@ -198,6 +209,7 @@ fn in_namespaces(store: &TestStore, namespaces: &[&str], script: &str) -> std::p
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs namespaces; use `cargo xtask test`")]
 fn first_process_of_a_container_reaps_all_orphans() {
     let store = TestStore::local();
     // The orphan does not descend from the command, like a process that a health check leaves behind.
@@ -208,6 +220,7 @@ fn first_process_of_a_container_reaps_all_orphans() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs namespaces; use `cargo xtask test`")]
 fn missing_proc_is_named() {
     let output = in_namespaces(&TestStore::local(), &["--mount"], r#"mount -t tmpfs tmpfs /proc; "$0" run k -- true"#);
     assert_eq!(output.status.code(), Some(70));
@@ -216,6 +229,7 @@ fn missing_proc_is_named() {
 
 /// The process ids in such a `/proc` mean other processes, so `dlock` must rely on the process group, as it does on macOS.
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs namespaces; use `cargo xtask test`")]
 fn proc_of_another_namespace_is_not_used() {
     let script = r#""$0" run --linger 1s k -- sh -c 'sleep 60 & echo $! >p'; kill $(cat p) 2>&- || echo ended"#;
     let output = in_namespaces(&TestStore::local(), &["--pid", "--fork"], script);

@@ -118,6 +118,7 @@ fn verbose_tells_the_story_of_a_normal_run() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn outage_is_reported_once_and_as_a_sentence() {
     let store = TestStore::redis();
     let (link, url) = store.link();

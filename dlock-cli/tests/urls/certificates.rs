@@ -93,6 +93,7 @@ const REDIS: &str =
     "redis-server --bind 127.0.0.1 --port 0 --tls-port {port} --dir {home} --tls-ca-cert-file {home}/ca.pem";
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn redis() {
     let user = user_with_certificates();
     let (_server, port) =
@@ -102,6 +103,7 @@ fn redis() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn self_signed_server_is_trusted_only_if_it_is_named() {
     let user = user_with_certificates();
     let start = |name| {
@@ -118,6 +120,7 @@ fn self_signed_server_is_trusted_only_if_it_is_named() {
 
 #[cfg(feature = "etcd")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn etcd() {
     let user = user_with_certificates();
     let peer = format!("http://127.0.0.1:{}", free_port());
@@ -135,6 +138,7 @@ fn etcd() {
 
 #[cfg(feature = "zk-tls")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs openssl; use `cargo xtask test`")]
 fn zookeeper_reads_its_files_and_reports_a_closed_port() {
     let user = user_with_certificates();
     let url = format!("zks://127.0.0.1:{}?op_timeout=1s&ca=ca.pem&cert=client.pem", free_port());
@@ -144,6 +148,7 @@ fn zookeeper_reads_its_files_and_reports_a_closed_port() {
 
 #[cfg(feature = "nats")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn nats() {
     let user = user_with_certificates();
     let program = dlock_fixtures::NatsServer::program().unwrap();
@@ -155,6 +160,7 @@ fn nats() {
 
 #[cfg(feature = "sql")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn mariadb() {
     let user = user_with_certificates();
     let files = [("ca", "ca.pem"), ("cert", "server.pem"), ("key", "server.key")];

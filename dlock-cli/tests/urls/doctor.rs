@@ -25,6 +25,7 @@ fn stores_that_are_down_or_exclude_nobody_are_not_fit() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn redis() {
     let server = RedisServer::start_with(&RedisOptions { persistent: true, ..RedisOptions::default() });
     examine(&server.url(), 0, &[]);
@@ -37,6 +38,7 @@ fn redis() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn init_and_check_judge_by_the_users_real_rights() {
     let users = vec![
         format!("billing on >{SECRET} ~billing/* ~{{billing/* &* +@all"),
@@ -57,6 +59,7 @@ fn init_and_check_judge_by_the_users_real_rights() {
 
 #[cfg(feature = "sql")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn postgres() {
     let mut server = dlock_fixtures::PostgresServer::start_with(&["fsync=on"], None);
     examine(&server.url(), 78, &["connection"]);
@@ -77,6 +80,7 @@ fn postgres() {
 
 #[cfg(feature = "sql")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn mysql() {
     let server = dlock_fixtures::MariaDbServer::start_with(&["--innodb-flush-log-at-trx-commit=1"], None);
     let url = server.url() + "?create=true";
@@ -87,6 +91,7 @@ fn mysql() {
 
 #[cfg(feature = "sql")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn mysql_replica_that_allows_writes_is_never_called_a_primary() {
     let primary = dlock_fixtures::MariaDbServer::start_with(&["--log-bin", "--server-id=1"], None);
     let replica = primary.start_replica();
@@ -101,6 +106,7 @@ fn mysql_replica_that_allows_writes_is_never_called_a_primary() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn redis_shard_that_is_out_of_reach_is_named() {
     let never = std::time::Duration::from_secs(600);
     let cluster = dlock_fixtures::RedisCluster::start(3, 0, never, &RedisOptions::default());
@@ -137,6 +143,7 @@ fn redis_shard_that_is_out_of_reach_is_named() {
 
 #[cfg(feature = "etcd")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn etcd() {
     use dlock_fixtures::{EtcdOptions, EtcdServer};
     let server = EtcdServer::start_with(&EtcdOptions { quota: Some(1 << 20), ..EtcdOptions::default() });
@@ -148,6 +155,7 @@ fn etcd() {
 
 #[cfg(feature = "nats")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn nats() {
     use dlock_fixtures::{NatsServer, Peer};
     let servers = NatsServer::start_cluster(&[Peer::free(), Peer::free(), Peer::free()]);

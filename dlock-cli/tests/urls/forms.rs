@@ -80,6 +80,7 @@ fn local() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn redis() {
     let user = User::new();
     let passwords = ["@Pw", ":Pw", "+Pw=", "%Pw", ",Pw", "[Pw]", "/Pw"].map(|end| format!(" >{SECRET}{end}"));
@@ -98,6 +99,7 @@ fn redis() {
 
 #[cfg(feature = "sql")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn postgres() {
     let user = User::new();
     let server = dlock_fixtures::PostgresServer::start();
@@ -119,6 +121,7 @@ fn postgres() {
 
 #[cfg(feature = "sql")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn mysql() {
     let user = User::new();
     let certificate = Certificate::make(user.home.path());
@@ -131,6 +134,7 @@ fn mysql() {
 
 #[cfg(feature = "etcd")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn etcd() {
     use dlock_fixtures::{EtcdOptions, EtcdServer};
     let user = User::new();
@@ -143,6 +147,7 @@ fn etcd() {
 
 #[cfg(feature = "zk")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn zookeeper() {
     let server = dlock_fixtures::ZooKeeperServer::start();
     check(&User::new(), "zk", "zk://{host}", server.port(), &[]);
@@ -150,6 +155,7 @@ fn zookeeper() {
 
 #[cfg(feature = "consul")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn consul() {
     use dlock_fixtures::{ConsulOptions, ConsulServer};
     let user = User::new();
@@ -166,6 +172,7 @@ fn consul() {
 
 #[cfg(feature = "nats")]
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn nats() {
     use dlock_fixtures::{NatsOptions, NatsServer};
     let user = User::new();

@@ -4,6 +4,7 @@ use crate::{User, expect};
 use dlock_fixtures::PostgresServer;
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn users_with_their_own_schemas_share_one_table_or_are_refused() {
     let server = PostgresServer::start();
     server.sql("CREATE USER batch SUPERUSER; CREATE SCHEMA AUTHORIZATION batch");
@@ -48,6 +49,7 @@ fn users_with_their_own_schemas_share_one_table_or_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 async fn a_new_connection_uses_the_new_password_from_the_file() {
     let server = PostgresServer::start();
     server.create_guarded_user();
@@ -64,6 +66,7 @@ async fn a_new_connection_uses_the_new_password_from_the_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 async fn a_read_is_repeated_after_a_serialization_failure() {
     let server = PostgresServer::start();
     let locks = dlocks::connect(&(server.url() + "?create=true")).await.unwrap();

@@ -57,7 +57,10 @@ impl Reader {
         );
         let mut shell = Command::new("bash");
         shell.args(["-e", "-c", &script]).current_dir(home.join("dlock"));
-        shell.env("HOME", home).env("PATH", path).env_remove("DLOCK_URL").env_remove("XDG_STATE_HOME");
+        shell.env("HOME", home).env("PATH", path).env_remove("XDG_STATE_HOME");
+        for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("DLOCK_")) {
+            shell.env_remove(name);
+        }
         shell.env("CARGO_HOME", tool_folder("CARGO_HOME", ".cargo"));
         shell.env("RUSTUP_HOME", tool_folder("RUSTUP_HOME", ".rustup"));
         shell.env("CARGO_INSTALL_ROOT", home);
