@@ -42,6 +42,13 @@ pub(crate) fn cargo(arguments: &[&str]) -> Command {
     command
 }
 
+/// Like [`cargo`], with the profile and the optimizations of the tests. All such commands reuse each other's crates.
+pub(crate) fn cargo_for_tests(arguments: &[&str]) -> Command {
+    let mut command = cargo(arguments);
+    command.args(["--profile=test", "--config"]).arg(root().join(".cargo/optimized.toml"));
+    command
+}
+
 /// The path of this program. A build can replace the file, and the system then reports another path.
 static XTASK: LazyLock<PathBuf> = LazyLock::new(|| std::env::current_exe().expect("the path of this program"));
 

@@ -2,7 +2,7 @@
 
 use super::go;
 use crate::package::target_folder;
-use crate::shell::{TaskResult, at, cargo, root, run};
+use crate::shell::{TaskResult, at, cargo, cargo_for_tests, root, run};
 use dlock_fixtures::needed;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -28,7 +28,7 @@ pub(super) const BUILDS: &[Build] = &[
 
 /// Builds the workspace's programs. The profile and the examples' features are those of the tests, so cargo reuses the dependencies.
 pub(crate) fn build_programs() -> TaskResult {
-    run(&mut cargo(&["build", "--quiet", "--profile=test", "--workspace", "--all-features", "--bins", "--examples"]))
+    run(&mut cargo_for_tests(&["build", "--quiet", "--workspace", "--all-features", "--bins", "--examples"]))
 }
 
 /// Returns a command that runs a program from [`build_programs`].

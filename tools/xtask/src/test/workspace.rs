@@ -2,7 +2,7 @@
 
 use super::Test;
 use crate::package::metadata;
-use crate::shell::{TaskResult, cargo, output};
+use crate::shell::{TaskResult, cargo_for_tests, output};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -164,7 +164,7 @@ impl Selection {
         if targets.is_empty() {
             return Ok(Vec::new());
         }
-        let mut build = cargo(&["build", "--profile=test", "--message-format=json-render-diagnostics"]);
+        let mut build = cargo_for_tests(&["build", "--message-format=json-render-diagnostics"]);
         let messages = output(build.args(&self.arguments).args(targets))?;
         let messages = messages.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let mut built: Vec<_> = messages.filter_map(|message| self.built(&message)).collect();
@@ -190,7 +190,7 @@ impl Selection {
     /// Returns the command that runs the doctests, unless no selected package has a library.
     pub(super) fn doctests(&self) -> Option<Command> {
         let mut targets = self.packages.iter().flat_map(|package| items(&package["targets"]));
-        let mut command = cargo(&["test", "--doc", "--no-fail-fast"]);
+        let mut command = cargo_for_tests(&["test", "--doc", "--no-fail-fast"]);
         command.args(&self.arguments);
         targets.any(|target| target["doctest"] == true).then_some(command)
     }
@@ -199,6 +199,7 @@ impl Selection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shell::cargo;
 
     #[test]
     fn only_what_contains_the_etcd_client_needs_protoc() {
