@@ -43,7 +43,7 @@ fn main() -> io::Result<()> {
             let name = relative.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             let copy = out.join(format!("{name}.md"));
             fs::write(&copy, if cfg!(feature = "sql") { page } else { without_sql(&page) })?;
-            structs.push(format!("#[doc = include_str!({copy:?})]\nstruct {name};\n"));
+            structs.push(format!("#[doc = include_str!({copy:?})]\n#[allow(non_camel_case_types)]\nstruct {name};\n"));
         }
     }
     assert!(!structs.is_empty(), "no page in {} has a Rust program", docs.display());
