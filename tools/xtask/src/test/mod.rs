@@ -151,6 +151,8 @@ pub(crate) fn test(options: &Test) -> TaskResult {
 fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
     let job = |suffix: &str, pace| Job::new(&format!("{}{suffix}", built.name), test_command(built, options), pace);
     match built.name.as_str() {
+        // This is a copy of dlock-conformance/memory.
+        "dlock-plain-tests/memory" => Vec::new(),
         "dlock-core/unit" => {
             let mut search = job("/simulation", Pace::Alone);
             search.command.arg(SIMULATION).env(SECONDS, std::env::var_os(SECONDS).unwrap_or_else(|| "30".into()));
