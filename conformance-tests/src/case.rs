@@ -224,6 +224,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::sequences::CASES,
         crate::cases::parking::CASES,
         crate::cases::parked_states::CASES,
+        crate::cases::steps::CASES,
         crate::cases::pieces::CASES,
         crate::cases::notes::CASES,
         crate::cases::note_faults::CASES,

@@ -60,7 +60,7 @@ mod unchecked;
 mod waiter;
 mod worker;
 
-pub use any_store::{AnyRecordStore, AnyVersion, any_store};
+pub use any_store::{AnyPurge, AnyRecordStore, AnyVersion, any_store};
 pub use case::{Case, cases};
 pub use harness::{Fault, Harness};
 pub use proxy::Proxy;

@@ -29,6 +29,8 @@ const BUSY: &[&str] = &[
     "notes::one_of_many_swaps_succeeds",
     "pieces::finished_work_on_many_busy_locks_is_no_loss",
     "processes::one_process_holds_the_lock_at_a_time",
+    "purge::deletion_and_swap_do_not_both_succeed",
+    "purge::deletion_removes_only_its_own_record",
     "races::delayed_call_does_not_affect_the_next_holder",
     "races::one_of_two_competing_requests_succeeds",
     "ranges",

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 const AT_ONCE: usize = 32;
 
 /// These cases test only dlock-core, so a bug in a backend can't make them fail.
-const ANSWERED_BY_CORE: [&str; 9] = [
+const ANSWERED_BY_CORE: [&str; 10] = [
     "modes::undeclared_shared_locks_are_refused",
     "modes::undeclared_permits_are_refused",
     "settings::waiter_with_a_large_margin_gets_the_lock",
@@ -25,6 +25,7 @@ const ANSWERED_BY_CORE: [&str; 9] = [
     "settings::silent_store_is_not_reported_as_contention",
     "settings::contention_is_not_reported_as_an_outage",
     "parking::ticket_does_not_drop_at_least",
+    "parking::failed_adopter_leaves_the_lock_to_a_running_step",
     "parking::label_does_not_make_a_holder_parked",
 ];
 

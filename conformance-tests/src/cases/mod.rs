@@ -47,6 +47,7 @@ pub(crate) mod sessions;
 pub(crate) mod settings;
 pub(crate) mod similar;
 pub(crate) mod spinning;
+pub(crate) mod steps;
 pub(crate) mod tokens;
 pub(crate) mod validity;
 pub(crate) mod variants;

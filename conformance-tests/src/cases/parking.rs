@@ -35,7 +35,7 @@ declare! {
 const LONG: Duration = Duration::from_secs(600);
 
 /// Returns a client if the backend parks locks. Otherwise, the case counts as ignored.
-async fn parking_client(context: &CaseContext) -> Option<Client> {
+pub(super) async fn parking_client(context: &CaseContext) -> Option<Client> {
     let client = context.client().await;
     if !client.can_park() {
         ignore("no parked locks");
@@ -211,12 +211,16 @@ async fn dropped_calls_leave_nothing(context: CaseContext) {
     }
     let ticket = acquire("adoption").await.into_ticket(LONG).await.expect("into_ticket");
     drop(poll!(Box::pin(locks.adopt(&ticket))));
+    // An adopter that is dropped while it waits for the steps leaves the ticket valid.
+    if let Err(error) = locks.adopt(&ticket).await {
+        assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
+    }
     if let std::task::Poll::Ready(Ok(Some(guard))) = poll!(locks.lock(context.name("job")).at_least(LONG).try_acquire())
     {
         guard.cancel_at_least();
     }
     // `close` would end a session, and so hide what was left behind in it.
-    for key in ["ticket", "adoption", "job"] {
+    for key in ["ticket", "adoption", "adoption/dlock-steps", "job"] {
         let is_free = async || is_unused(&other, &context.key(key)).await;
         eventually(PATIENCE, &format!("the lock is free after a dropped {key}"), is_free).await;
     }
@@ -289,7 +293,12 @@ async fn finished_job_is_kept_after_a_short_outage(context: CaseContext) {
 }
 
 /// Runs `call`. When it loses a reply, the store is away for `time`.
-async fn with_outage<T>(round: &Round<'_>, proxy: &Proxy, time: Duration, call: impl Future<Output = T>) -> T {
+pub(super) async fn with_outage<T>(
+    round: &Round<'_>,
+    proxy: &Proxy,
+    time: Duration,
+    call: impl Future<Output = T>,
+) -> T {
     let rule = round.arm();
     let mut call = std::pin::pin!(call);
     let output = tokio::select! {

@@ -190,7 +190,7 @@ async fn clean_up_keeps_the_entries_that_are_in_use(context: CaseContext) {
     context.queued(&two, "queue", 1).await;
     let queue = waiters(&two, &context.key("queue")).await;
     sleep(held[0].1.ttl() + 2 * NOTICED).await;
-    // On a busy machine, the short session may expire.
+    // The session has the shortest TTL, so one stall of the store may end it.
     let has_expired = || held[0].1.deadline().at() <= now() && held[0].1.deadline().cause() != Some(LostCause::Revoked);
     for (key, lease) in &held {
         let is_kept = inspect(&two, key).await.holders.iter().any(|holder| holder.id == lease.holder());

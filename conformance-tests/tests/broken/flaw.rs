@@ -39,6 +39,7 @@ flaws! {
     RenewalEndsAReleasedLease, ReleaseWaitsForRenewals, CloseFailsTwice, ExpiredLeaseNotReleased,
     // Parked locks.
     ParkReleases, ParkKeepsTheTtl, AdoptsAnyHolder, ProlongNotStored, RepeatedAdoptionFails, ProlongAlwaysSucceeds,
+    StepSetsItsTime, StepReadsThenWrites, StepNotStored,
     AdoptsAFreeLock, ParksAFreeLock, AdoptionNeverInDoubt, ParkingNeverInDoubt, ParksForADayAtMost,
     // Notes.
     NoteCreationOverwrites, NotesComparedWithoutCase, NoteReadThenWritten, NotesCutAt4K, NoteInThePlaceOfItsLock,

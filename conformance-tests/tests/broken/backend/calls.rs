@@ -244,6 +244,18 @@ impl LockBackend for Backend {
             || self.has(Flaw::ProlongAlwaysSucceeds))
     }
 
+    async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
+        if self.has(Flaw::StepReadsThenWrites) {
+            let remaining = self.inner.inspect(request.key()).await?.holders.pop().and_then(|holder| holder.remaining);
+            let time = dlock_core::Ttl::new(remaining.unwrap_or_default().max(request.ttl().get()))?;
+            return self.inner.prolong(&request.clone().with_ttl(time), parked).await;
+        }
+        if self.has(Flaw::StepSetsItsTime) {
+            return self.inner.prolong(request, parked).await;
+        }
+        Ok(self.has(Flaw::StepNotStored) || self.inner.prolong_at_least(request, parked).await?)
+    }
+
     fn longest_parking(&self) -> Duration {
         self.inner.longest_parking()
     }
