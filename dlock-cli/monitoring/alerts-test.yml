@@ -34,3 +34,12 @@ tests:
     promql_expr_test:
       - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 9m, exp_samples: [{ labels: "{}", value: 1 }] }
       - { expr: "ALERTS", eval_time: 11m, exp_samples: [] }
+  # A failure is reported unless another attempt succeeds soon.
+  - interval: 1m
+    input_series:
+      - { series: 'dlock_store_job_last_run_failed{key="retried"}', values: "0 1 1 0x10" }
+      - { series: 'dlock_store_job_last_run_failed{key="given-up"}', values: "0 1x12" }
+    promql_expr_test:
+      - expr: 'count by (alertname, key) (ALERTS{alertstate="firing"})'
+        eval_time: 7m
+        exp_samples: [{ labels: '{alertname="DlockJobFailed",key="given-up"}', value: 1 }]

@@ -7,7 +7,7 @@ use clap_complete::Shell;
 use dlocks::{Period, Registry, Ticket};
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// Run a command under a distributed lock, and see who holds which lock.
 #[derive(Debug, Parser)]
@@ -98,9 +98,9 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Show the last runs of the jobs of --once-per, --once-for and --history
+    /// Show how the jobs of --once-per, --once-for and --history went
     Jobs {
-        /// Show only jobs whose key starts with this prefix
+        /// Show only jobs whose key starts with this prefix, and the last runs of the job with exactly this key
         #[arg(default_value = "", value_name = "PREFIX", id = "begin")]
         begin: String,
         /// Print JSON, one job per line
@@ -255,7 +255,7 @@ pub(crate) struct AcquireArgs {
 pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) limit: WaitArgs,
-    /// The exit status if another client holds the lock; if N is 0, `dlock` prints no message about that, nor about a job that is done
+    /// The exit status if another client holds the lock; if N is 0, `dlock` reports that, or a job that is done, only if it looks wrong
     #[arg(short = 'E', long, alias = "conflict-exit-code", value_name = "N", default_value_t = crate::exit::HELD_BY_OTHERS)]
     pub(crate) skip_code: u8,
     /// How long the store keeps the lock if this machine stops responding [default: 30s]
@@ -339,7 +339,8 @@ const NOT_FOR_JOBS: [&str; 7] = ["shared", "permits", "at_least", "exit_early", 
 #[derive(Args, Debug)]
 #[command(next_help_heading = "Jobs", group = ArgGroup::new("recorded"))]
 pub(crate) struct JobArgs {
-    /// Run CMD unless it has succeeded in this hour, day, week or month, or in this period of a DURATION
+    /// Run CMD unless it has succeeded since the last time of a cron schedule such as '0 3 * * *'; or in this hour, day, week, month
+    /// or year; or in this period of a DURATION
     #[arg(long, group = "recorded", conflicts_with_all = NOT_FOR_JOBS, value_name = "PERIOD")]
     pub(crate) once_per: Option<Period>,
     /// Run CMD unless it has succeeded for this id, such as a version
@@ -352,12 +353,34 @@ pub(crate) struct JobArgs {
     #[arg(long, aliases = ["timezone", "tz"], requires = "once_per", conflicts_with_all = ["once_for", "history"], value_name = "NAME")]
     #[arg(conflicts_with_all = NOT_FOR_JOBS)]
     pub(crate) time_zone: Option<String>,
-    /// Run CMD even if this run is done; `dlock` still waits for the lock
+    /// Start CMD at most N times per period or id, on all machines together; a run that crashed counts [default: no limit]
+    #[arg(long, requires = "recorded", conflicts_with = "history", value_parser = attempts, value_name = "N")]
+    pub(crate) attempts: Option<u32>,
+    /// Run CMD even if this run is done or has no attempt left; `dlock` still waits for the lock
     #[arg(long, requires = "recorded")]
     pub(crate) force: bool,
     /// End CMD if it takes much longer than its earlier successes; --max-hold stays the upper limit
     #[arg(long, requires = "recorded")]
     pub(crate) max_hold_from_history: bool,
+}
+
+impl JobArgs {
+    pub(crate) fn period(&self) -> dlocks::Result<Option<Period>> {
+        match (self.once_per.clone(), &self.time_zone) {
+            (Some(period), Some(zone)) => period.in_time_zone(zone).map(Some),
+            (period, _) => Ok(period),
+        }
+    }
+
+    /// The beginning of the period for which a start at `due` counts.
+    pub(crate) fn period_start(&self, due: SystemTime) -> Option<SystemTime> {
+        dlocks::internal::period_start(&self.period().ok()??, due)
+    }
+
+    /// How long before its period a start at `due` has come.
+    pub(crate) fn lead(&self, due: SystemTime) -> Duration {
+        self.period_start(due).and_then(|start| start.duration_since(due).ok()).unwrap_or_default()
+    }
 }
 
 impl RunArgs {
@@ -381,4 +404,12 @@ impl RunArgs {
 
 fn duration(text: &str) -> Result<Duration, String> {
     dlocks::input::parse_duration(text).map_err(|error| error.to_string())
+}
+
+fn attempts(text: &str) -> Result<u32, &'static str> {
+    text.trim()
+        .parse()
+        .ok()
+        .filter(|limit| *limit > 0)
+        .ok_or("write a number of at least 1, or leave it out for no limit")
 }

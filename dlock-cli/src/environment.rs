@@ -2,7 +2,7 @@
 
 use crate::cli::StoreArgs;
 use crate::exit::print_message;
-use dlocks::{FencingToken, Held, HolderId};
+use dlocks::{FencingToken, Held, HolderId, JobGuard};
 use std::fmt;
 
 /// Has one word for each [`Holding`] of the jobs around a command.
@@ -63,6 +63,11 @@ pub(crate) fn for_command(
         ("DLOCK_FENCE_FLOOR", first.floor.map(|floor| floor.to_string())),
         (SCOPE, Some(scope.join(" "))),
     ]
+}
+
+/// Only a recorded run sets or removes this variable, so that a plain lock inside a job passes it on.
+pub(crate) fn of_job(job: &JobGuard) -> (&'static str, Option<String>) {
+    ("DLOCK_SCHEDULED_AT", job.scheduled_at().map(crate::text::time))
 }
 
 fn inherited() -> Vec<Holding> {

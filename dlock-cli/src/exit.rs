@@ -14,6 +14,8 @@ pub(crate) const SOFTWARE: u8 = 70;
 pub(crate) const HELD_BY_OTHERS: u8 = 75;
 /// The lock was lost while the command ran.
 pub(crate) const LOST: u8 = 76;
+/// A job has used all its `--attempts`.
+pub(crate) const OUT_OF_ATTEMPTS: u8 = 77;
 /// The store is not set up, or its URL is not valid.
 pub(crate) const CONFIG: u8 = 78;
 pub(crate) const NOT_EXECUTABLE: u8 = 126;
@@ -60,6 +62,7 @@ impl From<Error> for Failure {
             ErrorKind::Unavailable => UNAVAILABLE,
             ErrorKind::TimedOut => HELD_BY_OTHERS,
             ErrorKind::LeaseLost => LOST,
+            ErrorKind::OutOfAttempts => OUT_OF_ATTEMPTS,
             _ => SOFTWARE,
         };
         Self { code, message: error.chain(), is_not_set_up: error.is_not_set_up() }

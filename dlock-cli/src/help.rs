@@ -9,9 +9,10 @@ use dlocks::backend::Driver;
 const EXAMPLES: &str = "\
 Examples:
   export DLOCK_URL=redis://locks.internal:6379
-  dlock run report -- ./report         wait for the lock, then run ./report
-  dlock run --try report -- ./report   give up if another client holds it
-  dlock show report                    see who holds the lock and who waits";
+  dlock run deploy -- ./deploy         wait for the lock, then run ./deploy
+  dlock run --try deploy -- ./deploy   give up if another client holds it
+  dlock show deploy                    see who holds the lock and who waits
+  dlock run --once-per day report -- ./report   once a day, on any machine";
 
 const MORE: &str = "\
 See also:
@@ -26,7 +27,7 @@ pub(crate) const RUN_SHORT: &str = "\
 Examples:
   dlock run migrate -- ./migrate --all
   dlock run --wait 10m backup -c 'pg_dump shop | gzip > shop.gz'
-  dlock run --once-per day nightly -- ./report
+  dlock run --once-per '0 3 * * *' --time-zone UTC nightly -- ./report
   dlock run --once-for v42 schema -- ./migrate
   dlock run --any gpu/0 gpu/1 -c './train --device $DLOCK_KEY'";
 
@@ -49,6 +50,7 @@ Environment of CMD:
   DLOCK_TOKENS       the tokens of all keys, in their order
   DLOCK_FENCE_FLOOR  replaces the token under --shared and --permits
   DLOCK_HOLDER       the holder's id, as `dlock show` prints it
+  DLOCK_SCHEDULED_AT with --once-per, when the period began (RFC 3339, UTC)
 
 Options of flock:
   -n, -w, -E, -s, -x, -c and their long forms work as in flock(1). The exit
@@ -62,6 +64,7 @@ Exit status:
   70     a check failed, jobs were in a deadlock, or something unexpected
   75     others hold the lock (`run` returns --skip-code instead)
   76     the lock was lost while CMD ran, or a ticket is used up
+  77     the job has no --attempts left for this period or id
   78     the store is not set up: its URL, credentials, rights or table
   126    CMD can't be executed
   127    CMD was not found";

@@ -21,6 +21,17 @@ const QUEUE_LENGTH: usize = 64;
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The library's warnings that only `--verbose` prints. All others are always printed.
+const NOT_PRINTED: [&str; 5] = [
+    // `dlock` has its own message or exit status for these.
+    "the lock was lost",
+    "the job has failed",
+    "the job was cancelled",
+    "the job is given up",
+    // The request is repeated, and its error is printed if that does not help.
+    "the store throttles requests; sending the request again",
+];
+
 enum Entry {
     Message(String),
     Flush(oneshot::Sender<()>),
@@ -53,12 +64,10 @@ pub(crate) async fn flush() {
     }
 }
 
-/// Prints warnings about store errors, such as failed renewals. With `verbose`, prints all events from all dlock crates.
+/// Prints the library's warnings. With `verbose`, prints all events from all dlock crates.
 pub(crate) fn print_library_events(verbose: bool) {
-    let is_printed = filter_fn(move |event| {
-        let is_store_error = *event.level() <= LevelFilter::WARN && event.fields().field("error").is_some();
-        event.target().starts_with("dlock") && (verbose || is_store_error)
-    });
+    let is_printed =
+        filter_fn(move |event| event.target().starts_with("dlock") && (verbose || *event.level() <= LevelFilter::WARN));
     let sentences = Sentences { verbose, last_printed: Mutex::default() };
     // A program that embeds the command may have its own subscriber.
     let _ = tracing_subscriber::registry()
@@ -77,6 +86,9 @@ impl<S: Subscriber> Layer<S> for Sentences {
         let mut sentence = Sentence::default();
         event.record(&mut sentence);
         if !self.verbose {
+            if NOT_PRINTED.contains(&sentence.message.as_str()) {
+                return;
+            }
             let mut last_printed = self.last_printed.lock().unwrap_or_else(PoisonError::into_inner);
             if last_printed.get(&sentence.message).is_some_and(|at| at.elapsed() < REPEAT_AFTER) {
                 return;

@@ -41,7 +41,22 @@ fn may_be_secret(argument: &str) -> bool {
     !argument.starts_with("--") && argument.contains(['@', '=']) || argument.contains("://")
 }
 
+/// Whether the value of `--once-per` is only the first field of a schedule, so that the others were taken for keys.
+fn has_unquoted_schedule() -> bool {
+    let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
+    let mut words = words.take_while(|word| word != "--").skip_while(|word| !word.starts_with("--once-per"));
+    let Some(option) = words.next() else { return false };
+    let Some(value) = option.split_once('=').map(|(_, value)| value.to_owned()).or_else(|| words.next()) else {
+        return false;
+    };
+    let is_field = value.parse::<u8>().is_ok() || (!value.contains(' ') && value.parse::<dlocks::Period>().is_err());
+    is_field && words.take_while(|word| !word.starts_with('-')).count() >= 4
+}
+
 fn hint(error: &Error) -> Option<String> {
+    if has_unquoted_schedule() {
+        return Some(SCHEDULE_HINT.to_owned());
+    }
     let is_run = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock run"));
     let is_acquire = error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("dlock acquire"));
     match error.kind() {
@@ -69,6 +84,8 @@ fn hint(error: &Error) -> Option<String> {
     }
 }
 
+const SCHEDULE_HINT: &str = "the shell splits a schedule without quotes, and replaces each * with file names; write it in quotes, \
+                             as in --once-per '0 3 * * *'";
 const URL_HINT: &str = "an argument looks like a URL; name the store with --url URL, or with DLOCK_URL";
 const RUN_FORMS: &str = "write `dlock run [OPTIONS] KEY -- COMMAND…` or `dlock run [OPTIONS] KEY -c 'COMMAND LINE'`";
 
@@ -80,7 +97,7 @@ fn subcommand_hint(typed: &str) -> Option<String> {
         "status" | "info" | "inspect" | "get" | "who" => "`dlock show KEY` shows one lock, and `dlock ls` lists all",
         "list" | "ps" | "locks" => "`dlock ls` lists all locks",
         "lock" | "exec" | "hold" | "with" => RUN_FORMS,
-        "history" | "runs" | "log" => "`dlock jobs` shows the last runs of each job",
+        "history" | "runs" | "log" => "`dlock jobs` shows how each job went, and `dlock jobs KEY` its last runs",
         "version" => "write `dlock --version`",
         _ if typed.contains("://") => return Some(URL_HINT.to_owned()),
         _ if typed.contains('/') => return Some(format!("dlock locks a key in a store, and not a file; {RUN_FORMS}")),

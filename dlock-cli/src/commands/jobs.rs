@@ -17,19 +17,29 @@ pub(crate) async fn jobs(store: &StoreArgs, prefix: &str, json: bool) -> Result<
         let under = if prefix.is_empty() { String::new() } else { format!(" under {prefix:?}") };
         text::print(&if json { String::new() } else { format!("no job has a recorded run{under}\n") })?;
     }
-    text::print(&if json { as_json(&found)? } else { found.iter().map(as_text).collect::<Vec<_>>().join("\n") })?;
+    let as_text = |job: &JobHistory| summary(job) + &if job.key.as_str() == prefix { runs(job) } else { String::new() };
+    text::print(&if json { as_json(&found)? } else { found.iter().map(as_text).collect() })?;
     Ok(report_unreadable(unreadable))
 }
 
-fn as_text(job: &JobHistory) -> String {
+/// One line, which begins with the last outcome.
+fn summary(job: &JobHistory) -> String {
+    let Some(last) = job.runs.first() else { return String::new() };
+    let details =
+        [Some(text::ago(Some(last.started))), last.id.as_ref().map(|id| format!("for {id}")), last.detail.clone()];
+    let details = details.into_iter().flatten().collect::<Vec<_>>().join(", ");
     let success = match &job.last_success {
-        Some(run) => format!("last success {}", text::ago(Some(run.started))),
-        None => "no success yet".to_owned(),
+        _ if last.state == RunState::Succeeded => String::new(),
+        Some(run) => format!(", last success {}", text::ago(Some(run.started))),
+        None => ", no success yet".to_owned(),
     };
     let overdue = if job.overdue_at.is_some_and(|at| at <= SystemTime::now()) { ", OVERDUE" } else { "" };
+    text::printable(&format!("{}: {} ({details}){success}{overdue}", job.key, last.state)) + "\n"
+}
+
+fn runs(job: &JobHistory) -> String {
     let width = job.runs.iter().map(|run| run.state.to_string().len()).fold(11, usize::max);
-    let runs: String = job.runs.iter().map(|run| run_as_text(run, width)).collect();
-    format!("{}: {success}{overdue}\n{runs}", text::printable(job.key.as_str()))
+    job.runs.iter().map(|run| run_as_text(run, width)).collect()
 }
 
 fn run_as_text(run: &JobRun, state_width: usize) -> String {

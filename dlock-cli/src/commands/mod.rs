@@ -31,7 +31,8 @@ const TICKET_WAIT: Duration = Duration::from_secs(30);
 /// Runs a subcommand, and closes its clients. If the store is down or not set up, the error message contains the store's URL, without the
 /// password.
 pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
-    let limit = wait_limit(&cli.command);
+    let due = SystemTime::now();
+    let limit = wait_limit(&cli.command, due);
     cli.store.context.tries_once = limit == Some(Duration::ZERO);
     cli.store.context.wait_until = limit.filter(|limit| !limit.is_zero()).map(|limit| Clock::system().now() + limit);
     let store = cli.store.clone();
@@ -41,7 +42,7 @@ pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
     let mut signals = must_clean_up(&cli.command).then(Signals::new).transpose()?;
     let done = match &mut signals {
         Some(signals) => {
-            let done = Box::pin(run_until_signalled(cli, signals)).await;
+            let done = Box::pin(run_until_signalled(cli, due, signals)).await;
             signals.finish(store::close(&store)).await;
             done.unwrap_or_else(|number| Ok(exit::of_signal(number).into()))
         }
@@ -65,12 +66,14 @@ pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
     })
 }
 
-fn wait_limit(command: &Command) -> Option<Duration> {
+fn wait_limit(command: &Command, due: SystemTime) -> Option<Duration> {
     match command {
         Command::Run(args) if args.limit.try_once => Some(Duration::ZERO),
         Command::Acquire(args) if args.limit.try_once => Some(Duration::ZERO),
         Command::Run(args) if args.ticket().is_some() => args.limit.wait.or(Some(TICKET_WAIT)),
-        Command::Run(args) => args.limit.wait,
+        Command::Run(args) if args.limit.is_single_attempt() => args.limit.wait,
+        // The limit counts from the beginning of the period.
+        Command::Run(args) => args.limit.wait.map(|wait| wait.saturating_add(args.job.lead(due))),
         Command::Acquire(args) => args.limit.wait,
         Command::Renew { wait, .. } | Command::Release { wait, .. } => wait.or(Some(TICKET_WAIT)),
         _ => None,
@@ -98,8 +101,13 @@ fn must_clean_up(command: &Command) -> bool {
 }
 
 /// Fails with the number of a signal that has ended the command.
-async fn run_until_signalled(cli: Cli, signals: &mut Signals) -> Result<Result<ExitCode, Failure>, i32> {
-    let due = SystemTime::now();
+async fn run_until_signalled(
+    cli: Cli,
+    due: SystemTime,
+    signals: &mut Signals,
+) -> Result<Result<ExitCode, Failure>, i32> {
+    #[cfg(not(unix))]
+    let _ = due;
     match (signals.unless_signalled(prepare(&cli)).await?, &cli.command) {
         (Err(failure), _) => Ok(Err(failure)),
         #[cfg(unix)]

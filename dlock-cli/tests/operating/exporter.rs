@@ -182,3 +182,24 @@ fn applications_data_is_reported_but_neither_shown_nor_deleted_without_force() {
     assert!(forced.starts_with("deleted") && !forced.contains("hunter2"), "{forced}");
     assert_eq!(server.command(&["EXISTS", "report"]), "0");
 }
+
+#[test]
+fn failed_run_is_shown_until_a_success_and_standbys_have_no_long_wait() {
+    let store = TestStore::redis();
+    let exporter = Exporter::start(&store.url, &["--interval", "0", "--name-after", "0"]);
+    let run = |id, script| ["--url", &store.url, "run", "--once-for", id, "mig", "-c", script];
+    succeeds(&run("s1", "true"));
+    exporter.wait_for(r#"dlock_store_job_last_run_failed{key="mig"} 0"#);
+    fails(1, &run("s2", "false"));
+    exporter.wait_for(r#"dlock_store_job_last_run_failed{key="mig"} 1"#);
+
+    let retry = store.start(&run("s2", "echo works >>$J; until [ -e $J.go ]; do sleep 0.05; done"), "works");
+    let standby = store.dlock(&run("s2", "false")).stderr(Stdio::null()).spawn().unwrap();
+    let page = exporter.wait_for(r#"dlock_store_waiters{group="mig"} 1"#);
+    for line in [r#"longest_wait_seconds{group="mig"} 0"#, r#"last_run_failed{key="mig"} 1"#] {
+        assert!(page.contains(&format!("{line}\n")), "{page}");
+    }
+    std::fs::write(store.path("journal.go"), "").unwrap();
+    assert!([retry, standby].into_iter().all(|mut child| child.wait().unwrap().success()));
+    exporter.wait_for(r#"dlock_store_job_last_run_failed{key="mig"} 0"#);
+}

@@ -4,7 +4,7 @@ use crate::common::{SOON, TestStore};
 use crate::shell::{expect, finish, program, recipes, start, terminate};
 use serde_json::Value;
 
-fn runs(store: &TestStore, key: &str) -> Vec<Value> {
+pub(crate) fn runs(store: &TestStore, key: &str) -> Vec<Value> {
     let job: Value = serde_json::from_slice(&store.output(&["jobs", "--json", key]).stdout).unwrap();
     job["runs"].as_array().unwrap().clone()
 }
@@ -31,7 +31,7 @@ fn only_a_success_is_done_until_it_is_forced_or_forgotten() {
     let states: Vec<_> = runs.iter().map(|run| run["state"].as_str().unwrap()).collect();
     assert_eq!(states, ["succeeded", "succeeded", "cancelled", "failed", "failed"]);
     assert!(runs[0]["id"] == "v1" && runs[0]["duration_ms"].is_u64() && runs[0]["started"].is_string(), "{runs:?}");
-    expect(&store, "dlock jobs", 0, "exit status 3");
+    expect(&store, "dlock jobs k", 0, "exit status 3");
     expect(&store, "dlock run --history k -- dlock forget k 2>&1", 75, "is running as");
     expect(&store, "dlock forget k && dlock jobs", 0, "no job has");
     expect(&store, "dlock forget k", 75, "no recorded run");
@@ -48,21 +48,6 @@ fn day_begins_in_the_named_or_the_local_time_zone() {
 }
 
 #[test]
-fn schedules_of_the_manual_run_the_report_once_per_day() {
-    let store = TestStore::local();
-    program(&store, "report", "echo ran >>$J");
-    for heading in ["cron", "systemd", "Kubernetes"] {
-        let recipe = recipes(heading)[0].replace([',', ']'], "").replace("/usr/local/bin/", "./");
-        let options = recipe.split_once("dlock run").unwrap().1.lines().next().unwrap();
-        expect(&store, &format!("TZ=UTC dlock run {options}"), 0, "");
-    }
-    // The test may run across midnight.
-    let mut days: Vec<_> = runs(&store, "nightly-report").iter().map(|run| run["period"].clone()).collect();
-    days.dedup();
-    assert_eq!(store.journal(), "ran\n".repeat(days.len()));
-}
-
-#[test]
 #[ignore = "full: waits for the shortest limit from a history"]
 fn history_limits_a_run_that_is_stuck() {
     let store = TestStore::local();
@@ -74,6 +59,8 @@ fn history_limits_a_run_that_is_stuck() {
         "--max-hold-from-history",
     );
     assert_eq!(runs(&store, "k")[0]["state"], "failed");
+    // The stopped run has raised the limit.
+    expect(&store, &format!("{run} sleep 70"), 0, "");
 }
 
 #[test]
@@ -82,6 +69,17 @@ fn options_without_a_meaning_are_refused() {
     for (options, hint) in [
         ("--once-per 0s", "period"),
         ("--once-per fortnight", "month"),
+        ("--once-per '0 25 * * *'", "as its hour"),
+        ("--once-per '0 0 30 2 *'", "never fires"),
+        ("--once-per 0 3 * * *", "in quotes"),
+        ("--once-per 30 3 * * 1-5", "in quotes"),
+        ("--once-per=*/5 * * * *", "in quotes"),
+        ("--once-per * * * * *", "in quotes"),
+        ("--once-per \"$(touch a b; echo 0 3 * * *)\"", "file names"),
+        ("--once-per 15,45 3 * * *", "in quotes"),
+        ("--once-per day --attempts 0", "at least 1"),
+        ("--attempts 2", "--once-per"),
+        ("--history --attempts 2", "--history"),
         ("--once-per day --time-zone Mars/Olympus", "Mars/Olympus"),
         ("--once-per 5m --time-zone UTC", "time zone"),
         ("--once-for $(printf %0101d 1)", "100"),
@@ -126,4 +124,40 @@ fn loss_that_only_the_release_notices_says_whether_the_job_is_done() {
     assert!(!expect(&store, &format!("{run} -c 'dlock break k; exit 3'"), 76, "was lost").contains("done"));
     expect(&store, &format!("{run} -- dlock break k"), 76, "the job counts as done");
     expect(&store, &format!("{run} -- false"), 0, "is already done");
+}
+
+#[test]
+fn attempts_count_for_all_callers_but_only_if_the_command_has_started() {
+    let store = TestStore::local();
+    let run = "dlock run --once-for v1 --attempts 2 --skip-code 0 k";
+    expect(&store, &format!("{run} -- ./missing"), 127, "");
+    assert_eq!(expect(&store, &format!("{run} -c 'exit 3'"), 3, ""), "");
+    let mut crashing = start(&store, &format!("exec {run} -c 'echo works >>$J; sleep 200'"));
+    store.wait_for("works", SOON);
+    crashing.kill().unwrap();
+    finish(crashing);
+    let message = expect(&store, &format!("{run} -- true"), 77, "no attempt left for this id");
+    assert_eq!(message.lines().count(), 1, "{message}");
+    expect(&store, &format!("{run} --force -- echo works"), 0, "works");
+    expect(&store, &format!("{run} -- false"), 0, "");
+}
+
+#[test]
+fn list_has_one_line_per_job_with_its_last_outcome() {
+    let store = TestStore::local();
+    expect(&store, "dlock run --once-for s1 mig -- true; dlock run --history mig/2 -- true", 0, "");
+    expect(&store, "dlock run --once-for s2 mig -- false", 1, "");
+    for (prefix, lines) in [("", 2), ("mi", 2), ("mig", 7), ("mig/2", 2)] {
+        let shown = expect(&store, &format!("dlock jobs {prefix}"), 0, "mig/2: succeeded (");
+        assert_eq!(shown.lines().count(), lines, "{shown}");
+    }
+    assert!(expect(&store, "dlock jobs", 0, "for s2, exit status 1), last success").starts_with("mig: failed ("));
+}
+
+#[test]
+fn skip_behind_another_id_is_reported_even_if_skips_are_silenced() {
+    let store = TestStore::local();
+    let skip = |id| format!("env -u DLOCK_SCOPE dlock run --once-for {id} --try --skip-code 0 k -- false");
+    expect(&store, &format!("dlock run --once-for a k -- {}", skip("b")), 0, "is for another id");
+    assert_eq!(expect(&store, &format!("dlock run --once-for c k -- {}", skip("c")), 0, ""), "");
 }

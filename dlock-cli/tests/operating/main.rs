@@ -14,7 +14,9 @@ mod nesting;
 mod pipelines;
 #[cfg(feature = "exporter")]
 mod prometheus;
+mod recipes;
 mod rollout;
+mod schedules;
 mod shell;
 mod stuck;
 

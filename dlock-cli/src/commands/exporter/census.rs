@@ -70,6 +70,7 @@ impl Census {
         }
     }
 
+    /// If the lock has waiters, `count` must already have the jobs.
     pub(super) fn add(&mut self, count: &mut Count, lock: &LockInfo, now: SystemTime) {
         let name = self.groups.of(&lock.key, Instant::now());
         let mut age = |id: &HolderId, is_holder: bool, since: Option<SystemTime>| {
@@ -86,6 +87,8 @@ impl Census {
         let hold = working().map(|holder| (age(&holder.id, true, holder.since), &holder.label)).max();
         let waiters = || lock.waiters.iter().flatten();
         let wait = waiters().map(|waiter| (age(&waiter.id, false, waiter.since), &waiter.label)).max();
+        // The standbys of a running job wait on purpose.
+        let wait = wait.filter(|_| !count.jobs.running.contains(&lock.key));
         let group = count.groups.entry(name.clone()).or_default();
         let holders = working().count() as u64;
         group.held += u64::from(holders > 0);

@@ -73,6 +73,9 @@ impl Page {
         jobs.named
             .iter()
             .for_each(|job| self.sample(name, &[("key", &job.key)], job.last_success.map_or(0.0, timestamp)));
+        let name = "job_last_run_failed";
+        self.header(name, "Whether the job's last finished run has failed or crashed");
+        jobs.named.iter().for_each(|job| self.sample(name, &[("key", &job.key)], f64::from(u8::from(job.has_failed))));
         let periodic = || jobs.named.iter().filter_map(|job| Some((&job.key, timestamp(job.overdue_at?))));
         let name = "job_overdue_timestamp_seconds";
         self.header(name, "When the job is overdue, unless it succeeds before");

@@ -1,7 +1,7 @@
 //! [`Jobs`]: the jobs of one listing.
 
-use dlocks::JobHistory;
-use std::collections::BTreeSet;
+use dlocks::{JobHistory, JobRun, LockKey, RunState};
+use std::collections::{BTreeSet, HashSet};
 use std::time::SystemTime;
 
 /// The most jobs that get series.
@@ -11,16 +11,19 @@ const MOST: usize = 1_000;
 pub(super) struct Jobs {
     pub(super) total: u64,
     pub(super) named: BTreeSet<Job>,
+    pub(super) running: HashSet<LockKey>,
 }
 
-/// The order of the fields puts the most overdue jobs first, so that they always have series.
+/// The order of the fields puts the failed and the most overdue jobs first, so that they always have series.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Job {
+    is_fine: bool,
     is_never_due: bool,
     pub(super) overdue_at: Option<SystemTime>,
     pub(super) key: String,
     /// When the last successful run ended.
     pub(super) last_success: Option<SystemTime>,
+    pub(super) has_failed: bool,
 }
 
 impl Jobs {
@@ -28,15 +31,31 @@ impl Jobs {
         let overdue_at = history.overdue_at;
         let last_success =
             history.last_success.as_ref().and_then(|run| run.started.checked_add(run.duration.unwrap_or_default()));
+        let has_failed = history.runs.iter().find_map(has_failed).unwrap_or(false);
+        if history.runs.first().is_some_and(|run| run.state == RunState::Running) {
+            self.running.insert(history.key.clone());
+        }
         self.total += 1;
         self.named.insert(Job {
+            is_fine: !has_failed && overdue_at.is_none_or(|at| at > SystemTime::now()),
             is_never_due: overdue_at.is_none(),
             overdue_at,
             key: history.key.to_string(),
             last_success,
+            has_failed,
         });
         if self.named.len() > MOST {
             self.named.pop_last();
         }
+    }
+}
+
+/// `None` if the run says nothing about that.
+fn has_failed(run: &JobRun) -> Option<bool> {
+    let has_left_work = run.duration.is_some() && (run.id.is_some() || run.period.is_some());
+    match run.state {
+        RunState::Running => None,
+        RunState::Cancelled => has_left_work.then_some(true),
+        state => Some(state != RunState::Succeeded),
     }
 }

@@ -80,8 +80,11 @@ impl Reading {
 async fn read(locks: &Locks, census: &mut Census, pace: &Pace) -> dlocks::Result<Count> {
     let mut count = census.begin(SystemTime::now());
     let mut all = locks.list("");
+    // Only the jobs tell which waiters are standbys. On Redis, the listing of locks must come first, because it finds the jobs.
+    let mut awaited = Vec::new();
     while let Some(lock) = all.next().await {
         match lock {
+            Ok(lock) if lock.waiters.as_ref().is_some_and(|waiters| !waiters.is_empty()) => awaited.push(lock),
             Ok(lock) => census.add(&mut count, &lock, SystemTime::now()),
             Err(error) if is_unreadable(&error) => count.unreadable += 1,
             Err(error) => return Err(error),
@@ -97,6 +100,7 @@ async fn read(locks: &Locks, census: &mut Census, pace: &Pace) -> dlocks::Result
             Err(error) => return Err(error),
         }
     }
+    awaited.iter().for_each(|lock| census.add(&mut count, lock, SystemTime::now()));
     count.complete_as_of = count.complete_as_of.min(pace.complete_as_of());
     census.finish(&mut count);
     Ok(count)

@@ -1,19 +1,15 @@
 //! `--once-per`, `--once-for` and `--history`: reads and writes the record of a job's runs.
 
 use super::hold::Outcome;
-use crate::cli::{JobArgs, RunArgs, StoreArgs};
+use crate::cli::{RunArgs, StoreArgs};
 use crate::exit::Failure;
 use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
 use crate::{messages, store, text};
-use dlocks::{ErrorKind, Job, JobGuard, JobRun, Locks, Period};
+use dlocks::{ErrorKind, Job, JobGuard, JobRun, Locks, Period, RunState};
 use std::time::{Duration, SystemTime};
 
-pub(super) fn period(args: &JobArgs) -> Result<Option<Period>, Failure> {
-    match (args.once_per.clone(), &args.time_zone) {
-        (Some(period), Some(zone)) => period.in_time_zone(zone).map(Some).map_err(Failure::usage),
-        (period, _) => Ok(period),
-    }
-}
+/// How early a timer may fire.
+const EARLY: Duration = Duration::from_secs(5);
 
 /// `None` unless the user wants the run recorded.
 pub(super) fn job(
@@ -29,6 +25,7 @@ pub(super) fn job(
         (None, None) if args.job.history => job(),
         (None, None) => return Ok(None),
     };
+    let job = args.job.attempts.into_iter().fold(job, Job::attempts);
     job.check()
         .map_err(|error| if error.kind() == ErrorKind::Unsupported { error.into() } else { Failure::usage(error) })?;
     Ok(Some(if args.job.force { job.force() } else { job }))
@@ -52,6 +49,33 @@ pub(super) async fn report_if_done(store: &StoreArgs, job: Option<&Job>, args: &
     Ok(store::retry(store, || job.done()).await?.inspect(|run| report_done(run, args)).is_some())
 }
 
+/// Why it looks wrong that this run is skipped because of its lock. `None` if the holder does this very work.
+pub(super) async fn suspicion(
+    store: &StoreArgs,
+    job: Option<&Job>,
+    args: &RunArgs,
+    due: SystemTime,
+) -> Result<Option<String>, Failure> {
+    let Some(job) = job.filter(|_| !args.job.history) else { return Ok(None) };
+    let history = store::retry(store, || job.history()).await?;
+    let Some(run) = history.runs.first().filter(|run| run.state == RunState::Running) else {
+        let overdue_at = history.overdue_at.filter(|at| *at <= SystemTime::now());
+        return Ok(overdue_at.map(|at| format!("the job is overdue since {}", text::time(at))));
+    };
+    let is_own = match (&args.job.once_for, args.job.period_start(due)) {
+        // The library ignores what surrounds an id.
+        (Some(id), _) => {
+            run.id.as_deref() == Some(id.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'".contains(c)))
+        }
+        // A machine with another form of the period may have started a little early.
+        (None, Some(start)) => run.period.is_some_and(|period| period >= start || run.started + EARLY >= start),
+        (None, None) => true,
+    };
+    let other = if args.job.once_for.is_some() { "another id" } else { "an earlier period" };
+    Ok((!is_own)
+        .then(|| format!("that run began at {} and is for {other}, so this one is left out", text::time(run.started))))
+}
+
 pub(super) fn report_done(run: &JobRun, args: &RunArgs) {
     if !args.is_quiet() {
         messages::queue(&format!(
@@ -66,10 +90,14 @@ pub(super) fn report_done(run: &JobRun, args: &RunArgs) {
 /// Returns whether the store has recorded a success. Fails only if the lock turns out to be lost. The work is over, so no other error
 /// changes the exit status.
 pub(super) async fn record(
-    job: JobGuard,
+    mut job: JobGuard,
     outcome: &Result<Outcome, Failure>,
+    has_started: bool,
     signals: &mut Signals,
 ) -> Result<bool, Failure> {
+    if !has_started {
+        dlocks::internal::not_started(&mut job);
+    }
     let key = job.name().to_owned();
     let outcome = match outcome {
         Ok(outcome) => outcome,

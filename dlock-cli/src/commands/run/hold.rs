@@ -80,6 +80,7 @@ pub(super) struct Hold<'a> {
     pub(super) taken: &'a Taken,
     pub(super) store: &'a StoreArgs,
     pub(super) args: &'a RunArgs,
+    pub(super) may_have_started: bool,
 }
 
 pub(super) struct Outcome {
@@ -98,7 +99,7 @@ struct HeldBack {
 
 impl Hold<'_> {
     /// Runs the command under a supervisor, and waits until the whole job has ended.
-    pub(super) async fn run_command(&self, signals: &mut Signals) -> Result<Outcome, Failure> {
+    pub(super) async fn run_command(&mut self, signals: &mut Signals) -> Result<Outcome, Failure> {
         let held = self.taken;
         let mut valid_until = held.valid_until();
         // If the lease is about to expire, wait for its renewal, so that the supervisor does not terminate the command at once.
@@ -112,10 +113,12 @@ impl Hold<'_> {
                 },
             }
         }
-        let variables = environment::for_command(self.store, &held.named, &held.outer);
+        let mut variables = environment::for_command(self.store, &held.named, &held.outer).to_vec();
+        variables.extend(held.job.as_ref().map(environment::of_job));
         let lock_keeper = self.taken.locks.backend().liveness_fd();
         let command =
             SupervisedCommand::start(&self.args.command(), &variables, valid_until, self.taken.settings, lock_keeper)?;
+        self.may_have_started = true;
         self.watch(command, valid_until, signals).await
     }
 

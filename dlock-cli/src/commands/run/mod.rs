@@ -45,9 +45,11 @@ async fn run_under_lock(
         },
         Err(number) => return Ok(exit::of_signal(number)),
     };
-    let outcome = Hold { taken: &taken, store, args }.run_command(signals).await;
+    let mut hold = Hold { taken: &taken, store, args, may_have_started: false };
+    let outcome = hold.run_command(signals).await;
+    let has_started = outcome.as_ref().map_or(hold.may_have_started, |outcome| outcome.has_started);
     let recorded = match taken.job.take() {
-        Some(job) => history::record(job, &outcome, signals).await,
+        Some(job) => history::record(job, &outcome, has_started, signals).await,
         None => Ok(false),
     };
     if outcome.is_err() {

@@ -54,12 +54,16 @@ async fn borrow_ticket(store: &StoreArgs, args: &RunArgs, ticket: &str) -> Resul
 
 async fn take_keys(store: &StoreArgs, args: &RunArgs, due: SystemTime) -> Result<ControlFlow<u8, Taken>, Failure> {
     keys::check(&args.keys, args.any || args.all)?;
-    let period = history::period(&args.job)?;
+    let period = args.job.period().map_err(Failure::usage)?;
     let locks = store::connect(store, Some(options::label(store, args)?)).await?;
     let ttl = options::lock(&locks, &args.keys[0], args, args.max_hold).requested_ttl()?;
     let job = history::job(&locks, args, period, due)?;
     let max_hold = history::max_hold(store, job.as_ref(), args).await?;
     let settings = options::settings(ttl, max_hold, args)?;
+    if let Some(start) = args.job.period_start(due) {
+        let left = start.duration_since(SystemTime::now()).unwrap_or_default();
+        locks.clock().sleep(left.min(args.job.lead(due))).await;
+    }
     // A run that is done must not wait for the lock, which a forced run or a later one may hold for long.
     if history::report_if_done(store, job.as_ref(), args).await? {
         return Ok(Break(0));
@@ -80,15 +84,18 @@ async fn take_keys(store: &StoreArgs, args: &RunArgs, due: SystemTime) -> Result
         Acquired::Guards(guards) => guards,
         Acquired::HeldByOthers(_) if history::report_if_done(store, job.as_ref(), args).await? => return Ok(Break(0)),
         Acquired::HeldByOthers(message) => {
-            if !args.is_quiet() {
-                messages::queue(&message);
+            match history::suspicion(store, job.as_ref(), args, due).await? {
+                Some(suspicion) => messages::queue(&format!("{message}; {suspicion}")),
+                None if args.is_quiet() => {}
+                None => messages::queue(&message),
             }
             return Ok(Break(args.skip_code));
         }
     };
     let started = locks.clock().now();
 
-    let job = match job {
+    let left = store.context.wait_until.map(|until| until.since(started)).unwrap_or_default();
+    let job = match job.map(|job| job.wait_at_most(left)) {
         None => None,
         Some(job) => match store::retry(store, || job.begin_with(&guards[0])).await? {
             JobOutcome::Ran(job) => Some(job),
