@@ -1,31 +1,35 @@
-//! Several machines start the same job, and it succeeds once a day: `cargo run --example scheduled_job`
+//! Three replicas spawn the same job, and it succeeds once for each scheduled time: `cargo run --example scheduled_job`
 
-use dlocks::{JobOutcome, Locks, memory::Memory};
+use dlocks::{Held, Locks, Period, memory::Memory};
 use std::time::Duration;
 
 type AppError = Box<dyn std::error::Error + Send + Sync>;
 
-/// From midnight UTC. `Period::DAY` follows a time zone.
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-
-fn send_report(has_disk: bool) -> Result<(), AppError> {
-    if has_disk { Ok(()) } else { Err("the disk is full".into()) }
+/// After an error, one of the replicas tries again.
+async fn send_report(replica: u32, held: Held) -> Result<(), AppError> {
+    let scheduled = humantime::format_rfc3339_seconds(held.scheduled_at().ok_or("the job has a period")?);
+    println!("replica {replica} sends the report for {scheduled}");
+    Ok(())
 }
 
 #[tokio::main]
 async fn main() -> Result<(), AppError> {
+    // Each second. With five fields, "0 3 * * *" is each night at three.
+    let schedule = "* * * * * *".parse::<Period>()?.in_time_zone("Europe/Berlin")?;
+    // Clients of one store behave like separate processes.
     let store = Memory::new();
-    // The first machine fails, so the second one tries. The third one finds the work done.
-    for has_disk in [false, true, true] {
+    let mut replicas = Vec::new();
+    for replica in 1..=3 {
         let locks = Locks::new(store.another_client())?;
-        match locks.job("nightly-report").once_per(DAY).run(async |_| send_report(has_disk)).await {
-            Ok(JobOutcome::Ran(())) => println!("sent the report"),
-            Ok(JobOutcome::AlreadyDone(run)) => println!("{} has already sent it", run.label),
-            Ok(_) => println!("another machine is sending it"),
-            Err(error) => println!("the job has failed: {error}"),
-        }
+        let job = locks.job("report").once_per(schedule.clone()).spawn(move |held| send_report(replica, held))?;
+        replicas.push((locks, job));
+    }
+    // The replicas are shut down one by one, and the others go on.
+    for (locks, job) in replicas {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        job.stop().await?;
         locks.close().await?;
     }
-    assert!(Locks::new(store)?.job("nightly-report").history().await?.last_success.is_some());
+    assert!(Locks::new(store)?.job("report").history().await?.last_success.is_some());
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! A web service with a lock per account, fencing in PostgreSQL, a leader, metrics, tracing and a clean shutdown.
+//! A web service with a lock per account, fencing in PostgreSQL, a scheduled job, a leader, metrics, tracing and a clean shutdown.
 //! Any number of copies may run. If `DLOCK_URL` names the same database, the locks share the service's pool.
 //!
 //! ```sh
@@ -17,13 +17,13 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use dlocks::sql::fence::Fence;
-use dlocks::{Candidate, Held, Locks};
+use dlocks::{Candidate, Locks, Period};
 use failure::Failure;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use sqlx::{PgPool, Postgres};
 use std::time::Duration;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Clone)]
 struct Service {
@@ -52,10 +52,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let listener = tokio::net::TcpListener::bind(variable("LISTEN").as_deref().unwrap_or("127.0.0.1:3000")).await?;
 
     let fence = Fence::new(database.clone());
-    let candidate = locks.election("cleaner").max_hold(HOUR * 2).spawn(listener.local_addr()?.to_string(), {
-        let fence = fence.clone();
-        move |held| clean_up(fence.clone(), held)
-    });
+    let nightly = "0 3 * * *".parse::<Period>()?.in_time_zone("UTC")?;
+    let for_job = fence.clone();
+    let clean_up = locks.job("clean-up").once_per(nightly).spawn(move |_| remove_old_fences(for_job.clone()))?;
+    // This leader has no work. The service only asks whether it leads.
+    let candidate = locks.election("primary").spawn(listener.local_addr()?.to_string(), |held| held.resigning());
 
     let routes = Router::new()
         .route("/accounts/{account}/deposits/{amount}", post(deposit))
@@ -67,6 +68,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     axum::serve(listener, routes).with_graceful_shutdown(stop).await?;
 
     candidate.resign().await?;
+    clean_up.stop().await?;
     // All requests have ended, so no task loses a lock that it still needs.
     locks.close().await?;
     database.close().await;
@@ -88,15 +90,8 @@ async fn create_table(locks: &Locks, database: &PgPool) -> Result<(), Box<dyn st
     locks.lock("schema").run_fallible(migrate).await
 }
 
-/// The leader's work. If a round hangs, `max_hold` lets another copy take over.
-async fn clean_up(fence: Fence<Postgres>, held: Held) {
-    while held.extend_max_hold(HOUR * 2).is_ok() {
-        match fence.purge_unused(HOUR * 24).await {
-            Ok(rows) => tracing::info!(rows, "removed the fences of unused accounts"),
-            Err(error) => tracing::warn!(error = %error.chain(), "could not remove old fences"),
-        }
-        tokio::time::sleep(HOUR).await;
-    }
+async fn remove_old_fences(fence: Fence<Postgres>) -> dlocks::Result<()> {
+    fence.purge_unused(DAY).await.map(|rows| tracing::info!(rows, "removed the fences of unused accounts"))
 }
 
 /// If the caller disconnects, axum drops this future, and that releases the lock.

@@ -56,7 +56,15 @@ fn deposits_add_up_a_stuck_request_is_reported_and_a_shutdown_waits_for_it() {
     let mut services = [(); 2].map(|()| Service::start(&redis, &postgres));
     let ports = [services[0].port, services[1].port];
     let leads = |port| http(port, "GET /leader").unwrap().1 == "true\n";
-    wait_until("the leader has cleaned up", SOON, || postgres.sql("SELECT count(*) FROM dlock_fences") == "0");
+    wait_until("the job has cleaned up", SOON, || postgres.sql("SELECT count(*) FROM dlock_fences") == "0");
+    for metric in [
+        r#"dlock_job_outcomes_total{backend="redis",outcome="succeeded"} 1"#,
+        r#"dlock_job_outcomes_total{backend="redis",outcome="already_done"} 1"#,
+        r#"dlock_terms_total{backend="redis"} 1"#,
+        r#"dlock_leading{backend="redis"} 1"#,
+    ] {
+        wait_until(metric, SOON, || services.iter().any(|service| service.has_metric(metric)));
+    }
     assert_ne!(leads(ports[0]), leads(ports[1]));
     std::thread::scope(|scope| {
         for port in [0, 1, 0, 1].map(|index| services[index].port) {

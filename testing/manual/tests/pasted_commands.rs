@@ -87,7 +87,7 @@ impl Reader {
                 write(Path::new(self.paste("pwd").trim()).join("src/main.rs"), code).expect("the project exists");
             } else if language == "sh" && introduction.contains("In a second terminal") {
                 self.background = Some(self.shell("second", code).spawn().expect("bash runs"));
-                self.paste("for _ in $(seq 300); do dlock show --quiet daily-report && exit; sleep 0.1; done; exit 1");
+                self.paste("for _ in $(seq 300); do dlock show --quiet orders && exit; sleep 0.1; done; exit 1");
             } else if language == "sh" {
                 printed += &self.paste(code);
             }
@@ -120,6 +120,7 @@ fn commands_of_the_readme_and_the_guide_work_when_pasted() {
     assert_in_order(&printed, &["only one of us runs this", "test result: ok", "charging the card"]);
 
     let printed = Reader::new().follow("docs/GETTING-STARTED.md");
-    let lines = ["sending the report, with the fencing token", "1 passed", "another instance is sending the report"];
+    let sent = "sending the report, with the fencing token";
+    let lines = [sent, "1 passed", sent, "the job is already done", "daily-report: succeeded", "booking an order"];
     assert_in_order(&printed, &lines);
 }
