@@ -74,11 +74,13 @@ pub enum Piece {
     Any,
     /// A job that runs once per period, or once for an id.
     Once,
+    /// A job that runs itself, with a limit on its attempts.
+    Spawn,
 }
 
 impl Piece {
     /// Every piece.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Job,
         Self::Close,
         Self::Ticket,
@@ -88,6 +90,7 @@ impl Piece {
         Self::Election,
         Self::Any,
         Self::Once,
+        Self::Spawn,
     ];
 }
 

@@ -1,9 +1,11 @@
-//! Checks that a job counts as done only after a run has succeeded, and that it does not run again after that.
+//! Checks that a job counts as done only after a run has succeeded, that it does not run again after that, and that it keeps
+//! to its attempts.
 
 use super::acquisitions::Acquisition;
 use super::exclusion::LeaseLossWindows;
 use super::{History, Violation, describe};
 use crate::history::{LosesLeases, Nanos, WorkerEvent};
+use crate::worker::keys::{ATTEMPTS, SPAWNED};
 use std::collections::BTreeMap;
 
 /// One call of a job.
@@ -71,5 +73,28 @@ pub(super) fn check(history: &History, attempts: &[Acquisition]) -> Vec<Violatio
         }));
     }
     violations.dedup();
+    violations.extend(check_spawned(&calls, &losses));
     violations
+}
+
+/// The spawned job has a limit on its attempts, and its runs learn of their recorded success only much later.
+fn check_spawned(calls: &[Call<'_>], losses: &LeaseLossWindows) -> Vec<Violation> {
+    let mut periods: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for call in calls.iter().filter(|call| call.attempt.key == SPAWNED && call.token().is_some()) {
+        periods.entry(call.turn).or_default().push(call);
+    }
+    let judge = |runs: Vec<&Call<'_>>| {
+        let kind = if runs.len() > ATTEMPTS as usize {
+            "job exceeded its attempts"
+        } else if runs.iter().filter(|run| run.done.is_some()).count() > 1 {
+            "job has two successes for one period"
+        } else {
+            return None;
+        };
+        let first = runs.iter().map(|run| run.attempt.started).min()?;
+        let last = runs.iter().filter_map(|run| Some(run.attempt.hold.as_ref()?.acquired)).max()?;
+        let details = runs.iter().map(|run| describe(run.attempt)).collect::<Vec<_>>().join("; ");
+        (!losses.overlap(first, last)).then_some(Violation { kind, details })
+    };
+    periods.into_values().filter_map(judge).collect()
 }

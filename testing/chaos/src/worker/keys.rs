@@ -28,6 +28,11 @@ pub(super) const ANY: [&str; 3] = ["any", PLAIN[0].0, PLAIN[2].0];
 /// The key of a job that runs once per period, and of one that runs once for an id.
 pub(super) const ONCE: [&str; 2] = ["once/period", "once/id"];
 
+/// The key of a job that runs itself.
+pub(crate) const SPAWNED: &str = "once/spawned";
+/// How often its work may start in one period.
+pub(crate) const ATTEMPTS: u32 = 2;
+
 pub(super) const SCOPES: [&str; 3] = ["scope/1", "scope/2", "scope/3"];
 
 pub(super) const ELECTION: &str = "leader";
@@ -45,7 +50,7 @@ pub enum Usage {
 
 /// Returns each key once.
 pub fn keys() -> Vec<(&'static str, Usage)> {
-    let exclusive = [&JOBS[..], &TICKETS, &SEVERAL, &SCOPES, &ONCE, &[ELECTION, ANY[0]]].concat();
+    let exclusive = [&JOBS[..], &TICKETS, &SEVERAL, &SCOPES, &ONCE, &[SPAWNED, ELECTION, ANY[0]]].concat();
     let exclusive: std::collections::BTreeSet<_> = exclusive.into_iter().collect();
     let exclusive = exclusive.into_iter().map(|key| (key, Usage::Exclusive));
     PLAIN.into_iter().chain([(BURST, Usage::ReadersAndWriters)]).chain(exclusive).collect()

@@ -1,7 +1,7 @@
 //! A worker: a process whose tasks take locks, write to the resource, and record what they observe.
 
 mod holding;
-mod keys;
+pub(crate) mod keys;
 mod operation;
 mod pieces;
 mod plain;
@@ -114,7 +114,7 @@ async fn run_tasks(
     }
     // A control run shows only that the checker finds holders that ignore a loss.
     for piece in Piece::ALL.into_iter().filter(|piece| worker.options.checks && pieces::is_supported(*piece, &locks)) {
-        tasks.spawn(new_task().repeat(piece));
+        tasks.spawn(Arc::new(new_task()).repeat(piece));
     }
     tasks.spawn(new_task().run_bursts());
     while let Some(ended) = tasks.join_next().await {

@@ -7,12 +7,14 @@ mod job;
 mod once;
 mod scope;
 mod several;
+mod spawned;
 mod ticket;
 
 use super::task::{Task, random_time};
 use crate::history::{Piece, WorkerEvent};
 use dlocks::Locks;
 use futures_util::FutureExt;
+use std::sync::Arc;
 use tokio::time::sleep;
 
 pub(super) fn is_supported(piece: Piece, locks: &Locks) -> bool {
@@ -20,13 +22,13 @@ pub(super) fn is_supported(piece: Piece, locks: &Locks) -> bool {
     match piece {
         Piece::Job | Piece::Close | Piece::Ticket | Piece::Adoption => locks.backend().can_park(),
         Piece::Scope => capabilities.shared && capabilities.shows.label,
-        Piece::Once => locks.backend().notes().is_some(),
+        Piece::Once | Piece::Spawn => locks.backend().notes().is_some(),
         Piece::All | Piece::Any | Piece::Election => true,
     }
 }
 
 impl Task {
-    pub(super) async fn repeat(self, piece: Piece) {
+    pub(super) async fn repeat(self: Arc<Self>, piece: Piece) {
         let mut rng = self.rng();
         while self.worker.must_work() {
             // Each round returns whether it has got its locks.
@@ -38,6 +40,7 @@ impl Task {
                 Piece::All => self.take_several(&mut rng).boxed(),
                 Piece::Any => self.take_any(&mut rng).boxed(),
                 Piece::Once => self.run_once(&mut rng).boxed(),
+                Piece::Spawn => self.spawn_job(&mut rng).boxed(),
                 Piece::Scope => self.work_in_scope(&mut rng).boxed(),
                 Piece::Election => self.lead(&mut rng).boxed(),
             };
