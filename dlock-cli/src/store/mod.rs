@@ -142,6 +142,12 @@ pub(crate) async fn open(store: &StoreArgs, config: &Config) -> dlocks::Result<L
     Ok(locks)
 }
 
+/// A gateway reports its own outage with a code that no backend knows.
+fn may_pass(error: &dlocks::Error) -> bool {
+    matches!(error.kind(), dlocks::ErrorKind::Unavailable | dlocks::ErrorKind::Unexpected)
+        && !dlocks::input::is_tls_mismatch(error)
+}
+
 /// Repeats a request while the store is down, until the command's limit.
 pub(crate) async fn retry<T, F: Future<Output = dlocks::Result<T>>>(
     store: &StoreArgs,
@@ -151,13 +157,13 @@ pub(crate) async fn retry<T, F: Future<Output = dlocks::Result<T>>>(
     let until = store.context.wait_until.unwrap_or(Moment::MIN);
     let mut is_reported = false;
     loop {
-        match request().await.map_err(Failure::from) {
-            Err(failure) if failure.code == UNAVAILABLE && clock.now() < until => {
+        match request().await {
+            Err(error) if may_pass(&error) && clock.now() < until => {
                 if !std::mem::replace(&mut is_reported, true) {
-                    messages::queue(&format!("{}; trying again", failure.message));
+                    messages::queue(&format!("{}; trying again", Failure::from(error).message));
                 }
             }
-            answer => return answer,
+            answer => return answer.map_err(Failure::from),
         }
         clock.sleep_until(until.min(clock.now() + RETRY_PAUSE)).await;
     }
