@@ -82,8 +82,13 @@ fn each_period_has_one_success(mut store: TestStore) {
     assert!(shown.contains("exit status 3") && shown.contains("never ended"), "{shown}");
 }
 
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
+fn each_period_has_one_success_on_local() {
+    each_period_has_one_success(TestStore::local());
+}
+
 on_every!(@tests each_period_has_one_success;
-    on_local local "local";
     on_redis redis "redis";
     on_postgres postgres "sql" "full: a hundred processes, an expiry and a restart";
     on_etcd etcd "etcd" "full: a hundred processes, an expiry and a restart";

@@ -184,6 +184,7 @@ fn applications_data_is_reported_but_neither_shown_nor_deleted_without_force() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn failed_run_is_shown_until_a_success_and_standbys_have_no_long_wait() {
     let store = TestStore::redis();
     let exporter = Exporter::start(&store.url, &["--interval", "0", "--name-after", "0"]);

@@ -100,6 +100,7 @@ fn options_without_a_meaning_are_refused() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn ended_job_is_no_holder_while_dlock_stays_for_at_least() {
     let store = TestStore::redis();
     let stay = || {
@@ -118,6 +119,7 @@ fn ended_job_is_no_holder_while_dlock_stays_for_at_least() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn loss_that_only_the_release_notices_says_whether_the_job_is_done() {
     let store = TestStore::redis();
     let run = "dlock run --ttl 10m --once-for v1 k";

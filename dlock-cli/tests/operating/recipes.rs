@@ -12,6 +12,7 @@ fn command_of(heading: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn standby_of_each_scheduler_takes_over_and_each_night_has_one_report() {
     // Berlin is an hour ahead of UTC.
     for (heading, hour) in [("cron", 2), ("systemd", 2), ("Kubernetes", 3)] {

@@ -78,6 +78,7 @@ fn skip_that_looks_wrong_is_reported_even_if_skips_are_silenced() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn skip_behind_a_run_that_hangs_is_reported_unless_it_is_for_this_period() {
     let store = TestStore::redis();
     let run = "dlock run --once-per '0 3 * * *' --ttl 10m --skip-code 0 k";
