@@ -1,14 +1,14 @@
 //! Three replicas spawn the same job, and it succeeds once for each scheduled time: `cargo run --example scheduled_job`
 
 use dlocks::{Held, Locks, Period, memory::Memory};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 type AppError = Box<dyn std::error::Error + Send + Sync>;
 
 /// After an error, one of the replicas tries again.
 async fn send_report(replica: u32, held: Held) -> Result<(), AppError> {
-    let scheduled = humantime::format_rfc3339_seconds(held.scheduled_at().ok_or("the job has a period")?);
-    println!("replica {replica} sends the report for {scheduled}");
+    let scheduled = held.scheduled_at().ok_or("the job has a period")?.duration_since(UNIX_EPOCH)?.as_secs();
+    println!("replica {replica} sends the report for the Unix time {scheduled}");
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! `--once-per`, `--once-for`, `dlock jobs` and `dlock forget`.
 
 use crate::common::{SOON, TestStore};
-use crate::shell::{expect, finish, program, recipes, start, terminate};
+use crate::shell::{expect, finish, start, terminate};
 use serde_json::Value;
 
 pub(crate) fn runs(store: &TestStore, key: &str) -> Vec<Value> {
