@@ -1,11 +1,12 @@
 //! Finds and deletes the items of unused locks. The service does not tell when an item was written, so the item does.
 
 use crate::item::{VERSION, dated, from_item, is_note, key_of, lock_id, version_value, written};
+use crate::requester::CLOCK_DOUBT;
 use crate::schema::KEY;
 use crate::store::DynamoStore;
 use async_trait::async_trait;
 use aws_sdk_dynamodb::types::AttributeValue;
-use dlock_core::record::{Purge, Snapshot};
+use dlock_core::record::{Purge, Purger, Snapshot};
 use dlock_core::{LockKey, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
@@ -16,6 +17,9 @@ use std::time::Duration;
 impl Purge for DynamoStore {
     fn scan_unused(&self, prefix: &str, unused_for: Duration) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
         let this = self.clone();
+        // An item's time is ahead by a margin. A purge asks for an hour or more, and keeps all of it. Shorter times keep their share.
+        let share = (unused_for.as_secs_f64() / Purger::MIN_UNUSED.as_secs_f64()).min(1.0);
+        let waived = (CLOCK_DOUBT - Duration::from_secs(1)).mul_f64(1.0 - share);
         let locks = self.items(prefix).try_filter(|(item, _)| ready(!is_note(item)));
         let unused = locks.try_filter_map(move |(item, reading)| {
             let this = this.clone();
@@ -23,7 +27,7 @@ impl Purge for DynamoStore {
                 let (Ok(key), Ok(snapshot)) = (key_of(&item), from_item(Some(&item), reading)) else { return Ok(None) };
                 if let Some(time) = written(&item) {
                     return Ok(reading
-                        .is_some_and(|reading| reading.age_of(time) > unused_for)
+                        .is_some_and(|reading| reading.age_of(time - waived) > unused_for)
                         .then_some((key, snapshot)));
                 }
                 // An earlier release wrote the item, so its time starts now. The version stays, because the record does.

@@ -135,6 +135,9 @@ pub(crate) struct Requester {
     pub(crate) credentials: Option<Arc<CredentialCache<Credentials>>>,
 }
 
+/// How far the service's clock may be ahead of a client's signing clock.
+pub(crate) const CLOCK_DOUBT: Duration = Duration::from_secs(2 * SMALLEST_CORRECTION.unsigned_abs());
+
 impl Requester {
     pub(crate) fn new(signing_clock: SigningClock) -> Self {
         Self { clock: Clock::system(), signing_clock, pauses: Arc::default(), credentials: None }
@@ -142,7 +145,7 @@ impl Requester {
 
     /// A time that the service's clock has not reached yet.
     pub(crate) fn latest_time(&self) -> SystemTime {
-        self.signing_clock.now() + Duration::from_secs(2 * SMALLEST_CORRECTION.unsigned_abs())
+        self.signing_clock.now() + CLOCK_DOUBT
     }
 
     /// Like [`Requester::send`], but also repeats the request after a server error. Use it only for requests that are safe to repeat.
