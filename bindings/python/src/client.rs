@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(crate) struct Config(dlocks::Config);
 
 /// Checks settings with a lazy client that is never used, and so needs no request and no thread.
-fn check(config: &dlocks::Config, also: impl FnOnce(&Locks) -> Result<()>) -> Result<()> {
+fn check(config: &dlocks::Config, also: impl FnOnce(&Locks) -> Result<()> + Send) -> Result<()> {
     without_panic(|| {
         let mut config = config.clone();
         config.own_thread = Some(false);
@@ -92,15 +92,19 @@ impl Client {
 
 #[pymethods]
 impl Client {
-    fn acquire(&self, target: &Target, slot: &Slot) -> Raises<Call> {
+    /// With the message `deadlock`, the caller holds the lock itself. It gets one attempt, because that hold may have been broken.
+    fn acquire(&self, target: &Target, slot: &Slot, deadlock: Option<String>) -> Raises<Call> {
+        let slot = slot.for_target(target)?;
         let target = target.clone();
-        let slot = slot.clone();
-        self.call(|locks| async move { slot.fill(target.acquire(&locks).await?) })
+        self.call(|locks| async move {
+            let Some(message) = deadlock else { return slot.fill(target.acquire(&locks).await?) };
+            slot.fill(target.try_acquire(&locks).await?.ok_or_else(|| Error::new(ErrorKind::Deadlock, message))?)
+        })
     }
 
     fn try_acquire(&self, target: &Target, slot: &Slot) -> Raises<Call> {
+        let slot = slot.for_target(target)?;
         let target = target.clone();
-        let slot = slot.clone();
         self.call(|locks| async move { target.try_acquire(&locks).await?.map_or(Ok(()), |guard| slot.fill(guard)) })
     }
 
@@ -128,12 +132,17 @@ impl Client {
         self.call(|locks| async move { locks.break_lock(&key, &holder).await })
     }
 
-    /// Fills the slot, or says why the job is skipped.
-    fn begin_job(&self, job: &JobSettings, slot: &Slot) -> Raises<Call> {
+    /// Fills the slot, or says why the job is skipped. `deadlock` is as for `acquire`.
+    fn begin_job(&self, job: &JobSettings, slot: &Slot, deadlock: Option<String>) -> Raises<Call> {
         let job = job.job(self.0.get()?);
+        let job = if deadlock.is_some() { job.wait_at_most(Duration::ZERO) } else { job };
         let slot = slot.clone();
         Ok(Call::new(async move {
-            match job.begin().await? {
+            let begun = job.begin().await.map_err(|error| match deadlock {
+                Some(message) if error.kind() == ErrorKind::TimedOut => Error::new(ErrorKind::Deadlock, message),
+                _ => error,
+            });
+            match begun? {
                 JobOutcome::Ran(guard) => slot.fill(Guard::Job(guard)).map(|()| json!({})),
                 JobOutcome::AlreadyDone(run) => Ok(json!({ "already_done": run })),
                 JobOutcome::RunningElsewhere(info) => Ok(json!({ "running_elsewhere": info })),
@@ -162,7 +171,8 @@ impl Client {
     }
 
     fn spawn(&self, lock: &LockSettings, address: String) -> Raises<Candidate> {
-        let candidate = lock.election(self.0.get()?).spawn(address, |_| std::future::pending());
+        let election = lock.election(self.0.get()?);
+        let candidate = without_panic(|| Ok(election.spawn(address, |_| std::future::pending())))?;
         Ok(Candidate(ProcessBound::new(candidate)))
     }
 

@@ -1,5 +1,6 @@
 //! Turns errors and panics into the exceptions of `dlocks._errors`.
 
+use crate::process::with_thread_locals;
 use dlocks::{Error, ErrorKind, LostCause, Ttl};
 use pyo3::prelude::*;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -44,8 +45,8 @@ pub(crate) fn check_parking_time(name: &str, time: Duration) -> dlocks::Result<(
 }
 
 /// PyO3 would raise a panic as a `BaseException`, which `except Exception` misses.
-pub(crate) fn without_panic<T>(work: impl FnOnce() -> dlocks::Result<T>) -> dlocks::Result<T> {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| {
+pub(crate) fn without_panic<T: Send>(work: impl FnOnce() -> dlocks::Result<T> + Send) -> dlocks::Result<T> {
+    catch_unwind(AssertUnwindSafe(|| with_thread_locals(work))).unwrap_or_else(|_| {
         Err(Error::new(ErrorKind::Unexpected, "dlock has failed internally; the details are on standard error"))
     })
 }

@@ -9,6 +9,7 @@ mod call;
 mod candidate;
 mod client;
 mod error;
+mod exit;
 mod held;
 mod log;
 mod process;
@@ -23,6 +24,7 @@ mod _native {
         call::Call,
         candidate::Candidate,
         client::{Client, Config},
+        exit::Exit,
         held::Held,
         log::{log_has_records, take_log},
         process::leak,

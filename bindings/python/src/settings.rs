@@ -112,6 +112,14 @@ fn each(parts: &[LockSettings], locks: &Locks) -> Vec<Lock> {
 }
 
 impl Target {
+    /// Whether the target asks for this key only as a reader.
+    pub(crate) fn shares(&self, key: &str) -> bool {
+        match &*self.0 {
+            Choice::One(lock) => lock.shared,
+            Choice::All(parts) | Choice::Any(parts) => parts.iter().all(|part| part.key != key || part.shared),
+        }
+    }
+
     pub(crate) async fn acquire(&self, locks: &Locks) -> Result<Guard> {
         match &*self.0 {
             Choice::One(lock) => lock.lock(locks).acquire().await.map(Guard::One),

@@ -5,10 +5,12 @@ use crate::candidate::Campaign;
 use crate::error::{Raises, check_parking_time, without_panic};
 use crate::held::Held;
 use crate::process::ProcessBound;
+use crate::settings::Target;
 use dlocks::backend::locked;
 use dlocks::{AllGuard, Error, JobGuard, Leadership, LockGuard, LostCause, Result};
 use pyo3::prelude::*;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 pub(crate) enum Guard {
@@ -66,9 +68,17 @@ pub(crate) struct Slot(Arc<ProcessBound<Place>>);
 struct Place {
     guard: Mutex<Option<Guard>>,
     making_ticket: tokio::sync::Mutex<()>,
+    was_abandoned: AtomicBool,
+    target: OnceLock<Target>,
 }
 
 impl Slot {
+    /// Returns a handle for the call that will fill the slot with `target`.
+    pub(crate) fn for_target(&self, target: &Target) -> Result<Self> {
+        self.0.get()?.target.get_or_init(|| target.clone());
+        Ok(self.clone())
+    }
+
     pub(crate) fn fill(&self, guard: Guard) -> Result<()> {
         self.0.get().map(|place| *locked(&place.guard) = Some(guard))
     }
@@ -107,6 +117,18 @@ impl Slot {
         self.0.get().is_ok_and(|place| locked(&place.guard).is_some())
     }
 
+    fn was_abandoned(&self) -> bool {
+        self.0.in_any_process().was_abandoned.load(Ordering::Relaxed)
+    }
+
+    /// Whether the slot has a valid lock with this name that an exclusive or a `shared` request would wait for.
+    fn blocks(&self, name: &str, shared: bool) -> bool {
+        let Ok(place) = self.0.get() else { return false };
+        let locks = locked(&place.guard).as_ref().map(Guard::locks).unwrap_or_default();
+        let are_both_readers = shared && place.target.get().is_some_and(|target| target.shares(name));
+        !are_both_readers && locks.iter().any(|held| held.name() == name && held.is_valid())
+    }
+
     fn held(&self) -> Raises<Held> {
         let locks = locked(&self.0.get()?.guard).as_ref().map(Guard::locks);
         Ok(Held::new(locks.ok_or_else(|| Error::lost(LostCause::Released))?))
@@ -143,7 +165,8 @@ impl Slot {
 
     /// Gives up in the background. As the callback of a weak reference, it runs no Python code that a signal could interrupt.
     #[pyo3(signature = (_owner = None, /))]
-    fn abandon(&self, _owner: Option<&Bound<'_, PyAny>>) {
+    pub(crate) fn abandon(&self, _owner: Option<&Bound<'_, PyAny>>) {
+        self.0.in_any_process().was_abandoned.store(true, Ordering::Relaxed);
         let _ = without_panic(|| self.take().map(|guard| drop(guard.map(Guard::unfinished))));
     }
 

@@ -24,7 +24,7 @@ locks = dlocks.connect(os.environ["DLOCK_URL"])
 
 
 def pytest_addoption(parser):
-    parser.addoption("--full", action="store_true", help="also test PostgreSQL, etcd, ZooKeeper and DynamoDB")
+    parser.addoption("--full", action="store_true", help="test on more stores, and run the slow trials")
 
 
 def pytest_configure(config):

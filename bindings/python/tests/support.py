@@ -1,3 +1,4 @@
+import re
 import signal
 import subprocess
 import time
@@ -15,6 +16,16 @@ def eventually(condition):
         assert time.monotonic() < end, "the condition never became true"
         time.sleep(0.01)
     return value
+
+
+def examples(page="docs/PYTHON.md"):
+    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+
+
+def example(text):
+    """Returns the manual's only example that contains `text`."""
+    (found,) = [one for one in examples() if text in one]
+    return found
 
 
 def is_unused(locks, key):

@@ -80,6 +80,38 @@ def test_daemon_thread_keeps_a_lock_that_it_has_entered_by_a_call(locks, python,
     assert locks.inspect("k").is_held
 
 
+def test_thread_that_threading_has_not_started_keeps_its_guard(locks, python):
+    finish(
+        python("""
+        import _thread
+        inside = threading.Event()
+        def work():
+            guard = locks.lock("k", ttl=3600).acquire()
+            inside.set()
+            time.sleep(3600)
+        _thread.start_new_thread(work, ())
+        inside.wait()
+    """)
+    )
+    assert locks.inspect("k").is_held
+
+
+@pytest.mark.parametrize("first", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"])
+def test_neither_the_log_thread_nor_a_greenlet_keeps_a_guard_at_the_exit(locks, python, first):
+    code = """
+        import logging
+        logged = threading.Event()
+        logging.getLogger("dlocks").addFilter(lambda record: logged.set())
+        guard = locks.lock("k", ttl=3600).acquire()
+        lost = locks.lock("other", max_hold=0.01).acquire()
+        eventually(logged.is_set)
+        if "gevent" in sys.modules:
+            threading.Thread(target=time.sleep, args=[3600], daemon=True).start()
+    """
+    finish(python(code, first))
+    assert is_unused(locks, "k")
+
+
 def test_waiting_daemon_thread_leaves_the_queue(locks, python):
     with locks.lock("k"):
         process = python("threading.Thread(target=locks.lock('k').acquire, daemon=True).start()\nsys.stdin.read()")

@@ -1,9 +1,8 @@
 import asyncio
-import itertools
 import sqlite3
 import sys
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -50,7 +49,15 @@ def test_job_that_exits_is_not_done(memory):
     assert [run.state for run in memory.job("k").history().runs] == ["cancelled"]
 
 
-class Awaitable:
+def ended_future(end, *arguments):
+    future = Future()
+    end(future, *arguments)
+    return future
+
+
+class Record:
+    """Like a saved record of Tortoise ORM."""
+
     def __await__(self):
         yield
 
@@ -65,13 +72,10 @@ UNFINISHED = {
     "task": lambda: asyncio.create_task(asyncio.sleep(0)),
     "run_in_executor": lambda: asyncio.get_running_loop().run_in_executor(None, int),
     "future": Future,
-    "awaitable": Awaitable,
+    "failed_future": lambda: ended_future(Future.set_exception, KeyError()),
+    "cancelled_future": lambda: ended_future(Future.cancel),
     "generator": lambda: (yield),
     "async_generator": async_generator,
-    "map": lambda: map(print, "a"),
-    "starmap": lambda: itertools.starmap(print, ["a"]),
-    "contextmanager": contextmanager(lambda: (yield)),
-    "asynccontextmanager": asynccontextmanager(async_generator),
 }
 
 
@@ -89,6 +93,34 @@ def test_body_that_would_run_after_the_release_is_refused(memory, kind, is_async
     with pytest.raises(TypeError, match="body returned"):
         asyncio.run(call())
     assert [run.state for run in job.history().runs] == ["failed"]
+
+
+FINISHED = {
+    "record": Record,
+    "future": lambda: ended_future(Future.set_result, 7),
+    "map": lambda: map(str, [7]),
+}
+
+
+@pytest.mark.parametrize("kind", FINISHED)
+def test_finished_job_is_not_repeated_because_of_its_result(memory, kind):
+    invoices = []
+
+    @memory.job("bill", once_for="order-1")
+    async def bill():
+        invoices.append(FINISHED[kind]())
+        return invoices[-1]
+
+    assert [asyncio.run(bill()) for _ in range(3)] == [*invoices, None, None]
+
+
+def test_decorator_warns_if_it_skips_a_job_that_has_not_succeeded(memory, caplog):
+    report = memory.job("k", once_for="1")(lambda: "sent")
+    with memory.lock("k"):
+        assert report() is None
+    assert [report(), report()] == ["sent", None]
+    (warning,) = [record for record in caplog.records if record.levelname == "WARNING"]
+    assert "wait=True" in warning.getMessage()
 
 
 def test_refused_future_is_cancelled(memory):

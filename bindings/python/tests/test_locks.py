@@ -85,6 +85,32 @@ def test_exit_stacks_of_one_thread_release_their_own_permits(memory, mode):
     assert is_unused(memory, "k")
 
 
+def test_exit_from_a_lookup_on_the_object_ends_its_own_block(memory):
+    """`ExitStack` does this since Python 3.15."""
+    gpus = memory.any(["gpu/0", "gpu/1"])
+
+    def enter():
+        leave = gpus.__exit__
+        return gpus.__enter__(), leave
+
+    (first, leave_first), (second, leave_second) = enter(), enter()
+    with ThreadPoolExecutor() as pool:
+        pool.submit(leave_first, None, None, None).result()
+    assert [first.is_valid, second.is_valid] == [False, True]
+    del leave_second
+    assert second.is_valid
+    gpus.__exit__(None, None, None)
+    assert not second.is_valid
+
+
+def test_exit_by_hand_leaves_the_statement_of_another_thread_alone(memory):
+    lock = memory.lock("k")
+    with lock as held, ThreadPoolExecutor() as pool:
+        with pytest.raises(RuntimeError, match="has not entered"):
+            pool.submit(lambda: lock.__exit__(None, None, None)).result()
+        assert held.is_valid
+
+
 def test_exit_stacks_can_be_closed_on_another_thread(memory):
     lock = memory.lock("k", permits=2)
     together = threading.Barrier(2)

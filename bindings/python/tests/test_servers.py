@@ -1,14 +1,26 @@
 """Servers that import the application, and then fork their workers."""
 
+import os
+import signal
 import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
+from pathlib import Path
 
 import pytest
 
-from support import PATIENCE, finish
+import dlocks
+from support import PATIENCE, eventually, example, finish, is_unused
+
+UWSGI = os.environ.get("DLOCK_TEST_UWSGI", "uwsgi_python3")
+
+
+def get(address):
+    with closing(HTTPConnection(*address, timeout=PATIENCE)) as connection:
+        connection.request("GET", "/")
+        return connection.getresponse().read()
 
 
 @pytest.mark.parametrize("worker", ["sync", "gthread", "gevent"])
@@ -18,13 +30,8 @@ def test_gunicorn_workers_share_a_preloaded_client(start, counter, worker):
         server = start(sys.executable, "-m", "gunicorn", *options.split(), "counting", pass_fds=[listener.fileno()])
         address = listener.getsockname()
 
-    def request(_):
-        with closing(HTTPConnection(*address, timeout=PATIENCE)) as connection:
-            connection.request("GET", "/")
-            return connection.getresponse().read()
-
     with ThreadPoolExecutor(12) as pool:
-        assert list(pool.map(request, range(60))) == [b"added"] * 60
+        assert list(pool.map(get, [address] * 60)) == [b"added"] * 60
     assert counter() == 60
     server.terminate()
     assert "Traceback" not in server.communicate()[1]
@@ -46,3 +53,72 @@ def test_celery_workers_count_adopt_a_ticket_and_run_a_job_once(start, python, c
     """)
     )
     assert counter() == 60
+
+
+def test_celery_task_of_the_manual_runs_again_after_its_worker_is_killed(start, python, locks, server_url, tmp_path):
+    recipe = example("@app.task").replace('"memory://"', f"{server_url('redis')!r}, backend={server_url('redis')!r}")
+    (tmp_path / "manual.py").write_text(f"""
+import dlocks, os, pathlib, signal
+locks = dlocks.connect(os.environ["DLOCK_URL"], ttl=4)
+def print(text):
+    if not os.path.exists("crashed"):
+        pathlib.Path("crashed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+{recipe}
+app.conf.task_default_queue = {tmp_path.name!r}
+""")
+    options = "--app manual worker --concurrency 2 --without-mingle --without-gossip"
+    start(sys.executable, "-m", "celery", *options.split(), stdout=None, stderr=None)
+    finish(python("import manual; manual.send_invoices.delay().get()"))
+    runs = locks.job("invoices").history().runs
+    assert [runs[0].state, runs[-1].state] == ["succeeded", "never_ended"]
+
+
+@pytest.fixture
+def uwsgi(start, tmp_path):
+    """Starts `leading.py`, and returns the server and its address."""
+    # uWSGI has a Python of its own, which must not see the other packages of this one.
+    (tmp_path / "dlocks").symlink_to(Path(dlocks.__file__).parent)
+
+    def serve(options):
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            descriptor = listener.fileno()
+            common = f"--master --die-on-term --need-app --http-socket fd://{descriptor} --module leading"
+            server = start(UWSGI, *common.split(), *options.split(), "--pythonpath", tmp_path, pass_fds=[descriptor])
+            return server, listener.getsockname()
+
+    return serve
+
+
+def stop_cleanly(server):
+    server.send_signal(signal.SIGTERM)
+    log = server.communicate(timeout=PATIENCE)[1]
+    assert server.returncode == 0, log
+    for sign in ("panicked", "Traceback", "Segmentation", "killed by signal", "NO MERCY", "could not"):
+        assert sign not in log, log
+    return log
+
+
+THREADS = {"no_threads": "", "enabled": "--enable-threads", "four": "--threads 4"}
+
+
+@pytest.mark.parametrize("master", ["", "--env MASTER_LOCKS=1"], ids=["idle_master", "busy_master"])
+@pytest.mark.parametrize("threads", THREADS)
+def test_uwsgi_worker_frees_its_locks_when_it_stops(uwsgi, locks, threads, master, pytestconfig):
+    for _ in range(20 if pytestconfig.option.full else 1):
+        server, address = uwsgi(f"{THREADS[threads]} {master}")
+        assert get(address) == b"leading"
+        assert locks.inspect("leader").is_held
+        assert "locked at exit" in stop_cleanly(server)
+        assert locks.list() == []
+
+
+@pytest.mark.parametrize("threads", THREADS)
+def test_recycled_uwsgi_worker_lets_the_next_one_lead(uwsgi, locks, threads):
+    options = "--env MASTER_LOCKS=1 --max-requests 4 --min-worker-lifetime 0"
+    server, address = uwsgi(f"{THREADS[threads]} {options}")
+    assert get(address) == b"leading"
+    first = locks.election("leader").leader().token
+    eventually(lambda: get(address) and (leader := locks.election("leader").leader()) and leader.token > first)
+    stop_cleanly(server)
+    assert is_unused(locks, "leader")

@@ -17,6 +17,7 @@ class _LossWatch:
         self._slot = slot
         self._task = task
         self._earlier_cancellations = task.cancelling()
+        self._has_ended = False
         self._has_cancelled = False
         self._held = slot.held()
         self._lost = slot.ended()
@@ -36,8 +37,8 @@ class _LossWatch:
                 self._slot.abandon()
 
     def _poll(self) -> None:
-        if self._lost.poll(self._dispatcher.bell, id(self._lost)):
-            del self._dispatcher.callbacks[id(self._lost)]
+        if not self._has_ended and self._lost.poll(self._dispatcher.bell, id(self._lost)):
+            self._has_ended = True
             self._has_cancelled = self._slot.is_filled() and self._task.cancel()
 
     def stop(self, error: BaseException | None) -> None:
@@ -57,15 +58,14 @@ class Block:
 
     def __init__(self) -> None:
         self.slot = Slot()
-        # Refers to the object that only the `with` statement has. The slot is abandoned when that object goes.
-        self.statement: weakref.ref[object] | None = None
-        self._watch: _LossWatch | None = None
+        # The loop owns the watch. An open block is never collected, and must not keep its task and loop alive.
+        self._watch: weakref.ref[_LossWatch] | None = None
         self._finishing: weakref.ref[object] | None = None
 
     def cancel_task_on_loss(self) -> None:
         task = asyncio.current_task()
         if task and self.slot.is_filled():
-            self._watch = _LossWatch(self.slot, task)
+            self._watch = weakref.ref(_LossWatch(self.slot, task))
 
     def leave(self, error: BaseException | None) -> None:
         try:
@@ -74,8 +74,8 @@ class Block:
             _report(failure, error)
 
     def leave_async(self, error: BaseException | None) -> Coroutine[None, None, None]:
-        if self._watch:
-            self._watch.stop(error)
+        if self._watch and (watch := self._watch()):
+            watch.stop(error)
         if isinstance(error, GeneratorExit):
             # A coroutine that is being closed must not await, and its loop may be gone.
             self.slot.abandon()

@@ -3,16 +3,19 @@
 import atexit
 import os
 import sys
+import threading
 import weakref
 from contextlib import suppress
 from datetime import timedelta
 from functools import cache, partial
 from pathlib import PurePath
-from typing import Self
+from typing import NamedTuple, Self
 
 from . import _log, _native
 from ._context import spare_blocks_at_exit
+from ._deadlock import Key
 from ._errors import Closed, Error, Unsupported
+from ._threads import has_other_threads
 from ._waiting import begin_exit, end_daemon_thread_at_exit, wait, wait_async
 
 
@@ -32,6 +35,10 @@ class Connection:
     def __reduce__(self) -> tuple[type[Self], tuple[object, ...]]:
         return type(self), self._arguments
 
+    def key(self, name: str) -> Key:
+        url, prefix, *_ = self._arguments
+        return Key(url, prefix, name)
+
     def client(self) -> _native.Client:
         if self.is_closed:
             raise Closed("the client was closed; create a new one with dlocks.connect")
@@ -47,7 +54,7 @@ class Connection:
 
     def keep(self, slot: _native.Slot, guard: object) -> None:
         """Keeps a lock even if its guard is collected, because `lock.acquire()` alone is a common way to lock."""
-        _kept[slot] = (self, weakref.ref(guard, partial(_guard_was_collected, slot)))
+        _kept[slot] = _Kept(self, threading.get_native_id(), weakref.ref(guard, partial(_guard_was_collected, slot)))
 
     def close(self, *, spares_guards: bool = False) -> None:
         if client := self.clients.pop(os.getpid(), None):
@@ -59,12 +66,19 @@ class Connection:
 
     def _closing(self, client: _native.Client) -> _native.Call:
         """Also ends the guards and candidates that are in no `with` block."""
-        slots = [slot for slot, (connection, _) in _kept.copy().items() if connection is self and stop_keeping(slot)]
+        slots = [slot for slot, kept in _kept.copy().items() if kept.connection is self and stop_keeping(slot)]
         return client.close(slots, list(self.candidates))
 
 
+class _Kept(NamedTuple):
+    connection: Connection
+    # The native id of the thread that has taken the guard.
+    taker: int
+    guard: weakref.ref[object] | None
+
+
 _started: weakref.WeakSet[Connection] = weakref.WeakSet()
-_kept: dict[_native.Slot, tuple[Connection, weakref.ref[object] | None]] = {}
+_kept: dict[_native.Slot, _Kept] = {}
 
 
 def stop_keeping(slot: _native.Slot) -> bool:
@@ -114,7 +128,7 @@ def _forget_parents_clients() -> None:
 
 def _close_at_exit() -> None:
     # A daemon thread may be working under any guard. Those locks then expire after the process has ended.
-    spares_guards = _log.program_has_other_threads()
+    spares_guards = has_other_threads(kept.taker for kept in _kept.copy().values())
     if spares_guards:
         spare_blocks_at_exit()
     begin_exit()
@@ -126,8 +140,8 @@ def _close_at_exit() -> None:
             _log.logger.warning("could not close the client at exit, so its locks will expire: %s", error)
         for candidate in list(connection.candidates):
             _native.leak(candidate)
-    for slot, (connection, _) in _kept.copy().items():
-        _kept[slot] = (connection, None)
+    for slot, kept in _kept.copy().items():
+        _kept[slot] = kept._replace(guard=None)
         _native.leak(slot)
     _log.flush()
 

@@ -3,11 +3,12 @@
 from functools import partial
 from typing import cast
 
-from . import _guard, _info, _native
+from . import _deadlock, _guard, _info, _native
 from ._arguments import Duration, duration, optional, text
 from ._block import Block
 from ._connection import Connection
 from ._context import Context
+from ._errors import Deadlock
 from ._guard import Leadership
 from ._held import Held
 from ._lock import Settings
@@ -69,7 +70,10 @@ class Candidate(Context["Candidate"]):
         await wait_async(self._candidate.resign())
         self._connection.candidates.discard(self._candidate)
 
-    def _fill(self, block: Block) -> None:
+    def _keys(self) -> list[_deadlock.Key]:
+        return []
+
+    def _fill(self, block: Block, *, is_blocking: bool) -> None:
         self._candidate.fill(block.slot)
         self._connection.candidates.discard(self._candidate)
 
@@ -91,13 +95,17 @@ class Election:
 
     def campaign(self, address: str) -> Leadership:
         """Waits until this process is the leader, also through outages of the store."""
-        return _guard.acquire(self._connection, partial(self._campaign, address), Leadership)
+        return _guard.acquire(self._connection, partial(self._campaign, address, is_blocking=True), Leadership)
 
     async def campaign_async(self, address: str) -> Leadership:
         """Like `campaign`, for asyncio."""
-        return await _guard.acquire_async(self._connection, partial(self._campaign, address), Leadership)
+        fill = partial(self._campaign, address, is_blocking=False)
+        return await _guard.acquire_async(self._connection, fill, Leadership)
 
-    def _campaign(self, address: str, slot: _native.Slot) -> _native.Call:
+    def _campaign(self, address: str, slot: _native.Slot, *, is_blocking: bool) -> _native.Call:
+        key = self._connection.key(self._key)
+        if _deadlock.is_blocked(key, is_blocking=is_blocking):
+            raise Deadlock(_deadlock.message(key))
         return self._connection.client().campaign(self._lock, text("address", address), slot)
 
     def leader(self) -> _info.Leader | None:

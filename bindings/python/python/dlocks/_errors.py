@@ -59,7 +59,7 @@ class Closed(Error):
 
 
 class Deadlock(Error):
-    """The call would wait for ever. Only the scopes of the Rust library detect this."""
+    """The call would wait without a limit for a lock that an open block of the same thread or task holds."""
 
 
 class Unexpected(Error):

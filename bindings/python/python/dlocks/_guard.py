@@ -7,6 +7,7 @@ from ._arguments import Duration, positive_duration
 from ._block import Block
 from ._connection import Connection, stop_keeping
 from ._context import Context
+from ._deadlock import Key
 from ._held import AllHeld, Held, Validity
 from ._info import Json
 from ._native import Call, Slot
@@ -82,7 +83,10 @@ class Guard(Validity, Context[T]):
         if not stop_keeping(self._slot) and is_first and self._connection.is_closed:
             self.check()
 
-    def _fill(self, block: Block) -> None:
+    def _keys(self) -> list[Key]:
+        return [self._connection.key(part.name()) for part in self._held.parts()]
+
+    def _fill(self, block: Block, *, is_blocking: bool) -> None:
         if not self._was_taken:
             # The block owns the slot before the client lets go. No signal handler can run between these two lines.
             self._was_taken = True

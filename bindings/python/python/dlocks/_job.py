@@ -1,17 +1,14 @@
 """Jobs: work that succeeds once per period or id."""
 
-import asyncio
-import concurrent.futures
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextlib import AsyncContextDecorator, ContextDecorator, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
 
-from . import _info
-from ._arguments import wrong_type
+from . import _body, _deadlock, _info
 from ._block import Block
 from ._connection import Connection
 from ._context import Context
@@ -67,44 +64,20 @@ def _as_current(held: Held) -> Iterator[None]:
         _current.reset(previous)
 
 
-def _check_body(body: object) -> None:
-    if not callable(body):
-        raise wrong_type("body", "a function", body)
-
-
-def _finished(value: T) -> Ran[T]:
-    """Refuses a value whose code would run after the release, and stops that code if it can."""
-    if inspect.iscoroutine(value):
-        value.close()
-    elif asyncio.isfuture(value) or isinstance(value, concurrent.futures.Future):
-        value.cancel()
-
-    if inspect.isawaitable(value):
-        remedy = "await it in an async function, and decorate that function or pass it to run_async"
-    elif isinstance(value, concurrent.futures.Future):
-        remedy = "wait for its result()"
-    elif isinstance(value, (ContextDecorator, AsyncContextDecorator)) and hasattr(value, "gen"):
-        remedy = "a job can't be a context manager, so use the context manager inside the job"
-    elif _is_lazy_iterator(value):
-        remedy = "return a list"
-    else:
-        return Ran(value)
-    raise TypeError(f"body returned a {type(value).__name__} object, whose work would run without the lock; {remedy}")
-
-
-def _is_lazy_iterator(value: object) -> bool:
-    """Other iterators, such as files and database cursors, can be the result of finished work."""
-    is_generator = inspect.isgenerator(value) or inspect.isasyncgen(value)
-    return is_generator or isinstance(value, (map, filter)) or type(value).__module__ == "itertools"
-
-
 @dataclass
 class _Turn(Context[Held | AlreadyDone | RunningElsewhere]):
     connection: Connection
+    key: _deadlock.Key
     settings: JobSettings
+    waits_without_limit: bool
 
-    def _fill(self, block: Block) -> Call:
-        return self.connection.client().begin_job(self.settings, block.slot)
+    def _keys(self) -> list[_deadlock.Key]:
+        return [self.key]
+
+    def _fill(self, block: Block, *, is_blocking: bool) -> Call:
+        is_deadlock = self.waits_without_limit and _deadlock.is_blocked(self.key, is_blocking=is_blocking)
+        deadlock = _deadlock.message(self.key) if is_deadlock else None
+        return self.connection.client().begin_job(self.settings, block.slot, deadlock)
 
     def _target(self, slot: Slot, result: Json) -> Held | AlreadyDone | RunningElsewhere:
         match result:
@@ -118,32 +91,33 @@ class _Turn(Context[Held | AlreadyDone | RunningElsewhere]):
 class Job:
     """A job, from `Locks.job`. Use it as a decorator, or call `run`. A run that raises does not count as done."""
 
-    def __init__(self, connection: Connection, key: str, settings: JobSettings) -> None:
+    def __init__(self, connection: Connection, key: str, settings: JobSettings, *, waits_without_limit: bool) -> None:
         connection.config.check_job(settings)
         self._connection = connection
         self._key = key
         self._settings = settings
+        self._turn = _Turn(connection, connection.key(key), settings, waits_without_limit)
 
     def run(self, body: Callable[[Held], T]) -> JobOutcome[T]:
         """Calls `body` under the lock, unless the job is done or running.
 
         Raises `LeaseLost` after a loss. One that shows only after the success is recorded is logged as a warning.
         """
-        _check_body(body)
-        with _Turn(self._connection, self._settings) as turn:
+        _body.check(body)
+        with self._turn as turn:
             if not isinstance(turn, Held):
                 return turn
             with _as_current(turn):
-                return _finished(body(turn))
+                return Ran(_body.finished(body(turn)))
 
     async def run_async(self, body: Callable[[Held], Awaitable[T]]) -> JobOutcome[T]:
         """Like `run`, for asyncio. A loss cancels `body`."""
-        _check_body(body)
-        async with _Turn(self._connection, self._settings) as turn:
+        _body.check(body)
+        async with self._turn as turn:
             if not isinstance(turn, Held):
                 return turn
             with _as_current(turn):
-                return _finished(await body(turn))
+                return Ran(_body.finished(await body(turn)))
 
     @overload
     def __call__(self, body: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
@@ -153,7 +127,7 @@ class Job:
 
     def __call__(self, body: Callable[P, Any]) -> Callable[P, Any]:
         """Makes each call of a plain or async function a run of this job. A skipped call returns `None`."""
-        _check_body(body)
+        _body.check(body)
 
         def run(*args: P.args, **kwargs: P.kwargs) -> object:
             return self._value(self.run(lambda _: body(*args, **kwargs)))
@@ -166,8 +140,14 @@ class Job:
     def _value(self, outcome: JobOutcome[T]) -> T | None:
         if isinstance(outcome, Ran):
             return outcome.value
-        state = "already done" if isinstance(outcome, AlreadyDone) else "running elsewhere"
-        logger.info("skipped the job %r, because it is %s", self._key, state)
+        if isinstance(outcome, AlreadyDone):
+            logger.info("skipped the job %r, because it is already done", self._key)
+        else:
+            # The caller, such as Celery, takes `None` for a success, although the other run may have crashed.
+            logger.warning(
+                "skipped the job %r, because it is running elsewhere; pass wait=True to take over if that run fails",
+                self._key,
+            )
         return None
 
     def history(self) -> JobHistory:

@@ -1,11 +1,14 @@
 """Locks that can be acquired: one, all of several, or any of several."""
 
+import inspect
 from abc import abstractmethod
+from collections.abc import Callable
 from datetime import timedelta
-from functools import partial
-from typing import Any, Generic, NamedTuple, Self, TypeVar
+from functools import partial, wraps
+from typing import Any, Generic, NamedTuple, Self, TypeVar, cast
 
-from . import _guard
+from . import _body, _deadlock, _guard, _template
+from ._arguments import text
 from ._block import Block
 from ._connection import Connection
 from ._context import Context
@@ -16,6 +19,7 @@ from ._native import Call, LockSettings, Slot, Target
 
 H = TypeVar("H", bound=Validity)
 G = TypeVar("G", bound=_guard.Guard[Any])
+F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Settings(NamedTuple):
@@ -37,6 +41,7 @@ class Acquirable(Context[H], Generic[H, G]):
 
     _held_type: type[H]
     _guard_type: type[G]
+    _needs_all_parts = True
 
     def __init__(self, connection: Connection, parts: list[Settings]) -> None:
         self._connection = connection
@@ -52,12 +57,13 @@ class Acquirable(Context[H], Generic[H, G]):
         Raises:
             TimedOut: Others held the lock for longer than `wait_at_most`.
             Unavailable: The store did not answer.
+            Deadlock: The wait has no limit, and an open block of this thread or task holds the lock.
         """
-        return _guard.acquire(self._connection, self._acquire, self._guard_type)
+        return _guard.acquire(self._connection, partial(self._acquire, is_blocking=True), self._guard_type)
 
     async def acquire_async(self) -> G:
         """Like `acquire`, for asyncio. A cancelled call leaves no lock and no queue entry behind."""
-        return await _guard.acquire_async(self._connection, self._acquire, self._guard_type)
+        return await _guard.acquire_async(self._connection, partial(self._acquire, is_blocking=False), self._guard_type)
 
     def try_acquire(self) -> G | None:
         """Acquires the lock if it is free, and returns `None` otherwise."""
@@ -69,11 +75,53 @@ class Acquirable(Context[H], Generic[H, G]):
         fill = partial(self._connection.client().try_acquire, self._wanted)
         return await _guard.acquire_async(self._connection, fill, self._guard_type._if_filled)
 
-    def _acquire(self, slot: Slot) -> Call:
-        return self._connection.client().acquire(self._wanted, slot)
+    def __call__(self, body: F) -> F:
+        """Makes each call of a plain or async function wait for the lock, and hold it until the function returns.
 
-    def _fill(self, block: Block) -> Call:
-        return self._acquire(block.slot)
+        The key is a template for `str.format` over the function's arguments, such as `"orders/{order.id}"`.
+        """
+        _body.check(body)
+        if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
+            raise TypeError("body is a generator, which would run without the lock; take the lock in its consumer")
+        signature = inspect.signature(body)
+        for part in self._parts:
+            _template.check(part.key, signature)
+
+        def lock_for(args: tuple[object, ...], kwargs: dict[str, object]) -> Acquirable[H, G]:
+            call = signature.bind(*args, **kwargs)
+            call.apply_defaults()
+            parts = [part._replace(key=text("key", _template.fill(part.key, call.arguments))) for part in self._parts]
+            return type(self)(self._connection, parts)
+
+        def run(*args: object, **kwargs: object) -> object:
+            with lock_for(args, kwargs):
+                return _body.finished(body(*args, **kwargs))
+
+        async def run_async(*args: object, **kwargs: object) -> object:
+            async with lock_for(args, kwargs):
+                return _body.finished(await body(*args, **kwargs))
+
+        return cast(F, wraps(body)(run_async if inspect.iscoroutinefunction(body) else run))
+
+    def _keys(self) -> list[_deadlock.Key]:
+        return [self._connection.key(part.key) for part in self._parts]
+
+    def _acquire(self, slot: Slot, *, is_blocking: bool) -> Call:
+        return self._connection.client().acquire(self._wanted, slot, self._deadlock_message(is_blocking=is_blocking))
+
+    def _deadlock_message(self, *, is_blocking: bool) -> str | None:
+        if any(part.wait_at_most is not None for part in self._parts):
+            return None
+        keys = self._keys()
+        blocked = [
+            _deadlock.is_blocked(key, is_blocking=is_blocking, shared=part.shared, permits=part.permits)
+            for key, part in zip(keys, self._parts, strict=True)
+        ]
+        must_wait = any(blocked) if self._needs_all_parts else all(blocked)
+        return _deadlock.message(keys[blocked.index(True)]) if must_wait else None
+
+    def _fill(self, block: Block, *, is_blocking: bool) -> Call:
+        return self._acquire(block.slot, is_blocking=is_blocking)
 
     def _target(self, slot: Slot, result: Json) -> H:
         return self._held_type(slot.held())
@@ -91,6 +139,8 @@ class Lock(Acquirable[Held, LockGuard]):
     `with` and `async with` wait for the lock, and release it at the end. If the lock was lost in between, they raise
     `LeaseLost`. `async with` also cancels its body at the loss. In an async generator that yields inside the block,
     that cancels the consumer, so use `acquire_async` there.
+
+    A lock can also decorate a function, with a key such as `"orders/{order_id}"`.
     """
 
     _held_type = Held
@@ -115,6 +165,7 @@ class AnyLock(Acquirable[Held, LockGuard]):
 
     _held_type = Held
     _guard_type = LockGuard
+    _needs_all_parts = False
 
     def _combine(self, parts: list[LockSettings]) -> Target:
         return Target.any(parts)

@@ -74,7 +74,7 @@ class Locks:
         margin: Duration | None = None,
         label: str | None = None,
     ) -> Lock:
-        """Returns a lock for `with`, `async with` or `acquire`. Times are seconds or a `timedelta`.
+        """Returns a lock for `with`, `async with`, `acquire` or a decorator. Times are seconds or a `timedelta`.
 
         Args:
             key: 1 to 255 bytes of UTF-8 without control characters.
@@ -170,7 +170,7 @@ class Locks:
             flag("force", force),
             flag("max_hold_from_history", max_hold_from_history),
         )
-        return Job(self._connection, lock.key, settings)
+        return Job(self._connection, lock.key, settings, waits_without_limit=wait and lock.wait_at_most is None)
 
     def election(
         self, key: str, *, ttl: Duration | None = None, margin: Duration | None = None, max_hold: Duration | None = None

@@ -3,15 +3,14 @@
 import _thread
 import logging
 import os
-import sys
 
 from . import _native
 from ._waiting import is_exiting, wait
 
 logger = logging.getLogger("dlocks")
 
-# The id of the forwarding thread, by process id.
-_forwarders: dict[int, int] = {}
+# The ids of the processes that have a forwarding thread.
+_forwarders: set[int] = set()
 os.register_at_fork(after_in_child=_forwarders.clear)
 
 
@@ -30,10 +29,6 @@ def start_forwarding() -> None:
     """Starts a thread, because a holder that is stuck makes no call that could report the warning about it."""
     process = os.getpid()
     if not is_exiting() and process not in _forwarders:
-        _forwarders[process] = 0
+        _forwarders.add(process)
         # `threading` would list the thread, and some programs join all listed threads.
-        _forwarders[process] = _thread.start_new_thread(_forward, ())
-
-
-def program_has_other_threads() -> bool:
-    return len(sys._current_frames().keys() - _forwarders.values()) > 1
+        _thread.start_new_thread(_forward, ())

@@ -1,0 +1,41 @@
+"""Makes a key from the arguments of a function."""
+
+import inspect
+import re
+from collections.abc import Iterator, Mapping
+from string import Formatter
+
+
+class _KeyFormatter(Formatter):
+    def convert_field(self, value: object, conversion: str | None) -> object:
+        text = str(super().convert_field(value, conversion))
+        # Each process would lock another key. The default `repr` ends in an address.
+        if not isinstance(value, str) and re.search(r" at 0x[0-9a-f]+>", text):
+            raise TypeError(
+                f"the text of a {type(value).__name__} object differs between processes; "
+                "use one of its attributes in the key, as in {order.id}"
+            )
+        return super().convert_field(value, conversion)
+
+
+def _fields(template: str) -> Iterator[str]:
+    for _, field, specification, _ in Formatter().parse(template):
+        if field is not None:
+            yield field
+            yield from _fields(specification or "")
+
+
+def check(template: str, signature: inspect.Signature) -> None:
+    """Refuses a template that no call could fill."""
+    remedy = "name a parameter, as in {order_id}, or write {{ and }} for braces"
+    try:
+        fields = list(_fields(template))
+    except ValueError:
+        raise ValueError(f"key has a single brace; {remedy}") from None
+    for field in fields:
+        if re.split(r"[.\[]", field)[0] not in signature.parameters:
+            raise ValueError(f"key contains {{{field}}}, which is not a parameter of the function; {remedy}")
+
+
+def fill(template: str, arguments: Mapping[str, object]) -> str:
+    return _KeyFormatter().vformat(template, (), arguments)

@@ -1,0 +1,62 @@
+import asyncio
+import inspect
+from types import SimpleNamespace
+
+import pytest
+
+from support import is_unused
+
+
+def held_keys(locks):
+    return sorted(info.key for info in locks.list())
+
+
+def test_key_comes_from_arguments_however_they_are_passed(memory):
+    @memory.lock("{{shop}}/{order.id:03}/{part}")
+    def ship(order, part="all"):
+        return held_keys(memory)
+
+    order = SimpleNamespace(id=7)
+    assert ship(order) == ship(order=order, part="all") == ["{shop}/007/all"]
+    assert ship(order, 2) == ["{shop}/007/2"]
+    assert list(inspect.signature(ship).parameters) == ["order", "part"]
+    assert memory.list() == []
+
+
+def test_async_method_holds_several_locks_and_callers_take_turns(memory):
+    class Bank:
+        name = "north"
+        inside = 0
+
+        @memory.all(["{self.name}/{source}", "{self.name}/{target}"])
+        async def transfer(self, source, target):
+            self.inside += 1
+            await asyncio.sleep(0.001)
+            self.inside -= 1
+            return self.inside, held_keys(memory)
+
+    async def work(bank):
+        return await asyncio.gather(bank.transfer(1, 2), bank.transfer(2, 1))
+
+    assert asyncio.run(work(Bank())) == [(0, ["north/1", "north/2"])] * 2
+
+
+@pytest.mark.parametrize("key", ["{nothing}", "{}", "{0}", "{order", "{order:{width}}"])
+def test_wrong_template_is_refused_at_once(memory, key):
+    with pytest.raises(ValueError, match="name a parameter"):
+        memory.lock(key)(lambda order: None)
+
+
+@pytest.mark.parametrize("key", ["{order}", "{order!r}"])
+@pytest.mark.parametrize("order", [object(), (object(),), held_keys], ids=["object", "tuple", "function"])
+def test_key_with_a_memory_address_is_refused(memory, key, order):
+    with pytest.raises(TypeError, match="differs between processes"):
+        memory.lock(key)(lambda order: None)(order)
+
+
+def test_work_that_would_run_without_the_lock_is_refused(memory):
+    with pytest.raises(TypeError, match="generator"):
+        memory.lock("k")(lambda: (yield))
+    with pytest.raises(TypeError, match="coroutine"):
+        memory.lock("k")(lambda: asyncio.sleep(0))()
+    assert is_unused(memory, "k")
