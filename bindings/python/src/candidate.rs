@@ -13,19 +13,23 @@ use std::time::Duration;
 pub(crate) struct Candidate(pub(crate) ProcessBound<dlocks::Candidate>);
 
 /// Resigns in the background when it is dropped, even if the candidate has other handles.
-pub(crate) struct Campaign(pub(crate) dlocks::Candidate);
+pub(crate) struct Campaign {
+    pub(crate) candidate: dlocks::Candidate,
+    /// How long a release waits for the leader's work.
+    pub(crate) within: Duration,
+}
 
 impl Drop for Campaign {
     fn drop(&mut self) {
-        let _started = self.0.resign().now_or_never();
+        let _started = self.candidate.resign().now_or_never();
     }
 }
 
 #[pymethods]
 impl Candidate {
     /// Makes the candidate resign when the slot is released or abandoned.
-    fn fill(&self, slot: &Slot) -> Raises<()> {
-        Ok(slot.fill(Guard::Candidate(Campaign(self.0.get()?.clone())))?)
+    fn fill(&self, slot: &Slot, within: Duration) -> Raises<()> {
+        Ok(slot.fill(Guard::Candidate(Campaign { candidate: self.0.get()?.clone(), within }))?)
     }
 
     fn held(&self) -> Raises<Option<Held>> {
@@ -46,9 +50,11 @@ impl Candidate {
         }))
     }
 
-    fn resign(&self) -> Call {
+    fn resign(&self, limit: Duration) -> Call {
         // A forked child has nothing to resign from.
         let candidate = self.0.get().cloned();
-        Call::new(async move { if let Ok(candidate) = candidate { candidate.resign().await } else { Ok(()) } })
+        Call::new(
+            async move { if let Ok(candidate) = candidate { candidate.resign_within(limit).await } else { Ok(()) } },
+        )
     }
 }

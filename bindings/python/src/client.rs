@@ -4,8 +4,10 @@ use crate::call::Call;
 use crate::candidate::Candidate;
 use crate::error::{Raises, in_argument, unexpected, without_panic};
 use crate::process::ProcessBound;
+use crate::runs::{Runs, Task};
 use crate::settings::{JobSettings, LockSettings, Target};
 use crate::slot::{Guard, Slot};
+use dlocks::internal::spawn_uninterrupted;
 use dlocks::{Error, ErrorKind, HolderId, JobOutcome, Locks, Result, Ticket, Ttl};
 use futures_util::TryStreamExt;
 use futures_util::future::{join_all, join3};
@@ -133,22 +135,25 @@ impl Client {
     }
 
     /// Fills the slot, or says why the job is skipped. `deadlock` is as for `acquire`.
-    fn begin_job(&self, job: &JobSettings, slot: &Slot, deadlock: Option<String>) -> Raises<Call> {
-        let job = job.job(self.0.get()?);
-        let job = if deadlock.is_some() { job.wait_at_most(Duration::ZERO) } else { job };
+    fn begin_job(&self, job: JobSettings, slot: &Slot, deadlock: Option<String>) -> Raises<Call> {
         let slot = slot.clone();
-        Ok(Call::new(async move {
-            let begun = job.begin().await.map_err(|error| match deadlock {
-                Some(message) if error.kind() == ErrorKind::TimedOut => Error::new(ErrorKind::Deadlock, message),
-                _ => error,
-            });
+        self.call(|locks| async move {
+            let begun = match deadlock {
+                Some(message) => job.begin_in_own_block(&locks, message).await,
+                None => job.job(&locks).begin().await,
+            };
             match begun? {
                 JobOutcome::Ran(guard) => slot.fill(Guard::Job(guard)).map(|()| json!({})),
                 JobOutcome::AlreadyDone(run) => Ok(json!({ "already_done": run })),
                 JobOutcome::RunningElsewhere(info) => Ok(json!({ "running_elsewhere": info })),
                 _ => Err(Error::new(ErrorKind::Unexpected, "the job has an outcome that this package does not know")),
             }
-        }))
+        })
+    }
+
+    fn spawn_job(&self, job: &JobSettings) -> Raises<Runs> {
+        let job = job.job(self.0.get()?);
+        Ok(Runs::start(|offering| spawn_uninterrupted(&job, move |held| offering.work(held)).map(Task::Job))?)
     }
 
     fn job_history(&self, job: &JobSettings) -> Raises<Call> {
@@ -172,19 +177,29 @@ impl Client {
 
     fn spawn(&self, lock: &LockSettings, address: String) -> Raises<Candidate> {
         let election = lock.election(self.0.get()?);
-        let candidate = without_panic(|| Ok(election.spawn(address, |_| std::future::pending())))?;
+        let candidate = without_panic(|| Ok(election.spawn(address, |held| held.resigning())))?;
         Ok(Candidate(ProcessBound::new(candidate)))
     }
 
+    fn spawn_leader(&self, lock: &LockSettings, address: String) -> Raises<(Candidate, Runs)> {
+        let election = lock.election(self.0.get()?);
+        let mut handle = None;
+        let runs = Runs::start(|offering| {
+            let candidate = election.spawn_fallible(address, move |held| offering.work(held));
+            Ok(Task::Leader(handle.insert(candidate).clone()))
+        })?;
+        Ok((Candidate(ProcessBound::new(handle.expect("`start` has called the closure"))), runs))
+    }
+
     /// Ends these guards and candidates, and leaves all other locks to their blocks.
-    fn close(&self, slots: Vec<Slot>, candidates: Vec<Bound<'_, Candidate>>) -> Raises<Call> {
+    fn close(&self, slots: Vec<Slot>, candidates: Vec<Bound<'_, Candidate>>, within: Duration) -> Raises<Call> {
         let candidates: Vec<_> = candidates.iter().filter_map(|one| one.get().0.get().ok().cloned()).collect();
         self.call(|locks| async move {
             if slots.is_empty() && candidates.is_empty() {
                 return locks.close_keeping_held().await;
             }
             let releases = join_all(slots.into_iter().map(Slot::released));
-            let resignations = join_all(candidates.iter().map(dlocks::Candidate::resign));
+            let resignations = join_all(candidates.iter().map(|candidate| candidate.resign_within(within)));
             // The first close refuses the waiters, which would otherwise get these locks. The second ends the connections.
             let (refused, released, _logged) = join3(locks.close_keeping_held(), releases, resignations).await;
             let results = released.into_iter().chain([refused, locks.close_keeping_held().await]);

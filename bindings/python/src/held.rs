@@ -4,9 +4,9 @@ use crate::call::{Call, within};
 use crate::error::Raises;
 use crate::process::ProcessBound;
 use dlocks::{Error, ErrorKind, LostCause};
-use futures_util::future::select_all;
+use futures_util::future::{select, select_all};
 use pyo3::prelude::*;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// One lock, or the locks of `all`.
 #[pyclass(frozen)]
@@ -56,6 +56,21 @@ impl Held {
 
     fn remaining(&self) -> Raises<Duration> {
         Ok(self.first()?.remaining())
+    }
+
+    fn scheduled_at(&self) -> Raises<Option<SystemTime>> {
+        Ok(self.first()?.scheduled_at())
+    }
+
+    fn is_resigning(&self) -> bool {
+        self.each().any(dlocks::Held::is_resigning)
+    }
+
+    /// Waits until the leader is asked to resign, or its lock has ended. The result is `false` if the time is up first.
+    fn resigning(&self, limit: Option<Duration>) -> Raises<Call> {
+        let resigning = Box::pin(self.first()?.resigning());
+        let lost = Box::pin(self.first_loss());
+        Ok(Call::new(async move { Ok(within(limit, select(resigning, lost)).await.is_some()) }))
     }
 
     fn lost_cause(&self) -> Option<&'static str> {

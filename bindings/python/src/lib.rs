@@ -13,6 +13,7 @@ mod exit;
 mod held;
 mod log;
 mod process;
+mod runs;
 mod settings;
 mod slot;
 
@@ -28,6 +29,7 @@ mod _native {
         held::Held,
         log::{log_has_records, take_log},
         process::leak,
+        runs::Runs,
         settings::{JobSettings, LockSettings, Target},
         slot::Slot,
     };

@@ -2,7 +2,9 @@
 
 use crate::error::{Raises, check_parking_time, in_argument, without_panic};
 use crate::slot::Guard;
-use dlocks::{Election, Job, Lock, LockKey, Locks, Period, Result, Ttl};
+use dlocks::{
+    Election, Error, ErrorKind, Job, JobGuard, JobOutcome, JobRun, Lock, LockKey, Locks, Period, Result, RunState, Ttl,
+};
 use pyo3::prelude::*;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,11 +139,13 @@ impl Target {
     }
 }
 
-#[pyclass(frozen)]
+#[pyclass(frozen, from_py_object)]
+#[derive(Clone)]
 pub(crate) struct JobSettings {
     lock: LockSettings,
     period: Option<Period>,
     once_for: Option<String>,
+    attempts: Option<u32>,
     wait: bool,
     force: bool,
     max_hold_from_history: bool,
@@ -156,24 +160,44 @@ fn period(text: &str, time_zone: Option<&str>) -> Result<Period> {
 #[pymethods]
 impl JobSettings {
     #[new]
+    #[allow(clippy::too_many_arguments, reason = "they are the keyword arguments of `Locks.job`")]
     fn new(
         lock: LockSettings,
         once_per: Option<&str>,
         time_zone: Option<&str>,
         once_for: Option<String>,
+        attempts: Option<u32>,
         wait: bool,
         force: bool,
         max_hold_from_history: bool,
     ) -> Raises<Self> {
         let period = without_panic(|| once_per.map(|text| period(text, time_zone)).transpose())?;
-        Ok(Self { lock, period, once_for, wait, force, max_hold_from_history })
+        Ok(Self { lock, period, once_for, attempts, wait, force, max_hold_from_history })
     }
 }
 
 impl JobSettings {
+    /// Begins a run for a caller whose own block holds the lock. Where the call would wait, it fails with `Deadlock` and `message`.
+    pub(crate) async fn begin_in_own_block(&self, locks: &Locks, message: String) -> Result<JobOutcome<JobGuard>> {
+        let job = self.job(locks);
+        let refusal = match job.clone().wait_at_most(Duration::ZERO).begin().await {
+            Err(error) if error.kind() == ErrorKind::TimedOut => error,
+            begun => return begun,
+        };
+        // Even without `wait`, a call waits behind a run for another id.
+        let id = self.once_for.as_deref().map(|id| id.trim().trim_matches(['"', '\'']));
+        let is_for_another_id = |run: &JobRun| run.state == RunState::Running && run.id.as_deref() != id;
+        let waits = self.wait || (id.is_some() && job.history().await?.runs.first().is_some_and(is_for_another_id));
+        match refusal.lock_info() {
+            Some(info) if !waits => Ok(JobOutcome::RunningElsewhere(info.clone())),
+            _ => Err(Error::new(ErrorKind::Deadlock, message)),
+        }
+    }
+
     pub(crate) fn job(&self, locks: &Locks) -> Job {
         let job = set(locks.job(self.lock.lock(locks)), self.period.clone(), Job::once_per);
         let job = set(job, self.once_for.as_deref(), Job::once_for);
+        let job = set(job, self.attempts, Job::attempts);
         let job = if self.wait { job.wait() } else { job };
         let job = if self.force { job.force() } else { job };
         if self.max_hold_from_history { job.max_hold_from_history() } else { job }

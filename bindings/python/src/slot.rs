@@ -5,6 +5,7 @@ use crate::candidate::Campaign;
 use crate::error::{Raises, check_parking_time, without_panic};
 use crate::held::Held;
 use crate::process::ProcessBound;
+use crate::runs::{INTERRUPTED, Run};
 use crate::settings::Target;
 use dlocks::backend::locked;
 use dlocks::{AllGuard, Error, JobGuard, Leadership, LockGuard, LostCause, Result};
@@ -19,6 +20,8 @@ pub(crate) enum Guard {
     Job(JobGuard),
     Leader(Leadership),
     Candidate(Campaign),
+    /// The client's task holds the lock, and ends it when it learns the outcome.
+    Run(Run),
     /// Replaces a guard until its ticket exists. If `into_ticket` fails, it stays, and reports the loss to the guard's block.
     AwaitingTicket(dlocks::Held),
 }
@@ -30,6 +33,7 @@ impl Guard {
             Self::All(guard) => guard.iter().map(|(_, held)| held.clone()).collect(),
             Self::Job(guard) => vec![guard.held()],
             Self::Leader(guard) => vec![guard.held()],
+            Self::Run(run) => vec![run.held.clone()],
             // A candidate's block outlasts its terms.
             Self::Candidate(_) => Vec::new(),
             Self::AwaitingTicket(held) => vec![held.clone()],
@@ -47,7 +51,8 @@ impl Guard {
             Self::One(guard) => guard.release().await,
             Self::All(guard) => guard.release().await,
             Self::Leader(guard) => guard.resign().await,
-            Self::Candidate(campaign) => campaign.0.resign().await,
+            Self::Candidate(campaign) => campaign.candidate.resign_within(campaign.within).await,
+            Self::Run(run) => run.end(Ok(())),
             Self::AwaitingTicket(held) => held.check().and(Err(Error::lost(LostCause::Released))),
             Self::Job(guard) => {
                 // As in `Job::run`, a success that can't be recorded is a warning.
@@ -157,6 +162,7 @@ impl Slot {
             match (slot.take()?, failure) {
                 (Some(Guard::Job(job)), Some(failure)) => job.fail(failure).await,
                 (Some(Guard::Job(job)), None) => job.cancel().await,
+                (Some(Guard::Run(run)), failure) => run.end(Err(failure.unwrap_or_else(|| INTERRUPTED.to_owned()))),
                 (Some(guard), _) => guard.unfinished().release().await,
                 (None, _) => Ok(()),
             }

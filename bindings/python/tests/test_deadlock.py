@@ -77,6 +77,13 @@ def test_job_that_calls_itself_is_refused_unless_it_is_done(memory):
         assert isinstance(job.run(print), dlocks.AlreadyDone)
 
 
+def test_job_is_refused_inside_its_run_for_another_id(memory):
+    first, second = (memory.job("k", once_for=name) for name in "12")
+    with pytest.raises(dlocks.Deadlock):
+        first.run(lambda _: second.run(print))
+    assert isinstance(first.run(lambda _: first.run(print)).value, dlocks.RunningElsewhere)
+
+
 def test_signal_handler_is_refused(memory):
     previous = signal.signal(signal.SIGUSR1, lambda *_: memory.lock("k").acquire())
     try:

@@ -9,7 +9,7 @@ def test_examples_of_the_manual_run_and_have_the_right_types(start, tmp_path):
     # The examples for Celery and Django have tests of their own.
     plain = [one for one in examples() if "celery" not in one and "django" not in one]
     (tmp_path / "manual.py").write_text("\n".join(plain + examples("bindings/python/README.md")))
-    assert finish(start(sys.executable, "manual.py")).count("sending the report") == 1
+    assert finish(start(sys.executable, "manual.py")).count("cleaning up") == 1
     types = start(sys.executable, "-m", "mypy", "--strict", "manual.py")
     assert types.communicate()[0].startswith("Success")
 

@@ -37,6 +37,39 @@ def test_running_job_is_skipped_and_a_finished_one_can_be_forced(memory):
         dlocks.current_job()
 
 
+def test_attempts_are_limited(memory):
+    fail = memory.job("k", once_for="1", attempts=2)(lambda: 1 / 0)
+    for error in (ZeroDivisionError, ZeroDivisionError, dlocks.OutOfAttempts):
+        with pytest.raises(error):
+            fail()
+
+
+def test_body_learns_its_scheduled_time_in_the_zone_of_the_job(memory):
+    job = memory.job("k", once_per="30 0 1 1 *", time_zone="Asia/Tokyo")
+    time = job.run(lambda held: held.scheduled_at).value
+    assert time.strftime("%m-%d %H:%M %z") == "01-01 00:30 +0900"
+    assert time == job.history().last_success.period
+    assert memory.job("plain").run(lambda held: held.scheduled_at).value is None
+
+
+def test_each_outcome_is_logged(memory, caplog):
+    caplog.set_level("INFO", "dlocks")
+    job = memory.job("logged", once_for="1")
+    with pytest.raises(ZeroDivisionError):
+        job.run(lambda _: 1 / 0)
+    job.run(repr)
+    job.run(repr)
+    eventually(lambda: "already done key=logged" in caplog.text)
+    events = [(one.levelname, one.getMessage().split(" key=logged")) for one in caplog.records]
+    assert [(level, parts[0]) for level, parts in events if len(parts) == 2] == [
+        ("INFO", "the job has begun"),
+        ("WARNING", "the job has failed"),
+        ("INFO", "the job has begun"),
+        ("INFO", "the job has succeeded"),
+        ("INFO", "the job is already done"),
+    ]
+
+
 def test_job_that_lost_its_lock_is_not_done(memory):
     with pytest.raises(dlocks.LeaseLost):
         memory.job("k").run(lambda held: (break_lock(memory, "k"), held.lost()))
@@ -115,12 +148,11 @@ def test_finished_job_is_not_repeated_because_of_its_result(memory, kind):
 
 
 def test_decorator_warns_if_it_skips_a_job_that_has_not_succeeded(memory, caplog):
-    report = memory.job("k", once_for="1")(lambda: "sent")
+    report = memory.job("k", once_per=timedelta(days=3650))(lambda: "sent")
     with memory.lock("k"):
         assert report() is None
     assert [report(), report()] == ["sent", None]
-    (warning,) = [record for record in caplog.records if record.levelname == "WARNING"]
-    assert "wait=True" in warning.getMessage()
+    assert [record.levelname for record in caplog.records if "wait=True" in record.getMessage()] == ["WARNING"]
 
 
 def test_refused_future_is_cancelled(memory):

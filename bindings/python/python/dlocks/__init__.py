@@ -21,6 +21,7 @@ from ._errors import (
     InvalidKey,
     LeaseLost,
     LostCause,
+    OutOfAttempts,
     TimedOut,
     Unauthorized,
     Unavailable,
@@ -30,7 +31,7 @@ from ._errors import (
 from ._guard import AllGuard, Leadership, LockGuard
 from ._held import AllHeld, Held
 from ._info import HolderInfo, JobHistory, JobRun, Leader, LockInfo, WaiterInfo
-from ._job import AlreadyDone, Job, JobOutcome, Ran, RunningElsewhere, current_job
+from ._job import AlreadyDone, Job, JobOutcome, Ran, RunningElsewhere, SpawnedJob, current_job
 from ._lock import AllLocks, AnyLock, Lock
 from ._locks import Locks, connect
 
@@ -64,8 +65,10 @@ __all__ = [
     "LockInfo",
     "Locks",
     "LostCause",
+    "OutOfAttempts",
     "Ran",
     "RunningElsewhere",
+    "SpawnedJob",
     "TimedOut",
     "Unauthorized",
     "Unavailable",

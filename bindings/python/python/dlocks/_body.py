@@ -22,7 +22,7 @@ def finished(value: T) -> T:
     """
     if inspect.iscoroutine(value):
         value.close()
-        remedy = "await it in an async function, and decorate that function or pass it to run_async"
+        remedy = "await it in an async function, and use that function instead"
     elif inspect.isgenerator(value) or inspect.isasyncgen(value):
         remedy = "return a list"
     elif asyncio.isfuture(value) or isinstance(value, concurrent.futures.Future):

@@ -17,6 +17,7 @@ from ._deadlock import Key
 from ._errors import Closed, Error, Unsupported
 from ._threads import has_other_threads
 from ._waiting import begin_exit, end_daemon_thread_at_exit, wait, wait_async
+from ._worker import RESIGN_WITHIN, finish_at_exit
 
 
 class Connection:
@@ -58,7 +59,7 @@ class Connection:
 
     def close(self, *, spares_guards: bool = False) -> None:
         if client := self.clients.pop(os.getpid(), None):
-            wait(client.close([], []) if spares_guards else self._closing(client))
+            wait(client.close([], [], RESIGN_WITHIN) if spares_guards else self._closing(client))
 
     async def close_async(self) -> None:
         if client := self.clients.pop(os.getpid(), None):
@@ -67,7 +68,7 @@ class Connection:
     def _closing(self, client: _native.Client) -> _native.Call:
         """Also ends the guards and candidates that are in no `with` block."""
         slots = [slot for slot, kept in _kept.copy().items() if kept.connection is self and stop_keeping(slot)]
-        return client.close(slots, list(self.candidates))
+        return client.close(slots, list(self.candidates), RESIGN_WITHIN)
 
 
 class _Kept(NamedTuple):
@@ -126,6 +127,13 @@ def _forget_parents_clients() -> None:
     _kept.clear()
 
 
+def _at_exit() -> None:
+    try:
+        finish_at_exit()
+    finally:
+        _close_at_exit()
+
+
 def _close_at_exit() -> None:
     # A daemon thread may be working under any guard. Those locks then expire after the process has ended.
     spares_guards = has_other_threads(kept.taker for kept in _kept.copy().values())
@@ -147,4 +155,4 @@ def _close_at_exit() -> None:
 
 
 os.register_at_fork(after_in_child=_forget_parents_clients)
-atexit.register(_close_at_exit)
+atexit.register(_at_exit)

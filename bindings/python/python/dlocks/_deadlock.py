@@ -34,7 +34,7 @@ class _Owner:
 
     def __init__(self) -> None:
         self.caller = caller()
-        self.loop = _running_loop()
+        self.loop = running_loop()
         self.blocks: dict[Key, list[Block]] = {}
 
 
@@ -42,7 +42,7 @@ _owner: ContextVar[_Owner] = ContextVar("dlocks.owner")
 _noted: dict[Block, tuple[_Owner, set[Key]]] = {}
 
 
-def _running_loop() -> int | None:
+def running_loop() -> int | None:
     try:
         return id(asyncio.get_running_loop())
     except RuntimeError:
@@ -51,7 +51,7 @@ def _running_loop() -> int | None:
 
 def caller() -> int:
     """Identifies the current task, greenlet or thread, without keeping it alive."""
-    if _running_loop() is not None and (task := asyncio.current_task()):
+    if running_loop() is not None and (task := asyncio.current_task()):
         return id(task)
     greenlet = sys.modules.get("greenlet")
     if greenlet and greenlet.getcurrent().parent is not None:
@@ -90,7 +90,7 @@ def forget(block: Block) -> None:
 
 def is_blocked(key: Key, *, is_blocking: bool, shared: bool = False, permits: int | None = None) -> bool:
     """Whether the lock can't be granted before one of the caller's own blocks has ended."""
-    loop = _running_loop() if is_blocking else None
+    loop = running_loop() if is_blocking else None
     if loop is None:
         blocks = _current_owner().blocks.get(key, [])
     else:

@@ -1,9 +1,10 @@
 """One leader among many processes."""
 
+from collections.abc import Callable
 from functools import partial
 from typing import cast
 
-from . import _deadlock, _guard, _info, _native
+from . import _deadlock, _guard, _info, _native, _worker
 from ._arguments import Duration, duration, optional, text
 from ._block import Block
 from ._connection import Connection
@@ -13,15 +14,18 @@ from ._guard import Leadership
 from ._held import Held
 from ._lock import Settings
 from ._waiting import wait, wait_async
+from ._worker import RESIGN_WITHIN, Worker
 
 
 class Candidate(Context["Candidate"]):
     """Campaigns in the background, and again after each loss. `Election.spawn` creates it.
 
-    It leaves the election at `resign`, at the end of `with candidate:`, or when it is dropped.
+    It leaves the election at `resign`, at the end of `with candidate:`, or when the client is closed. A candidate
+    without work also leaves when it is dropped.
     """
 
-    def __init__(self, connection: Connection, candidate: _native.Candidate) -> None:
+    def __init__(self, connection: Connection, candidate: _native.Candidate, worker: Worker | None = None) -> None:
+        self._worker = worker
         self._connection = connection
         self._candidate = candidate
         self._seen: int | None = None
@@ -60,21 +64,29 @@ class Candidate(Context["Candidate"]):
     def _changed(self, wait_at_most: Duration | None) -> _native.Call:
         return self._candidate.changed(self._seen, optional(duration, "wait_at_most", wait_at_most))
 
-    def resign(self) -> None:
-        """Leaves the election. Stop the leader's work first."""
-        wait(self._candidate.resign())
+    def resign(self, within: Duration = RESIGN_WITHIN) -> None:
+        """Leaves the election. Stop the leader's work first, unless it is the `work` of `spawn`.
+
+        That work sees `held.is_resigning`, and keeps the lock until it returns, but at most for `within`.
+        """
+        limit = duration("within", within)
+        if self._worker:
+            self._worker.stop(limit)
+        else:
+            wait(self._candidate.resign(limit))
         self._connection.candidates.discard(self._candidate)
 
-    async def resign_async(self) -> None:
+    async def resign_async(self, within: Duration = RESIGN_WITHIN) -> None:
         """Like `resign`, for asyncio."""
-        await wait_async(self._candidate.resign())
+        limit = duration("within", within)
+        await (self._worker.stop_async(limit) if self._worker else wait_async(self._candidate.resign(limit)))
         self._connection.candidates.discard(self._candidate)
 
     def _keys(self) -> list[_deadlock.Key]:
         return []
 
     def _fill(self, block: Block, *, is_blocking: bool) -> None:
-        self._candidate.fill(block.slot)
+        self._candidate.fill(block.slot, RESIGN_WITHIN)
         self._connection.candidates.discard(self._candidate)
 
     def _target(self, slot: _native.Slot, result: _info.Json) -> "Candidate":
@@ -89,9 +101,19 @@ class Election:
         self._key = settings.key
         self._lock = _native.LockSettings(*settings)
 
-    def spawn(self, address: str) -> Candidate:
-        """Starts a candidate in the background. It belongs to this process, so call `spawn` after a fork."""
-        return Candidate(self._connection, self._connection.client().spawn(self._lock, text("address", address)))
+    def spawn(self, address: str, work: Callable[[Held], object] | None = None) -> Candidate:
+        """Starts a candidate in the background. It belongs to this process, so call `spawn` after a fork.
+
+        Each term calls `work` with the held lock: a plain function on a thread, an async one in a task of this loop.
+        If it raises, the candidate logs a warning, resigns, pauses and campaigns again. If it returns although its lock
+        is valid and it was not asked to resign, the candidate leaves the election with a warning.
+        """
+        address = text("address", address)
+        if work is None:
+            return Candidate(self._connection, self._connection.client().spawn(self._lock, address))
+        _worker.check(work)
+        candidate, runs = self._connection.client().spawn_leader(self._lock, address)
+        return Candidate(self._connection, candidate, Worker(self._connection.key(self._key), runs, work))
 
     def campaign(self, address: str) -> Leadership:
         """Waits until this process is the leader, also through outages of the store."""

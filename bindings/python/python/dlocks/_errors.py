@@ -62,6 +62,10 @@ class Deadlock(Error):
     """The call would wait without a limit for a lock that an open block of the same thread or task holds."""
 
 
+class OutOfAttempts(Error):
+    """The job has used all its `attempts` for this period or id, without a success."""
+
+
 class Unexpected(Error):
     """Any other error."""
 

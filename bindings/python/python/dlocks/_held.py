@@ -1,9 +1,11 @@
 """Shows whether locks are still held."""
 
 from collections.abc import Iterator
-from datetime import timedelta
+from contextlib import suppress
+from datetime import datetime, timedelta
 from functools import cached_property
 from typing import NoReturn, cast
+from zoneinfo import ZoneInfo
 
 from . import _native
 from ._arguments import Duration, duration, optional
@@ -57,6 +59,8 @@ class Validity:
 class Held(Validity):
     """A lock that was acquired. Other threads and tasks can use this object to watch the lock."""
 
+    _time_zone: str | None = None
+
     @property
     def token(self) -> int:
         """The fencing token, which is larger than those of all earlier holders."""
@@ -81,6 +85,30 @@ class Held(Validity):
     def remaining(self) -> timedelta:
         """How long the lock stays valid without another renewal."""
         return self._held.remaining()
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """For a job with `once_per`, the time for which it runs, in the job's time zone. A late run gets it too."""
+        time = self._held.scheduled_at()
+        if time and self._time_zone:
+            # Rust may know a zone that Python does not.
+            with suppress(LookupError, ValueError):
+                return time.astimezone(ZoneInfo(self._time_zone))
+            return time
+        return time and time.astimezone()
+
+    @property
+    def is_resigning(self) -> bool:
+        """Whether a leader's work should finish its batch and return: the candidate resigns, or the lock has ended."""
+        return self._held.is_resigning() or not self.is_valid
+
+    def resigning(self, wait_at_most: Duration | None = None) -> bool:
+        """Waits until `is_resigning`, or until the time is up, and returns `is_resigning`."""
+        return bool(wait(self._held.resigning(optional(duration, "wait_at_most", wait_at_most))))
+
+    async def resigning_async(self, wait_at_most: Duration | None = None) -> bool:
+        """Like `resigning`, for asyncio."""
+        return bool(await wait_async(self._held.resigning(optional(duration, "wait_at_most", wait_at_most))))
 
     def __repr__(self) -> str:
         return f"<dlocks.{type(self).__name__} {self.name!r} token={self.token} {self.lost_cause or 'valid'}>"

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
 
-from . import _body, _deadlock, _info
+from . import _body, _deadlock, _info, _worker
 from ._block import Block
 from ._connection import Connection
 from ._context import Context
@@ -17,6 +17,7 @@ from ._info import JobHistory, JobRun, Json, LockInfo
 from ._log import logger
 from ._native import Call, JobSettings, Slot
 from ._waiting import wait, wait_async
+from ._worker import Worker
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -56,7 +57,8 @@ def current_job() -> Held:
 
 
 @contextmanager
-def _as_current(held: Held) -> Iterator[None]:
+def _as_current(held: Held, time_zone: str | None) -> Iterator[None]:
+    held._time_zone = time_zone
     previous = _current.set(held)
     try:
         yield
@@ -69,13 +71,13 @@ class _Turn(Context[Held | AlreadyDone | RunningElsewhere]):
     connection: Connection
     key: _deadlock.Key
     settings: JobSettings
-    waits_without_limit: bool
+    may_wait_for_ever: bool
 
     def _keys(self) -> list[_deadlock.Key]:
         return [self.key]
 
     def _fill(self, block: Block, *, is_blocking: bool) -> Call:
-        is_deadlock = self.waits_without_limit and _deadlock.is_blocked(self.key, is_blocking=is_blocking)
+        is_deadlock = self.may_wait_for_ever and _deadlock.is_blocked(self.key, is_blocking=is_blocking)
         deadlock = _deadlock.message(self.key) if is_deadlock else None
         return self.connection.client().begin_job(self.settings, block.slot, deadlock)
 
@@ -88,15 +90,38 @@ class _Turn(Context[Held | AlreadyDone | RunningElsewhere]):
         return Held(slot.held())
 
 
-class Job:
-    """A job, from `Locks.job`. Use it as a decorator, or call `run`. A run that raises does not count as done."""
+class SpawnedJob:
+    """A job that runs itself, from `Job.spawn`. Dropping this object does not stop it."""
 
-    def __init__(self, connection: Connection, key: str, settings: JobSettings, *, waits_without_limit: bool) -> None:
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+
+    def stop(self) -> None:
+        """Waits until the present run has finished and is recorded. This process then starts no further run.
+
+        Raises:
+            Closed: The client was closed first.
+            OutOfAttempts: The job has an id, and was given up.
+        """
+        self._worker.stop()
+
+    async def stop_async(self) -> None:
+        """Like `stop`, for asyncio. If the task is cancelled, the job still stops."""
+        await self._worker.stop_async()
+
+
+class Job:
+    """A job, from `Locks.job`. Call `spawn` or `run`, or use it as a decorator. A run that raises is not done."""
+
+    def __init__(
+        self, connection: Connection, key: str, settings: JobSettings, *, time_zone: str | None, may_wait_for_ever: bool
+    ) -> None:
         connection.config.check_job(settings)
         self._connection = connection
         self._key = key
         self._settings = settings
-        self._turn = _Turn(connection, connection.key(key), settings, waits_without_limit)
+        self._turn = _Turn(connection, connection.key(key), settings, may_wait_for_ever)
+        self._time_zone = time_zone
 
     def run(self, body: Callable[[Held], T]) -> JobOutcome[T]:
         """Calls `body` under the lock, unless the job is done or running.
@@ -107,7 +132,7 @@ class Job:
         with self._turn as turn:
             if not isinstance(turn, Held):
                 return turn
-            with _as_current(turn):
+            with _as_current(turn, self._time_zone):
                 return Ran(_body.finished(body(turn)))
 
     async def run_async(self, body: Callable[[Held], Awaitable[T]]) -> JobOutcome[T]:
@@ -116,8 +141,20 @@ class Job:
         async with self._turn as turn:
             if not isinstance(turn, Held):
                 return turn
-            with _as_current(turn):
+            with _as_current(turn, self._time_zone):
                 return Ran(_body.finished(await body(turn)))
+
+    def spawn(self, work: Callable[[Held], object]) -> SpawnedJob:
+        """Runs the job whenever it is due, until `stop` or until the client is closed. Call it on every replica.
+
+        `work` gets the held lock. A plain function runs on a thread, and an async one in a task of this loop. If the
+        present period has no success, it runs at once. A failure is logged, and retried after a pause, up to `attempts`
+        runs. The job belongs to this process, so call `spawn` after a fork.
+        """
+        _worker.check(work)
+        runs = self._connection.client().spawn_job(self._settings)
+        around = functools.partial(_as_current, time_zone=self._time_zone)
+        return SpawnedJob(Worker(self._turn.key, runs, work, around))
 
     @overload
     def __call__(self, body: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
@@ -140,9 +177,7 @@ class Job:
     def _value(self, outcome: JobOutcome[T]) -> T | None:
         if isinstance(outcome, Ran):
             return outcome.value
-        if isinstance(outcome, AlreadyDone):
-            logger.info("skipped the job %r, because it is already done", self._key)
-        else:
+        if isinstance(outcome, RunningElsewhere):
             # The caller, such as Celery, takes `None` for a success, although the other run may have crashed.
             logger.warning(
                 "skipped the job %r, because it is running elsewhere; pass wait=True to take over if that run fails",

@@ -137,6 +137,7 @@ class Locks:
         once_per: Duration | str | None = None,
         time_zone: str | None = None,
         once_for: str | None = None,
+        attempts: int | None = None,
         wait: bool = False,
         wait_at_most: Duration | None = None,
         force: bool = False,
@@ -148,9 +149,12 @@ class Locks:
 
         Args:
             key: The job's lock.
-            once_per: The job succeeds once per `"hour"`, `"day"`, `"week"`, `"month"`, or period of this length.
-            time_zone: The zone of a calendar period, such as `"Europe/Berlin"`. The default is the local zone.
+            once_per: The job succeeds once per `"hour"`, `"day"`, `"week"`, `"month"`, or period of this length. With a
+                cron expression such as `"0 22 * * *"`, a period lasts from one scheduled time to the next.
+            time_zone: The zone of the calendar or schedule, such as `"Europe/Berlin"`. The default is the local zone.
             once_for: The job succeeds once for this id. It remembers its last 32 ids.
+            attempts: How often all machines together may start the job per period or id. Later calls raise
+                `OutOfAttempts`. A run that has crashed counts. The default is 3 for `spawn`, and no limit otherwise.
             wait: Waits for a run elsewhere, instead of skipping the job.
             wait_at_most: Like `wait`, but raises `TimedOut` after this time.
             force: Runs the job even if it is done.
@@ -160,17 +164,22 @@ class Locks:
         """
         if once_per is None and time_zone is not None:
             raise ValueError("time_zone needs once_per; add a period such as 'day'")
+        if attempts is not None and once_per is None and once_for is None:
+            raise ValueError("attempts needs once_per or once_for; add a period such as 'day'")
         lock = self._settings("key", key, ttl=ttl, wait_at_most=wait_at_most, max_hold=max_hold)
         settings = JobSettings(
             LockSettings(*lock),
             optional(_period, "once_per", once_per),
             optional(text, "time_zone", time_zone),
             optional(text, "once_for", once_for),
+            optional(count, "attempts", attempts),
             flag("wait", wait),
             flag("force", force),
             flag("max_hold_from_history", max_hold_from_history),
         )
-        return Job(self._connection, lock.key, settings, waits_without_limit=wait and lock.wait_at_most is None)
+        # Even without `wait`, a call waits behind a run for another id.
+        may_wait_for_ever = (wait or once_for is not None) and lock.wait_at_most is None
+        return Job(self._connection, lock.key, settings, time_zone=time_zone, may_wait_for_ever=may_wait_for_ever)
 
     def election(
         self, key: str, *, ttl: Duration | None = None, margin: Duration | None = None, max_hold: Duration | None = None
@@ -240,7 +249,8 @@ class Locks:
     def close(self) -> None:
         """Releases all guards, and makes waiting and later calls raise `Closed`.
 
-        A `with` block or a job that is still running keeps its lock until it ends.
+        A `with` block or a job that is still running keeps its lock until it ends. Spawned jobs start no further
+        run, and candidates resign.
         """
         self._connection.is_closed = True
         self._connection.close()

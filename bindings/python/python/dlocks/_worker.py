@@ -1,0 +1,193 @@
+"""The thread or asyncio task that does the work of a spawned job or of a leader.
+
+The Rust library decides when the work runs, and holds its lock.
+"""
+
+import asyncio
+import inspect
+import os
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, TypeAlias
+
+from . import _body, _deadlock
+from ._block import Block
+from ._context import Context
+from ._errors import Closed, Deadlock, Error
+from ._held import Held
+from ._info import Json
+from ._log import logger
+from ._native import Runs, Slot
+from ._waiting import asyncio_dispatcher, wait, wait_async
+
+Work: TypeAlias = Callable[[Held], Any]
+
+# How long a leader may take to finish its batch, unless the caller says otherwise.
+RESIGN_WITHIN = timedelta(seconds=10)
+
+# Keeps the workers whose handles were dropped.
+_workers: set["Worker"] = set()
+os.register_at_fork(after_in_child=_workers.clear)
+
+
+@dataclass
+class _Run(Context[Held | None]):
+    key: _deadlock.Key
+    runs: Runs
+
+    def _keys(self) -> list[_deadlock.Key]:
+        return [self.key]
+
+    def _fill(self, block: Block, *, is_blocking: bool) -> None:
+        self.runs.fill(block.slot)
+
+    def _target(self, slot: Slot, result: Json) -> Held | None:
+        return Held(slot.held()) if slot.is_filled() else None
+
+
+def check(work: Work) -> None:
+    """Refuses at once what would otherwise fail only when the work is due."""
+    if not callable(work):
+        raise TypeError(f"work must be a function, not {type(work).__name__}")
+    if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
+        raise TypeError("work is a generator, which would not run; pass a plain or async function")
+    try:
+        # Some built-in functions have no signature.
+        with suppress(ValueError):
+            inspect.signature(work, follow_wrapped=False).bind(None)
+    except TypeError:
+        raise TypeError("work must take one argument, the held lock") from None
+    if inspect.iscoroutinefunction(work) and _deadlock.running_loop() is None:
+        raise RuntimeError("work is an async function, but no event loop is running; call spawn from a coroutine")
+
+
+class Worker:
+    """Calls `work` for each of `runs`, inside the context manager that `around` returns."""
+
+    def __init__(
+        self,
+        key: _deadlock.Key,
+        runs: Runs,
+        work: Work,
+        around: Callable[[Held], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        self._run = _Run(key, runs)
+        self._runs = runs
+        self._work = work
+        self._around = around
+        self._process = os.getpid()
+        self._caller: int | None = None
+        self._is_working = False
+        self._thread: threading.Thread | None = None
+        self._task: asyncio.Task[None] | None = None
+        try:
+            _workers.add(self)
+            self._start(f"dlocks {key.name}")
+        except BaseException:
+            self._end()
+            raise
+
+    def _start(self, name: str) -> None:
+        if inspect.iscoroutinefunction(self._work):
+            self._on_close = asyncio_dispatcher().when_closed(self._end)
+            self._task = asyncio.create_task(self._serve_async(), name=name)
+            # A task that is cancelled before its first step runs none of its code.
+            self._task.add_done_callback(self._end)
+        else:
+            self._thread = threading.Thread(target=self._serve, name=name, daemon=True)
+            self._thread.start()
+
+    def _end(self, _: object = None) -> None:
+        self._runs.close()
+        _workers.discard(self)
+
+    def _serve(self) -> None:
+        self._caller = _deadlock.caller()
+        try:
+            # gevent copies its threads into a forked child, where the runs are closed.
+            with suppress(Closed):
+                while wait(self._runs.next(), in_background=True):
+                    self._work_once()
+        finally:
+            self._end()
+
+    def _work_once(self) -> None:
+        self._is_working = True
+        try:
+            with self._run as held:
+                if held:
+                    with self._around(held):
+                        _body.finished(self._work(held))
+        except (Exception, SystemExit):
+            self._log_failure()
+        finally:
+            self._is_working = False
+
+    async def _serve_async(self) -> None:
+        self._caller = _deadlock.caller()
+        try:
+            while await wait_async(self._runs.next()):
+                await self._work_once_async()
+        except asyncio.CancelledError:
+            # `asyncio.run` waits for this, so the lock is free before the program ends.
+            self._runs.close()
+            with suppress(Error):
+                await wait_async(self._runs.stop(RESIGN_WITHIN))
+            raise
+
+    async def _work_once_async(self) -> None:
+        try:
+            async with self._run as held:
+                if held:
+                    with self._around(held):
+                        _body.finished(await self._work(held))
+        except (Exception, asyncio.CancelledError) as error:
+            # The work may also have awaited another task that was cancelled.
+            if self._task and self._task.cancelling():
+                raise asyncio.CancelledError from error
+            self._log_failure()
+
+    def _log_failure(self) -> None:
+        """The Rust library logs the outcome, but has no traceback."""
+        logger.warning("the work under %r has raised an exception", self._run.key.name, exc_info=True)
+
+    def _is_caller(self) -> bool:
+        return self._caller == _deadlock.caller() and self in _workers
+
+    def _check_blocking_wait(self) -> None:
+        """Refuses a wait for the work that would block the work's own event loop."""
+        if self._task and not self._task.done() and id(self._task.get_loop()) == _deadlock.running_loop():
+            raise Deadlock(
+                "this call would block the event loop that does the work; await its twin that ends in _async"
+            )
+
+    def stop(self, leaders_limit: timedelta = RESIGN_WITHIN) -> None:
+        if self._is_caller():
+            self._runs.ask_to_stop()
+        else:
+            self._check_blocking_wait()
+            wait(self._runs.stop(leaders_limit))
+
+    async def stop_async(self, leaders_limit: timedelta = RESIGN_WITHIN) -> None:
+        if self._is_caller():
+            self._runs.ask_to_stop()
+        else:
+            await wait_async(self._runs.stop(leaders_limit))
+
+
+def finish_at_exit() -> None:
+    """Lets the threads finish their present work, and waits until they have ended."""
+    workers = [worker for worker in _workers.copy() if worker._process == os.getpid()]
+    for worker in workers:
+        worker._runs.ask_to_stop()
+    for worker in workers:
+        if worker._thread:
+            if worker._is_working:
+                logger.info("the interpreter exits when the work under %r has returned", worker._run.key.name)
+            with suppress(Error):
+                worker.stop()
+            # Only a leader that has passed its limit is still at work.
+            worker._thread.join(RESIGN_WITHIN.total_seconds() if worker._is_working else None)

@@ -1,0 +1,155 @@
+//! [`Runs`]: passes the runs of a spawned job, or the terms of a leader, to the Python thread or task that does the work.
+
+use crate::call::{Call, within};
+use crate::error::{Raises, without_panic};
+use crate::process::ProcessBound;
+use crate::slot::{Guard, Slot};
+use dlocks::backend::locked;
+use dlocks::{Held, Result, SpawnedJob};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use pyo3::prelude::*;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
+
+/// The error is a text for the log.
+type Outcome = std::result::Result<(), String>;
+
+pub(crate) const INTERRUPTED: &str = "the work was interrupted";
+
+/// One call of the work. Dropping it reports a failure.
+pub(crate) struct Run {
+    pub(crate) held: Held,
+    end: oneshot::Sender<Outcome>,
+}
+
+impl Run {
+    pub(crate) fn end(self, outcome: Outcome) -> Result<()> {
+        let kept = self.held.check();
+        let _ = self.end.send(outcome);
+        kept
+    }
+}
+
+#[derive(Default)]
+struct Offer {
+    run: Option<Run>,
+    /// Python takes no further run.
+    is_closed: bool,
+}
+
+/// The side of the client's task. It is dropped when that task ends.
+pub(crate) struct Offering {
+    offer: Arc<Mutex<Offer>>,
+    changed: watch::Sender<()>,
+}
+
+impl Offering {
+    /// Ends when Python has done the work.
+    pub(crate) fn work(&self, held: Held) -> BoxFuture<'static, Outcome> {
+        let patience = held.ttl();
+        let (end, mut ended) = oneshot::channel();
+        let mut offer = locked(&self.offer);
+        offer.run = (!offer.is_closed).then_some(Run { held, end });
+        drop(offer);
+        self.changed.send_replace(());
+        let offer = self.offer.clone();
+        Box::pin(async move {
+            let ended = match within(Some(patience), &mut ended).await {
+                Some(ended) => ended,
+                // Otherwise, an event loop that no longer runs would keep the other replicas waiting for ever.
+                None if locked(&offer).run.take().is_some() => {
+                    return Err(
+                        "Python has not started the work within the TTL; keep its event loop running".to_owned()
+                    );
+                }
+                None => ended.await,
+            };
+            ended.unwrap_or_else(|_| Err(INTERRUPTED.to_owned()))
+        })
+    }
+}
+
+#[derive(Clone)]
+pub(crate) enum Task {
+    Job(SpawnedJob),
+    Leader(dlocks::Candidate),
+}
+
+impl Task {
+    /// A job's run has no time limit, because a thread can't be stopped, and the run would be repeated beside it.
+    async fn stop(self, leaders_limit: Duration) -> Result<()> {
+        match self {
+            Self::Job(job) => job.stop().await,
+            Self::Leader(candidate) => candidate.resign_within(leaders_limit).await,
+        }
+    }
+}
+
+/// Python's side.
+#[pyclass(frozen)]
+pub(crate) struct Runs(ProcessBound<Taking>);
+
+struct Taking {
+    offer: Arc<Mutex<Offer>>,
+    changed: watch::Receiver<()>,
+    task: Task,
+}
+
+impl Runs {
+    pub(crate) fn start(spawn: impl FnOnce(Offering) -> Result<Task> + Send) -> Result<Self> {
+        let offer = Arc::<Mutex<Offer>>::default();
+        let (sender, changed) = watch::channel(());
+        let offering = Offering { offer: offer.clone(), changed: sender };
+        let task = without_panic(|| spawn(offering))?;
+        Ok(Self(ProcessBound::new(Taking { offer, changed, task })))
+    }
+
+    fn task(&self) -> Result<&Task> {
+        Ok(&self.0.get()?.task)
+    }
+}
+
+#[pymethods]
+impl Runs {
+    /// Waits for a run. The result is `false` once the task has ended.
+    fn next(&self) -> Raises<Call> {
+        let offer = self.0.get()?.offer.clone();
+        let mut changed = self.0.get()?.changed.clone();
+        Ok(Call::new(async move {
+            while locked(&offer).run.is_none() {
+                if changed.changed().await.is_err() {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        }))
+    }
+
+    /// Leaves the slot empty if the run's lock has ended in the meantime.
+    fn fill(&self, slot: &Slot) -> Raises<()> {
+        let run = locked(&self.0.get()?.offer).run.take();
+        Ok(run.filter(|run| run.held.is_valid()).map_or(Ok(()), |run| slot.fill(Guard::Run(run)))?)
+    }
+
+    /// Starts no further run, and waits for the present one. A forked child has nothing to stop.
+    fn stop(&self, leaders_limit: Duration) -> Call {
+        let task = self.task().cloned();
+        Call::new(async move { if let Ok(task) = task { task.stop(leaders_limit).await } else { Ok(()) } })
+    }
+
+    /// Like `stop`, but does not wait.
+    fn ask_to_stop(&self) {
+        let _started = without_panic(|| Ok(self.task()?.clone().stop(Duration::MAX).now_or_never()));
+    }
+
+    /// Says that Python takes no further run. It can be a callback.
+    #[pyo3(signature = (_owner = None, /))]
+    fn close(&self, _owner: Option<&Bound<'_, PyAny>>) {
+        self.ask_to_stop();
+        if let Ok(taking) = self.0.get() {
+            *locked(&taking.offer) = Offer { run: None, is_closed: true };
+        }
+    }
+}
