@@ -103,7 +103,7 @@ UNFINISHED = {
     "coroutine": lambda: asyncio.sleep(0),
     "gather": lambda: asyncio.gather(asyncio.sleep(0), return_exceptions=True),
     "task": lambda: asyncio.create_task(asyncio.sleep(0)),
-    "run_in_executor": lambda: asyncio.get_running_loop().run_in_executor(None, int),
+    "wrapped_future": lambda: asyncio.wrap_future(Future()),
     "future": Future,
     "failed_future": lambda: ended_future(Future.set_exception, KeyError()),
     "cancelled_future": lambda: ended_future(Future.cancel),

@@ -46,8 +46,9 @@ def test_handler_that_raises_anywhere_leaves_no_lock_even_if_its_traceback_is_ke
 @pytest.mark.parametrize("use", ["block()", "job()", "asyncio.run(async_block())"])
 def test_interrupt_at_each_call_of_the_package_leaves_no_lock(python, use):
     process = python(f"""
-        import itertools, warnings
+        import itertools, logging, warnings
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        logging.getLogger("dlocks").addFilter(lambda record: "the job was cancelled" not in record.getMessage())
         locks = dlocks.connect("memory:")
         lock = locks.lock("k", ttl=3600)
         def block():
