@@ -34,6 +34,5 @@ def application(_environment, respond):
             kept["leader"] = locks.election("leader").spawn("here")
             kept["dropped"].changed()
             kept["leader"].changed()
-    # The client reads until the connection is closed. uWSGI runs no exit handler before the request has ended.
     respond("200 OK", [])
     return [b"leading"]

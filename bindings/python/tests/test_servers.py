@@ -1,5 +1,6 @@
 """Servers that import the application, and then fork their workers."""
 
+import json
 import os
 import signal
 import socket
@@ -83,14 +84,23 @@ def uwsgi(start, tmp_path):
     def serve(options):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             descriptor = listener.fileno()
-            common = f"--master --die-on-term --need-app --http-socket fd://{descriptor} --module leading"
+            common = f"--master --die-on-term --need-app --http-socket fd://{descriptor} --module leading --stats stats"
             server = start(UWSGI, *common.split(), *options.split(), "--pythonpath", tmp_path, pass_fds=[descriptor])
             return server, listener.getsockname()
 
     return serve
 
 
-def stop_cleanly(server):
+def is_idle(folder):
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(str(folder / "stats"))
+        with connection.makefile() as stats:
+            return json.load(stats)["workers"][0]["status"] == "idle"
+
+
+def stop_cleanly(server, folder):
+    # A worker is busy for a moment after its reply, and uWSGI runs no exit handler in a busy worker.
+    eventually(lambda: is_idle(folder))
     server.send_signal(signal.SIGTERM)
     log = server.communicate(timeout=PATIENCE)[1]
     assert server.returncode == 0, log
@@ -104,22 +114,22 @@ THREADS = {"no_threads": "", "enabled": "--enable-threads", "four": "--threads 4
 
 @pytest.mark.parametrize("master", ["", "--env MASTER_LOCKS=1"], ids=["idle_master", "busy_master"])
 @pytest.mark.parametrize("threads", THREADS)
-def test_uwsgi_worker_frees_its_locks_when_it_stops(uwsgi, locks, threads, master, pytestconfig):
+def test_uwsgi_worker_frees_its_locks_when_it_stops(uwsgi, locks, threads, master, pytestconfig, tmp_path):
     for _ in range(20 if pytestconfig.option.full else 1):
         server, address = uwsgi(f"{THREADS[threads]} {master}")
         assert get(address) == b"leading"
         assert locks.inspect("leader").is_held
-        assert "locked at exit" in stop_cleanly(server)
+        assert "locked at exit" in stop_cleanly(server, tmp_path)
         assert locks.list() == []
 
 
 # With several threads, uWSGI 2.0.21 hangs when it recycles a worker, whatever the application.
 @pytest.mark.parametrize("threads", ["no_threads", "enabled"])
-def test_recycled_uwsgi_worker_lets_the_next_one_lead(uwsgi, locks, threads):
+def test_recycled_uwsgi_worker_lets_the_next_one_lead(uwsgi, locks, threads, tmp_path):
     options = "--env MASTER_LOCKS=1 --max-requests 4 --min-worker-lifetime 0"
     server, address = uwsgi(f"{THREADS[threads]} {options}")
     assert get(address) == b"leading"
     first = locks.election("leader").leader().token
     eventually(lambda: get(address) and (leader := locks.election("leader").leader()) and leader.token > first)
-    stop_cleanly(server)
+    stop_cleanly(server, tmp_path)
     assert is_unused(locks, "leader")
