@@ -112,7 +112,7 @@ fn wrong_arguments_get_a_hint() {
 
 #[tokio::test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
-async fn deadlocks_prints_a_cycle_whose_scopes_are_not_polled() {
+async fn deadlocks_prints_a_cycle_that_no_scope_ends() {
     let store = TestStore::redis();
     assert!(store.output(&["deadlocks"]).status.success());
     let locks = dlocks::connect(&format!("{}?own_thread=true&prefix=shop", store.url.split('?').next().unwrap()))
@@ -120,17 +120,14 @@ async fn deadlocks_prints_a_cycle_whose_scopes_are_not_polled() {
         .unwrap();
     let scopes = [locks.scope(), locks.scope()];
     let _held = [scopes[0].acquire("a").await.unwrap(), scopes[1].acquire("b").await.unwrap()];
-    let mut waits = [Box::pin(scopes[0].acquire("b")), Box::pin(scopes[1].acquire("a"))];
-    // Each scope is polled until it has announced its wait, and so never gets to read the cycle.
-    for (announced, wait) in waits.iter_mut().enumerate() {
-        let count = async || {
-            let all: Vec<_> = futures_util::StreamExt::collect(locks.list("dlock-waits/")).await;
-            all.into_iter().map(|info| info.unwrap().holders.len()).sum::<usize>()
-        };
-        while count().await == announced {
-            assert!(futures_util::poll!(wait.as_mut()).is_pending());
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+    // These announcements stay, as those of a paused process do.
+    let mut announcements = Vec::new();
+    for (held, wanted) in [("a", "b"), ("b", "a")] {
+        let label = locks.inspect(held).await.unwrap().holders.remove(0).label.unwrap();
+        let scope = label.strip_suffix(']').unwrap().rsplit(' ').next().unwrap();
+        let lock =
+            locks.lock(format!("dlock-waits/{}", &scope[14..])).label(format!("{scope} 00000001 x 1/1 {wanted}"));
+        announcements.push(lock.shared().try_acquire().await.unwrap().unwrap());
     }
     let text = store.output(&["deadlocks"]);
     assert_eq!((text.status.code(), stdout(&text).lines().count()), (Some(1), 1), "{text:?}");
