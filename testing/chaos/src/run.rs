@@ -212,18 +212,21 @@ async fn acquire_every_key(locks: &Locks, recorder: &Arc<Recorder>) {
         Wake::Poll(interval) => interval,
     };
     let longest_ttl = LONGEST_TTL.max(capabilities.ttl.min);
-    let limit = capabilities.expires_within(longest_ttl) + poll_interval + RECOVERY_TOLERANCE;
     let mut probes = tokio::task::JoinSet::new();
     for (key, usage) in keys() {
+        // A worker may have renewed a ticket, and died before it could adopt it.
+        let longest =
+            if keys::TICKETS.contains(&key) { longest_ttl.max(dlocks::Ticket::STEP_TTL) } else { longest_ttl };
+        let limit = capabilities.expires_within(longest) + poll_interval + RECOVERY_TOLERANCE;
         for _ in 0..if usage == Usage::TwoPermits { 2 } else { 1 } {
             let lock = locks.lock(key).ttl(Duration::from_secs(60)).wait_at_most(limit * 2);
             let lock = if usage == Usage::TwoPermits { lock.permits(2) } else { lock };
             let begun = Instant::now();
-            probes.spawn(async move { (key, lock.acquire().await, begun.elapsed()) });
+            probes.spawn(async move { (key, lock.acquire().await, begun.elapsed(), limit) });
         }
     }
     let mut guards = Vec::new();
-    while let Some(Ok((key, result, took))) = probes.join_next().await {
+    while let Some(Ok((key, result, took, limit))) = probes.join_next().await {
         let key = key.to_owned();
         let event = match result {
             Ok(guard) => {

@@ -16,7 +16,7 @@ pub(super) const BURST: &str = "g";
 pub(super) const JOBS: [&str; 3] = ["job/1", "job/2", "job/3"];
 
 /// The keys of tickets. One is also used for jobs.
-pub(super) const TICKETS: [&str; 3] = ["ticket/1", "ticket/2", JOBS[0]];
+pub(crate) const TICKETS: [&str; 3] = ["ticket/1", "ticket/2", JOBS[0]];
 
 /// The keys of `all`. With more than nine, SQL databases write them in bulk.
 pub(super) const SEVERAL: [&str; 12] =

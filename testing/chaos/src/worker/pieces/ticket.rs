@@ -12,12 +12,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The time of each ticket and of each renewal.
+/// The time of each ticket. A renewal asks for the same, and gets [`Ticket::STEP_TTL`].
 const TIME: Duration = Duration::from_millis(1_500);
 /// How long after its creation a ticket may be renewed. With more renewals, a ticket that nobody adopts would never end.
 const RENEWED_FOR: Nanos = 700_000_000;
-/// How long after its creation workers try to adopt a ticket. This outlasts the ticket.
-const TRIED_FOR: Nanos = 3_000_000_000;
+/// How long after its creation workers try to adopt a ticket. This outlasts a renewed ticket.
+const TRIED_FOR: Nanos = 33_000_000_000;
 
 #[derive(Serialize, Deserialize)]
 struct Posted {
@@ -69,11 +69,12 @@ impl Task {
         let Ok(text) = std::fs::read(self.ticket_file(key)) else { return false };
         let Posted { ticket, made, may_be_adopted } = serde_json::from_slice(&text).expect("a posted ticket");
         let age = now().saturating_sub(made);
-        if age < RENEWED_FOR && rng.random_bool(0.6) {
-            self.renew(&ticket).await;
-        }
+        // A renewed ticket that must run out would block its key for much of the run.
         if !may_be_adopted || age > TRIED_FOR {
             return false;
+        }
+        if age < RENEWED_FOR && rng.random_bool(0.6) {
+            self.renew(&ticket).await;
         }
         if rng.random_bool(0.7) {
             return self.adopt(key, &ticket, rng).await;
