@@ -8,6 +8,7 @@ type AppError = Box<dyn std::error::Error + Send + Sync>;
 /// After an error, one of the replicas tries again.
 async fn send_report(replica: u32, held: Held) -> Result<(), AppError> {
     let scheduled = held.scheduled_at().ok_or("the job has a period")?.duration_since(UNIX_EPOCH)?.as_secs();
+    tokio::time::sleep(Duration::from_millis(100)).await;
     println!("replica {replica} sends the report for the Unix time {scheduled}");
     Ok(())
 }

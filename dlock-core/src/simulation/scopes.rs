@@ -90,7 +90,7 @@ impl Call {
             if guards.is_empty() && one_in(8) {
                 drop(self.keep(scope.acquire(self.process.locks.lock(key))).await);
             }
-            guards.push(self.wait_in_graph(&lock, scope.acquire(&lock)).await?);
+            guards.push(Box::pin(self.wait_in_graph(&lock, scope.acquire(&lock))).await?);
             self.work().await;
             if guards.len() > 1 && one_in(2) {
                 let first = guards.remove(0);

@@ -59,7 +59,7 @@ pub(super) async fn task(world: Arc<World>, slot: usize) {
         let process = locked(&world.processes)[slot].clone();
         let kind = pick(&world.settings.calls);
         let call = Call::new(world.clone(), process);
-        call.start(format!("{kind:?}"), move |call| async move { call.make(kind).await }).await.unwrap();
+        call.start(format!("{kind:?}"), move |call| async move { Box::pin(call.make(kind)).await }).await.unwrap();
         world.sleep(up_to(pick(&[5, 1_500, 6_000]))).await;
     }
 }
@@ -78,7 +78,7 @@ impl Call {
             Kind::Ticket => self.use_a_ticket().await,
             Kind::All => self.all().await,
             Kind::Scope if one_in(4) => self.nested().await,
-            Kind::Scope => self.scope().await,
+            Kind::Scope => Box::pin(self.scope()).await,
             Kind::Once => self.once().await,
             Kind::Spawn => self.spawn_job().await,
             Kind::Any => self.any().await,
