@@ -65,7 +65,8 @@ impl From<Error> for Failure {
             ErrorKind::OutOfAttempts => OUT_OF_ATTEMPTS,
             _ => SOFTWARE,
         };
-        Self { code, message: error.chain(), is_not_set_up: error.is_not_set_up() }
+        let hint = if code == OUT_OF_ATTEMPTS { ", with --force" } else { "" };
+        Self { code, message: error.chain() + hint, is_not_set_up: error.is_not_set_up() }
     }
 }
 

@@ -38,7 +38,8 @@ fn typed(error: &Error, kind: ContextKind) -> Option<&str> {
 }
 
 fn may_be_secret(argument: &str) -> bool {
-    !argument.starts_with("--") && argument.contains(['@', '=']) || argument.contains("://")
+    let is_like_a_schedule = argument.strip_prefix('@').is_some_and(|name| name.chars().all(char::is_alphabetic));
+    !argument.starts_with("--") && !is_like_a_schedule && argument.contains(['@', '=']) || argument.contains("://")
 }
 
 /// Whether the value of `--once-per` is only the first field of a schedule, so that the others were taken for keys.

@@ -69,6 +69,7 @@ fn options_without_a_meaning_are_refused() {
     for (options, hint) in [
         ("--once-per 0s", "period"),
         ("--once-per fortnight", "month"),
+        ("--once-per @dayly", "@dayly"),
         ("--once-per '0 25 * * *'", "as its hour"),
         ("--once-per '0 0 30 2 *'", "never fires"),
         ("--once-per 0 3 * * *", "in quotes"),
@@ -140,6 +141,7 @@ fn attempts_count_for_all_callers_but_only_if_the_command_has_started() {
     finish(crashing);
     let message = expect(&store, &format!("{run} -- true"), 77, "no attempt left for this id");
     assert_eq!(message.lines().count(), 1, "{message}");
+    assert!(message.contains("--force"), "{message}");
     expect(&store, &format!("{run} --force -- echo works"), 0, "works");
     expect(&store, &format!("{run} -- false"), 0, "");
 }

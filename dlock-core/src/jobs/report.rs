@@ -69,7 +69,7 @@ impl Report {
                 self.metrics.job("out_of_attempts");
                 event!(warn, self, error = error.message(), "the job is given up");
             }
-            Skip::Pause { time, .. } => event!(debug, self, ?time, "the job pauses after a failure"),
+            Skip::Pause { time, .. } => event!(info, self, ?time, "the job pauses after a failure"),
         }
     }
 
@@ -106,7 +106,7 @@ impl Report {
     }
 
     pub(super) fn overdue(&self) {
-        event!(warn, self, "the job has missed a period, and runs only the present one");
+        event!(warn, self, "the job had no success for a whole period, and runs only the present one");
     }
 
     pub(super) fn overrun(&self) {

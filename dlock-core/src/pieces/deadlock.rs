@@ -54,7 +54,7 @@ impl Deadlock {
 
 impl Locks {
     /// Returns the cycles of [scopes](crate::Scope) with this client's prefix. A cycle usually ends within two seconds, because one of its
-    /// scopes gets an error. It stays if that scope is paused, or is not polled.
+    /// scopes gets an error. It stays if the process of that scope is paused.
     ///
     /// # Cancel safety
     /// Cancel-safe.

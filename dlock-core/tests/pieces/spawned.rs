@@ -133,9 +133,10 @@ async fn all_replicas_pause_after_a_failure_and_give_the_period_up_after_three()
     }
     pass(&fleet.clock, 1_100).await;
     assert_eq!(fleet.times(), [(0, 0), (0, 10), (0, 70), (1_000, 1_000), (1_000, 1_010)]);
-    let warnings = events::warnings();
-    let count = |part: &str| warnings.iter().filter(|warning| warning.contains(part)).count();
-    assert_eq!([count("error=\"no disk\""), count("the job is given up")], [4, 3], "{warnings:#?}");
+    let events = events::take();
+    let count = |part: &str| events.iter().filter(|event| event.contains(part)).count();
+    assert_eq!([count("error=\"no disk\""), count("WARN the job is given up")], [4, 3], "{events:#?}");
+    assert_ne!(count("INFO the job pauses after a failure"), 0, "{events:#?}");
     let history = fleet.job().history().await.unwrap();
     assert!(history.runs.iter().all(|run| run.detail.is_none()), "an error may contain secrets: {history:?}");
 }
@@ -168,7 +169,7 @@ async fn after_an_outage_only_the_present_period_runs() {
     events::expect("WARN could not begin the job; trying again key=a");
     fleet.memory.set_available(true);
     pass(&fleet.clock, 10).await;
-    events::expect("WARN the job has missed a period");
+    events::expect("WARN the job had no success for a whole period");
     assert_eq!(fleet.times().iter().map(|(scheduled, _)| *scheduled).collect::<Vec<_>>(), [0, 3_000]);
 }
 
