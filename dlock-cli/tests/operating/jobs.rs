@@ -69,7 +69,7 @@ fn options_without_a_meaning_are_refused() {
     for (options, hint) in [
         ("--once-per 0s", "period"),
         ("--once-per fortnight", "month"),
-        ("--once-per @dayly", "@dayly"),
+        ("--once-per @nightly", "@nightly"),
         ("--once-per '0 25 * * *'", "as its hour"),
         ("--once-per '0 0 30 2 *'", "never fires"),
         ("--once-per 0 3 * * *", "in quotes"),
