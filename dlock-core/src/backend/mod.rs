@@ -68,7 +68,7 @@ use std::time::Duration;
 /// - Each call has a time limit, even if the connection hangs. For `renew` and `release`, the limit is `answer_by`. For `break_lock`,
 ///   it is 5 s. For all other calls, it is `op_timeout`.
 /// - If the connection hangs, the call fails with [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable). If the request may
-///   have been sent, the error has [`Effect::Unknown`](crate::Effect::Unknown).
+///   have been sent, the error has [`Effect::Unknown`].
 ///
 /// **Calls that only read** must be cancel-safe, because `dlock-core` drops them after a timeout.
 ///
@@ -90,7 +90,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// - If [`Capabilities::fifo`] is `true`, the call does not overtake waiters.
     /// - Keys that differ in any byte identify different locks.
     /// - Two requests with the same holder id return the same lease. After an error with
-    ///   [`Effect::Unknown`](crate::Effect::Unknown), `dlock-core` repeats the call or calls [`withdraw`](LockBackend::withdraw).
+    ///   [`Effect::Unknown`], `dlock-core` repeats the call or calls [`withdraw`](LockBackend::withdraw).
     ///   A repeated request may return a later deadline only if it also extends the lease in the store.
     ///
     /// # Cancel safety
@@ -186,7 +186,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// - The lock is never free in between, and waiters keep their places.
     /// - The lease's token is larger than `parked.token`.
     /// - Of all requests, at most one succeeds. If that request is repeated, it returns the same lease.
-    /// - After an error with [`Effect::Unknown`](crate::Effect::Unknown), `dlock-core` repeats the call or calls
+    /// - After an error with [`Effect::Unknown`], `dlock-core` repeats the call or calls
     ///   [`withdraw`](LockBackend::withdraw). The lock then stays parked, or becomes free.
     ///
     /// # Cancel safety
