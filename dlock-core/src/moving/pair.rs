@@ -37,9 +37,13 @@ impl SeenSwitch {
     /// Whether this holder in the new store got its lease before the switch, and so uses its token of the old store. The stores don't
     /// record that, so the answer can be wrong for a holder that came in the same moment.
     pub(super) fn is_after(&self, holder: &HolderInfo) -> bool {
+        let is_older = |switch: &Mark| holder.since.zip(switch.since).is_some_and(|(holder, switch)| holder < switch);
         match (&self.new, &self.old) {
-            (Some(switch), _) => holder.token.zip(switch.token).is_some_and(|(holder, switch)| holder < switch),
-            (None, Some(switch)) => holder.since.zip(switch.since).is_some_and(|(holder, switch)| holder < switch),
+            // The tokens of one lock may be ahead of all others, after the store's clock was set back.
+            (Some(switch), _) => {
+                holder.token.zip(switch.token).is_some_and(|(own, mark)| own < mark) || is_older(switch)
+            }
+            (None, Some(switch)) => is_older(switch),
             (None, None) => false,
         }
     }

@@ -1,7 +1,7 @@
 //! Shows the states of a lock in two stores as one.
 
 use super::pair::SeenSwitch;
-use crate::{HolderId, HolderInfo, LockInfo};
+use crate::{HolderId, HolderInfo, LockInfo, WaiterInfo};
 
 /// An acquisition has the same id in both stores. It counts as a holder unless it still waits in one of them.
 pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -> LockInfo {
@@ -25,9 +25,24 @@ pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -
     // The waiters of the new store have already passed the queue of the old one.
     merged.waiters = match (new.waiters, old.waiters) {
         (None, None) => None,
-        (new, old) => Some([new.unwrap_or_default(), between, old.unwrap_or_default()].concat()),
+        (in_new, in_old) => {
+            let mut waiters = [in_new.unwrap_or_default(), between].concat();
+            restore_order(&mut waiters, &old.holders);
+            waiters.extend(in_old.into_iter().flatten());
+            Some(waiters)
+        }
     };
     merged
+}
+
+/// Waiters that passed the old store together, such as readers, reach the new one in any order. They will get the lock together, so
+/// they are shown in the order in which they came.
+fn restore_order(waiters: &mut [WaiterInfo], passed: &[HolderInfo]) {
+    let token_of = |waiter: &WaiterInfo| passed.iter().find(|holder| holder.id == waiter.id)?.token;
+    let mut places: Vec<_> = waiters.iter_mut().filter(|waiter| token_of(waiter).is_some()).collect();
+    let mut in_order: Vec<_> = places.iter().map(|waiter| (**waiter).clone()).collect();
+    in_order.sort_by_key(token_of);
+    places.iter_mut().zip(in_order).for_each(|(place, waiter)| **place = waiter);
 }
 
 fn merge_holder(old: &HolderInfo, new: &HolderInfo, switch: Option<&SeenSwitch>) -> HolderInfo {
@@ -46,8 +61,19 @@ fn merge_holder(old: &HolderInfo, new: &HolderInfo, switch: Option<&SeenSwitch>)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::LockKey;
+    use crate::{FencingToken, LockKey};
     use std::time::Duration;
+
+    #[test]
+    fn readers_that_passed_the_old_store_together_are_shown_in_their_order() {
+        let [first, second, stranger] = [1, 2, 3]
+            .map(|token| HolderInfo { token: Some(FencingToken(token)), ..HolderInfo::new(HolderId::random()) });
+        let free = || LockInfo::free(LockKey::new("k").unwrap());
+        let old = LockInfo { holders: vec![first.clone(), second.clone()], ..free() };
+        let waiters = |order: [&HolderInfo; 3]| Some(order.map(|holder| holder.clone().into_waiter()).to_vec());
+        let new = LockInfo { waiters: waiters([&second, &stranger, &first]), ..free() };
+        assert_eq!(merge(old, new, None).waiters, waiters([&first, &stranger, &second]));
+    }
 
     #[test]
     fn ticket_is_shown_with_its_own_time_while_the_other_store_still_has_its_lease() {
