@@ -10,6 +10,9 @@ use std::time::Duration;
 /// A waiter gets a free lock within this time, plus `op_timeout`.
 const LONGEST_IDLE_LOCK: Duration = Duration::from_secs(3);
 
+/// Nothing wakes a client that was already waiting when a job's lock got its shorter time. PATTERNS.md allows this delay.
+const AFTER_A_SHORT_JOB: Duration = Duration::from_secs(5);
+
 /// A call that wants one of some locks.
 pub(super) struct Wait {
     pub(super) process: Process,
@@ -126,7 +129,10 @@ impl World {
                 }
                 let since = wanted.held_at.max(wait.polled_from);
                 let aftermath = settings.ttl + settings.op_timeout;
+                let follows_job = (model.promises.iter())
+                    .any(|promise| *promise.held.key() == wanted.key && now < promise.until + AFTER_A_SHORT_JOB);
                 if now > since + LONGEST_IDLE_LOCK + settings.op_timeout
+                    && !follows_job
                     && !may_be_misled
                     && wait.process.host.trouble_within(since..now, aftermath).is_zero()
                 {

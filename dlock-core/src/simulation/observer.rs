@@ -29,8 +29,10 @@ pub(super) async fn look_after(world: Arc<World>, observer: Process) {
 fn check_holder(world: &World, key: &LockKey, holder: &HolderInfo, asked: Moment) {
     let mut model = world.model();
     let call = holder.label.as_deref().and_then(number_of);
+    // The store counts a job's remaining time from the arrival of the request, which a fault may delay.
+    let lateness = LATENESS + if world.has_had_faults() { world.settings.op_timeout } else { Duration::ZERO };
     let is_late = |promise: &&mut Promise| {
-        Some(promise.call) == call && promise.held.key() == key && !promise.is_void && asked > promise.until + LATENESS
+        Some(promise.call) == call && promise.held.key() == key && !promise.is_void && asked > promise.until + lateness
     };
     if let Some(promise) = model.promises.iter_mut().find(is_late).filter(|_| holder.is_finished_job()) {
         promise
