@@ -5,19 +5,18 @@ mod support;
 
 use dlock_core::{Clock, ErrorKind, LockGuard, Locks, LostCause};
 use dlock_fixtures::ZooKeeperServer;
-use futures_util::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use support::{LIMIT, backend, client, eventually, nodes, raw, session_ids};
+use tokio::task::JoinSet;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_held_locks_need_no_more_packets_than_their_session() {
     let server = ZooKeeperServer::start();
     let locks = client(&server).await;
     let ttl = Duration::from_secs(3);
-    // The server answers in order. On a busy machine, a keep-alive behind hundreds of requests would be too late for this TTL.
-    let acquiring = stream::iter(0..1_000).map(|number| locks.lock(format!("k{number}")).ttl(ttl).acquire());
-    let guards: Vec<LockGuard> = acquiring.buffered(16).try_collect().await.unwrap();
+    let acquiring: JoinSet<_> = (0..1_000).map(|number| locks.lock(format!("k{number}")).ttl(ttl).acquire()).collect();
+    let guards: Vec<LockGuard> = acquiring.join_all().await.into_iter().map(Result::unwrap).collect();
     let are_watched = async || {
         guards.iter().for_each(|guard| guard.check().unwrap());
         server.metric("zk_watch_count") >= 1_000

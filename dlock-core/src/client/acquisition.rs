@@ -29,7 +29,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
         let Self { store, request, .. } = *self;
         let mut slot = Some(tokio::select! {
             biased;
-            slot = store.admission.admit(&store.clock, request.op_timeout()) => slot,
+            slot = store.admit(request) => slot,
             () = request.cancel().fired() => return None,
         });
         let lease = self.wait_in_store(&mut slot).await;

@@ -127,7 +127,8 @@ impl Ending {
     async fn keep_for_ticket(&self, store: &Arc<Store>, request: Request) -> Result<Parked> {
         store.runtime().check()?;
         let lease = &self.granted.lease;
-        match store.retry_until(store.clock.now() + request.op_timeout(), || lease.park(&request)).await {
+        let park = || store.retry_until(store.clock.now() + request.op_timeout(), || lease.park(&request));
+        match store.in_turn(park).await {
             Ok(Some(parked)) => Ok(parked),
             Err(error) if error.effect() == Effect::Unknown => {
                 store.undo_parking(self.granted.clone(), request);

@@ -1,6 +1,6 @@
 //! [`Store`]: the requests that a client sends to its backend, including retries.
 
-use super::admission::Admission;
+use super::admission::{Admission, Slot};
 use super::call::Calls;
 use super::history::History;
 use super::metrics::ClientMetrics;
@@ -24,7 +24,7 @@ pub(crate) struct Store {
     pub(crate) settings: Settings,
     pub(crate) metrics: ClientMetrics,
     pub(super) history: History,
-    pub(super) admission: Admission,
+    admission: Admission,
     /// Counts the finished jobs that the client is parking.
     pub(super) finished_jobs: TaskTracker,
     /// Counts the calls whose locks `close` must not release yet.
@@ -113,6 +113,17 @@ impl Store {
         info
     }
 
+    /// Waits until the store has room for this request for a lock.
+    pub(super) async fn admit(&self, request: &Request) -> Slot<'_> {
+        self.admission.protect(request.ttl().get()).admit(&self.clock, request.op_timeout()).await
+    }
+
+    /// Starts a request when the store has room for it. Every request that a program can send in a burst must take this way.
+    pub(crate) async fn in_turn<T, F: Future<Output = Result<T>>>(&self, request: impl FnOnce() -> F) -> Result<T> {
+        let slot = self.admission.admit(&self.clock, self.settings.op_timeout).await;
+        request().await.inspect(|_| slot.answered())
+    }
+
     /// Sends a read-only request. Fails after `op_timeout`.
     pub(crate) async fn read<T>(
         &self,
@@ -121,11 +132,13 @@ impl Store {
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let limit = self.settings.op_timeout;
-        let answer = self.clock.timeout_at(self.clock.now() + limit, request).await.unwrap_or_else(|| {
-            let message = format!("the store did not answer within {}", humantime::format_duration(limit));
-            Err(Error::new(ErrorKind::Unavailable, message))
-        });
-        answer.map_err(|error| error.with_backend(self.backend.name()).during(operation, key))
+        let limited = || async {
+            self.clock.timeout_at(self.clock.now() + limit, request).await.unwrap_or_else(|| {
+                let message = format!("the store did not answer within {}", humantime::format_duration(limit));
+                Err(Error::new(ErrorKind::Unavailable, message))
+            })
+        };
+        self.in_turn(limited).await.map_err(|error| error.with_backend(self.backend.name()).during(operation, key))
     }
 
     /// Repeats a request until it succeeds, its error is final, or `until` has passed.
@@ -155,7 +168,7 @@ impl Store {
 
     /// Repeats the request with the same holder id until the store replies.
     pub(super) async fn try_acquire(self: &Arc<Self>, request: &Request) -> Result<Attempt> {
-        let slot = self.admission.admit(&self.clock, request.op_timeout()).await;
+        let slot = self.admit(request).await;
         let until = self.clock.now() + request.op_timeout();
         // A last-moment retry would time out, and the timeout would hide the original, more helpful error.
         let last_retry = until - request.op_timeout() / 2;
@@ -190,9 +203,11 @@ impl Store {
                 Ok(Release::AlreadyLost)
             }
             _ => {
-                let slot = self.admission.admit(&self.clock, op_timeout).await;
-                let until = self.clock.now() + op_timeout;
-                self.retry_until(until, || lease.release(until)).await.inspect(|_| slot.answered())
+                self.in_turn(|| {
+                    let until = self.clock.now() + op_timeout;
+                    self.retry_until(until, move || lease.release(until))
+                })
+                .await
             }
         };
         if released.as_ref().is_err_and(Error::may_pass) {
