@@ -1,9 +1,9 @@
 //! Cases for jobs, which dlock-core builds on a lock and a note.
 
-use super::inject::{for_first_requests, retry};
+use super::inject::{SOON, for_first_requests, retry};
 use super::notes::notes_of;
 use crate::case::declare;
-use crate::context::{CaseContext, OrFail, PATIENCE, is_unused, within};
+use crate::context::{CaseContext, OrFail, PATIENCE, eventually, is_unused, sleep, within};
 use crate::proxy::Action;
 use dlock_core::{Error, Job, JobGuard, JobOutcome, Locks, RunState};
 use futures_util::TryStreamExt;
@@ -18,6 +18,7 @@ declare! {
     stale_holder_does_not_overwrite_a_newer_outcome Lasting [];
     jobs_are_listed_and_forgotten Lasting [];
     lost_reply_does_not_repeat_a_job Lasting [Can(Proxy)];
+    unknown_error_does_not_repeat_a_job Lasting [Can(Proxy)];
 }
 
 /// Returns two clients. If the backend keeps no notes, the case ends and counts as ignored.
@@ -139,4 +140,38 @@ async fn lost_reply_does_not_repeat_a_job(context: CaseContext) {
         round.expect_free(direct.backend()).await;
     })
     .await;
+}
+
+async fn unknown_error_does_not_repeat_a_job(context: CaseContext) {
+    const OUTAGE: Duration = Duration::from_millis(1_500);
+    let [direct, _] = clients(&context).await;
+    let proxy = context.proxy().await;
+    let locks = context.steady_locks_through(&proxy).await;
+    let job = |locks: &Locks| locks.job(locks.lock(context.name("a")).ttl(context.ttl(120_000))).once_for("id");
+    let mut runs = 0;
+    let has_worked = tokio::sync::Notify::new();
+    // The gateway fails once as the call begins, and once as the work ends.
+    proxy.fail_as_a_gateway().await;
+    let body = async |_| {
+        runs += 1;
+        proxy.fail_as_a_gateway().await;
+        has_worked.notify_one();
+        Ok::<_, Error>(())
+    };
+    let recovers = async {
+        loop {
+            sleep(OUTAGE).await;
+            proxy.heal().await;
+            has_worked.notified().await;
+        }
+    };
+    let waiting = job(&locks).wait_at_most(PATIENCE);
+    tokio::select! {
+        outcome = within(PATIENCE, "a job ends", waiting.run(body).or_fail("Job::run")) => drop(outcome),
+        () = recovers => {}
+    }
+    proxy.heal().await;
+    assert_eq!(runs, 1, "how often the body ran (left)");
+    assert!(job(&direct).done().or_fail("Job::done").await.is_some(), "no success is recorded");
+    eventually(SOON, "the job's lock is free", async || is_unused(direct.backend(), &context.key("a")).await).await;
 }

@@ -1,6 +1,7 @@
 //! [`Forwarder`]: forwards one connection through the proxy.
 
 use super::framing::{Framing, ProtocolParser, ServerUnit};
+use super::gateway;
 use super::link::{Direction, Link};
 use super::rule::{Action, Rule};
 use std::collections::{HashMap, VecDeque};
@@ -74,6 +75,10 @@ impl Drop for Forwarder {
 impl Forwarder {
     /// Forwards a client's connection until one side closes it or `Proxy::cut` is called.
     pub(super) async fn carry(link: Arc<Link>, framing: Option<Framing>, mut client: TcpStream, upstream: Arc<str>) {
+        if link.until(|_| true).await.is_failing_gateway {
+            let _client_has_left = gateway::refuse(framing, &mut client).await;
+            return;
+        }
         let ended = async {
             let mut server = TcpStream::connect(&*upstream).await?;
             server.set_nodelay(true)?;

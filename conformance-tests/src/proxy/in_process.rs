@@ -1,5 +1,6 @@
 //! [`Proxy::carry`]: makes calls through an in-process proxy, which can inject faults.
 
+use super::gateway::REFUSAL;
 use super::link::Direction;
 use super::{Action, Proxy};
 use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result};
@@ -30,8 +31,12 @@ impl Proxy {
     ) -> Result<T> {
         let clock = Clock::system();
         let answer_by = clock.now() + within;
-        if self.link.until(|_| true).await.cut {
+        let state = self.link.until(|_| true).await;
+        if state.cut {
             return Err(refused());
+        }
+        if state.is_failing_gateway {
+            return Err(Error::new(ErrorKind::Unexpected, REFUSAL));
         }
         if clock.timeout_at(answer_by, self.link.passes(Direction::Up, Instant::now())).await.is_none() {
             return Err(no_answer());

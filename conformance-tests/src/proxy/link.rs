@@ -29,6 +29,7 @@ pub(super) struct State {
     pub(super) cut: bool,
     /// Whether a fault closes its connection normally, instead of resetting it.
     pub(super) closes_normally: bool,
+    pub(super) is_failing_gateway: bool,
     up: Flow,
     down: Flow,
 }

@@ -2,6 +2,7 @@
 
 mod forwarder;
 mod framing;
+mod gateway;
 mod in_process;
 mod link;
 mod rule;
@@ -129,6 +130,15 @@ impl Proxy {
         if self.tcp.is_some() {
             self.link.applied(true).await;
         }
+    }
+
+    /// Resets all connections. Until [`Proxy::heal`] is called, it answers new ones with an error that no backend lists.
+    pub(crate) async fn fail_as_a_gateway(&self) {
+        self.cut().await;
+        self.link.change(|state| {
+            state.cut = false;
+            state.is_failing_gateway = true;
+        });
     }
 
     /// Holds back all data in one direction until [`Proxy::heal`] is called.

@@ -286,7 +286,7 @@ impl Driver {
         if result.is_ok() && ignores_login && url.password().or(url.username()).is_some() {
             tracing::warn!("the {} store ignores the URL's user and password; remove them", self.name);
         }
-        if !result.as_ref().is_err_and(Error::is_retryable) {
+        if !result.as_ref().is_err_and(Error::may_pass) {
             pipes.iter().for_each(Pipe::finish);
         }
         result.map_err(|error| {

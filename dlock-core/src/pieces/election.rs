@@ -130,7 +130,7 @@ impl Election {
                         && lock.requested_ttl().is_ok()
                 };
                 match acquired {
-                    Err(error) if error.is_retryable() || may_pass(&error) => {
+                    Err(error) if error.may_pass() || may_pass(&error) => {
                         tracing::warn!(key = lock.0.key, error = %error.chain(), "could not campaign; trying again");
                         clock.sleep(pauses.next().unwrap_or_default()).await;
                     }
@@ -190,14 +190,14 @@ impl Election {
     ///
     /// An outage yields one error for each kind, and the leader again when it is over. The stream ends after
     /// [`Closed`](ErrorKind::Closed). Until the store has answered once, it also ends after any other error than
-    /// [`Unavailable`](ErrorKind::Unavailable).
+    /// [`Unavailable`](ErrorKind::Unavailable) and [`Unexpected`](ErrorKind::Unexpected).
     pub fn changes(&self) -> BoxStream<'static, Result<Option<Leader>>> {
         // The last result, without the details of an error.
         type Seen = Option<Result<Option<Leader>, ErrorKind>>;
         let next = |(this, last, has_answered): (Self, Seen, bool)| async move {
             match last {
                 Some(Err(ErrorKind::Closed)) => return None,
-                Some(Err(kind)) if kind != ErrorKind::Unavailable && !has_answered => return None,
+                Some(Err(kind)) if !kind.may_pass() && !has_answered => return None,
                 _ => {}
             }
             loop {

@@ -26,7 +26,7 @@ pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, st
     // Retry without a time limit, because the session may still exist in the store after a long outage.
     for pause in backoff() {
         let ended = session.call(clock.now() + session.op_timeout, session.store.end(&session.handle)).await;
-        if !ended.is_err_and(|error| error.is_retryable()) {
+        if !ended.is_err_and(|error| error.may_pass()) {
             return;
         }
         tokio::select! {

@@ -39,6 +39,13 @@ pub enum ErrorKind {
     OutOfAttempts,
 }
 
+impl ErrorKind {
+    /// Whether the client keeps trying. Gateways report their own outages with codes that no backend knows, so only a known error is final.
+    pub(crate) fn may_pass(self) -> bool {
+        matches!(self, Self::Unavailable | Self::Unexpected)
+    }
+}
+
 /// Whether the failed operation may have changed the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
@@ -218,9 +225,8 @@ impl Error {
         self.0.kind == ErrorKind::Unavailable
     }
 
-    /// Whether the client keeps trying. Gateways report their own outages with codes that no backend knows, so only a known error is final.
     pub(crate) fn may_pass(&self) -> bool {
-        matches!(self.0.kind, ErrorKind::Unavailable | ErrorKind::Unexpected)
+        self.0.kind.may_pass()
     }
 
     /// The backend's name. During a move, this is the backend of the store that has failed.
