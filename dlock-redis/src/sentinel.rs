@@ -1,8 +1,9 @@
 //! [`Sentinels`]: finds the primary of a service, and notices when another server takes over.
 //!
 //! A Sentinel that is cut off from the others keeps naming the former primary, which keeps accepting writes. So the client asks all
-//! Sentinels, also those that the URL leaves out, and follows the newest epoch (rule D7).
+//! Sentinels, also those that the URL leaves out, and follows the newest epoch of its own deployment (rule D7).
 
+mod deployment;
 mod reports;
 
 use crate::address::Address;
@@ -14,7 +15,6 @@ use crate::server_info::{Hello, ServerMode};
 use crate::socket::Socket;
 use crate::task::Task;
 use dlock_core::{Error, ErrorKind, Moment, Result};
-use futures_util::future::join_all;
 use redis::{FromRedisValue, PushInfo, PushKind, RedisResult};
 use reports::{Report, Reports};
 use std::collections::HashMap;
@@ -115,12 +115,13 @@ impl Watch {
         std::future::pending().await
     }
 
-    /// Waits for the answers of most Sentinels. If they stay silent, the client has to believe the others.
+    /// Waits for the answers of half of the Sentinels. If they stay silent, the client has to believe the others.
     async fn primary(&self) -> Result<Address> {
         let context = &self.shared.context;
         self.until(Moment::MAX, |reports| reports.primary().is_some() || !reports.is_any_pending()).await;
         let answer_by = context.clock.now() + context.op_timeout / PATIENCE_SHARE;
-        self.until(answer_by, |reports| reports.has_majority() || !reports.is_any_pending()).await;
+        self.until(answer_by, |reports| reports.has_enough_answers() || !reports.is_any_pending()).await;
+        self.shared.change(Reports::bind);
         let reports = self.shared.reports.borrow();
         reports.primary().cloned().ok_or_else(|| reports.failure())
     }
@@ -143,20 +144,38 @@ impl Watch {
 
 impl Shared {
     async fn follow_all(self: Arc<Self>, named: Vec<(Dialer, Address)>) {
-        let of_url = named.iter().enumerate().map(|(at, (dialer, address))| self.follow(at, dialer, address));
-        let discovered = async {
-            let mut reports = self.reports.subscribe();
-            let found = reports.wait_for(|reports| reports.informant().is_some()).await.map(|reports| reports.clone());
-            let Ok(found) = found else { return };
-            let (dialer, _) = &named[found.informant().unwrap_or_default()];
-            let others: Vec<_> = found.addresses().enumerate().skip(named.len()).collect();
-            join_all(others.into_iter().map(|(at, address)| self.follow(at, dialer, address))).await;
-        };
-        tokio::join!(join_all(of_url), discovered);
+        let mut reports = self.reports.subscribe();
+        let mut followed = HashMap::new();
+        loop {
+            let wanted: HashMap<_, _> =
+                reports.borrow_and_update().addresses().map(|(login, address)| (address.clone(), login)).collect();
+            followed.retain(|address, _| wanted.contains_key(address));
+            for (address, login) in wanted {
+                followed.entry(address.clone()).or_insert_with(|| {
+                    let this = self.clone();
+                    let dialer = named[login].0.clone();
+                    Task::spawn(async move {
+                        tokio::join!(this.resolve(&address), this.follow(&dialer, &address));
+                    })
+                });
+            }
+            // `self` owns the sender.
+            let _ = reports.changed().await;
+        }
+    }
+
+    /// Sentinels usually list each other by IP address, while a URL has their names.
+    async fn resolve(&self, address: &Address) {
+        if let Address::Tcp { host, port } = address
+            && let Ok(found) = tokio::net::lookup_host((host.as_str(), *port)).await
+        {
+            let aliases = found.map(|found| address.neighbour(&found.ip().to_string(), *port)).collect();
+            self.change(|reports| reports.resolved(address, aliases));
+        }
     }
 
     /// Keeps the report of one Sentinel up to date.
-    async fn follow(&self, at: usize, dialer: &Dialer, address: &Address) {
+    async fn follow(&self, dialer: &Dialer, address: &Address) {
         let context = &self.context;
         let news = Arc::new(Notify::new());
         let mut polls = self.polls.subscribe();
@@ -166,21 +185,21 @@ impl Shared {
             polls.mark_unchanged();
             let answer = match socket.take() {
                 Some(open) => {
-                    let report = context.within(asked + ASK_AGAIN, self.ask(&open)).await;
+                    let report = context.within(asked + ASK_AGAIN, self.ask(&open, address)).await;
                     // A gateway may have dropped the connection, so only a new one shows that the Sentinel is silent.
                     let Ok(report) = report else { continue };
-                    Ok((open, report, None))
+                    Ok((open, report))
                 }
                 None => context.within(context.answer_by(), self.open(dialer, address, news.clone())).await,
             };
             match answer {
-                Ok((open, report, peers)) => {
+                Ok((open, report)) => {
                     socket = Some(open);
-                    self.change(|reports| reports.answered(at, asked, report, peers));
+                    self.change(|reports| reports.answered(address, asked, report));
                 }
                 Err(error) => {
                     tracing::debug!(error = %error.chain(), %address, "a Sentinel does not name the primary");
-                    self.change(|reports| reports.failed(at, error));
+                    self.change(|reports| reports.failed(address, error));
                 }
             }
             let is_urgent = {
@@ -209,13 +228,7 @@ impl Shared {
         });
     }
 
-    /// Also returns the other Sentinels, if the user may list them.
-    async fn open(
-        &self,
-        dialer: &Dialer,
-        address: &Address,
-        news: Arc<Notify>,
-    ) -> Result<(Socket, Report, Option<Vec<Address>>)> {
+    async fn open(&self, dialer: &Dialer, address: &Address, news: Arc<Notify>) -> Result<(Socket, Report)> {
         let on_push = move |push: PushInfo| {
             if push.kind == PushKind::Message {
                 news.notify_one();
@@ -230,32 +243,31 @@ impl Shared {
         })?;
         let mut first = socket.connection.clone();
         let mut second = socket.connection.clone();
-        let (server, _, _, report, peers) = tokio::join!(
+        let (server, _, _, report) = tokio::join!(
             Hello::ask(socket.connection.clone()),
             first.subscribe("+switch-master"),
             // The Sentinel that runs a failover announces the switch only after it has turned all replicas around.
             second.subscribe("+promoted-slave"),
-            self.ask(&socket),
-            self.query::<Vec<HashMap<String, String>>>(&socket, "SENTINELS"),
+            self.ask(&socket, address),
         );
         if server.map_err(from_redis)?.mode != ServerMode::Sentinel {
             let message =
                 "the server is not a Sentinel; use the Sentinels' addresses (usually port 26379), or write redis://";
             return Err(Error::invalid_config(message));
         }
-        let peer = |fields: &HashMap<String, String>| {
-            Some(address.neighbour(fields.get("ip")?, fields.get("port")?.parse().ok()?))
-        };
-        Ok((socket, report?, peers.ok().map(|peers| peers.iter().filter_map(peer).collect())))
+        Ok((socket, report?))
     }
 
-    async fn ask(&self, socket: &Socket) -> Result<Report> {
+    async fn ask(&self, socket: &Socket, address: &Address) -> Result<Report> {
+        let id = async { redis::cmd("SENTINEL").arg("MYID").query_async(&mut socket.connection.clone()).await };
         // The epoch comes first, so that a new epoch never gets an old address. During a failover, the address in the reply to `MASTER`
         // is still the old one.
-        let (state, primary) = tokio::join!(
+        let (state, primary, peers, id) = tokio::join!(
             biased;
             self.query::<HashMap<String, String>>(socket, "MASTER"),
             self.query::<Option<(String, u16)>>(socket, "GET-MASTER-ADDR-BY-NAME"),
+            self.query::<Vec<HashMap<String, String>>>(socket, "SENTINELS"),
+            id,
         );
         let (host, port) = primary.map_err(from_redis)?.ok_or_else(|| {
             Error::invalid_config(
@@ -266,10 +278,25 @@ impl Shared {
         let field = |name| state.get(name).map_or("", String::as_str);
         let is_promoted = matches!(field("failover-state"), "reconf_slaves" | "update_config");
         let is_failing_over = field("flags").contains("failover_in_progress") && !is_promoted;
-        Ok(Report { primary: Address::Tcp { host, port }, epoch: field("config-epoch").parse().ok(), is_failing_over })
+        let peer = |fields: &HashMap<String, String>| {
+            let address = address.neighbour(fields.get("ip")?, fields.get("port")?.parse().ok()?);
+            Some((fields.get("runid")?.clone(), address))
+        };
+        Ok(Report {
+            id: if_allowed(id)?,
+            peers: if_allowed(peers)?.map(|peers| peers.iter().filter_map(peer).collect()),
+            primary: Address::Tcp { host, port },
+            epoch: field("config-epoch").parse().ok(),
+            is_failing_over,
+        })
     }
 
     async fn query<T: FromRedisValue>(&self, socket: &Socket, what: &str) -> RedisResult<T> {
         redis::cmd("SENTINEL").arg(what).arg(&self.service).query_async(&mut socket.connection.clone()).await
     }
+}
+
+/// `None` if the Sentinel has refused the command. A broken connection is an error, because a report without ids could be anybody's.
+fn if_allowed<T>(reply: RedisResult<T>) -> Result<Option<T>> {
+    reply.map(Some).or_else(|error| if error.is_io_error() { Err(from_redis(error)) } else { Ok(None) })
 }

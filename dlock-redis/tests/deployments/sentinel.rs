@@ -141,13 +141,73 @@ async fn closing_client_waits_for_a_running_failover_and_repeats_its_release() {
     assert_eq!(deployment.servers[1].command(&["EXISTS", "k"]), "0");
 }
 
+fn sentinel_of(primary: &RedisServer, setting: &str) -> RedisServer {
+    let configuration = format!("sentinel monitor locks 127.0.0.1 {} 2\n{setting}\n", primary.port());
+    RedisServer::start_sentinel(&RedisOptions::default(), &configuration)
+}
+
+fn url_of(ports: &[u16]) -> String {
+    dlock_fixtures::ClusterKind::Sentinel.url_at(ports)
+}
+
+/// The address of a Sentinel is given to one of another deployment, which has the same name and a newer epoch.
+#[tokio::test(flavor = "multi_thread")]
+async fn client_does_not_believe_a_stranger_at_a_reused_address() {
+    let options = RedisOptions::default();
+    let mut deployment = RedisSentinels::start(0, NEVER, &options, &options);
+    let [first, second, reused] = [0, 1, 2].map(|at| deployment.sentinels[at].port());
+    let urls = [&[first][..], &[reused], &[first, second, reused]].map(url_of);
+    let mut clients = Vec::new();
+    for url in &urls {
+        clients.push(connect(url).await);
+    }
+    let other = RedisServer::start();
+    deployment.sentinels[2].kill();
+    deployment.sentinels[..2].iter().for_each(|sentinel| drop(sentinel.command(&["SENTINEL", "RESET", "locks"])));
+    let stranger = &mut deployment.sentinels[2];
+    let monitor = format!("sentinel monitor locks 127.0.0.1 {} 1\nsentinel config-epoch locks 1\n", other.port());
+    stranger.restart_sentinel(&monitor);
+    let _held = connect(&urls[0]).await.lock("invoice").acquire().await.unwrap();
+    // A client that starts now has the stranger in its URL from the beginning.
+    clients.push(connect(&url_of(&[reused, first, second])).await);
+    for locks in &clients[1..] {
+        eventually("the client has met the stranger", async || {
+            let findings = locks.backend().diagnose().await.unwrap().findings;
+            findings.iter().any(|finding| finding.message.contains("another deployment"))
+        })
+        .await;
+    }
+    for locks in &clients {
+        assert!(locks.lock("invoice").try_acquire().await.unwrap().is_none());
+    }
+    assert_eq!(other.command(&["DBSIZE"]), "0");
+    refused(&url_of(&[first, reused]), ErrorKind::Unavailable, "different deployments").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_does_not_wait_for_one_hanging_sentinel_of_two() {
+    let options = RedisOptions::default();
+    let deployment = RedisSentinels::start(0, NEVER, &options, &options);
+    deployment.sentinels[0].pause();
+    let ports = [0, 1].map(|at| deployment.sentinels[at].port());
+    for host in ["127.0.0.1", "localhost"] {
+        // The client would wait for a fifth of this time.
+        let url = format!("{}?op_timeout=1h", url_of(&ports).replace("127.0.0.1", host));
+        tokio::time::timeout(PATIENCE, async { connect(&url).await.close().await }).await.unwrap().unwrap();
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn client_does_not_believe_a_sentinel_that_has_missed_a_failover() {
     let options = RedisOptions::default();
     let deployment = RedisSentinels::start(1, NEVER, &options, &options);
-    let outdated = RedisSentinels::start(0, NEVER, &options, &options);
+    // Two Sentinels know a member of the deployment, but are cut off from it together with a former primary.
+    let former = RedisServer::start();
+    let member = deployment.sentinels[2].command(&["SENTINEL", "MYID"]);
+    let known = format!("sentinel known-sentinel locks 127.0.0.1 {} {member}", free_port());
+    let outdated = [(); 2].map(|()| sentinel_of(&former, &known));
     blocking(|| deployment.fail_over());
-    let ports = [&outdated.sentinels[0], &deployment.sentinels[2], &outdated.sentinels[1]].map(RedisServer::port);
+    let ports = [&outdated[0], &deployment.sentinels[2], &outdated[1]].map(RedisServer::port);
     // Even a majority is wrong if its epoch is older.
     let locks = connect(&dlock_fixtures::ClusterKind::Sentinel.url_at(&ports)).await;
     eventually("the client uses the new primary", async || {
