@@ -107,11 +107,14 @@ impl Kubeconfig {
             (Some((what, pem)), _) => TlsOptions::default().with_ca(&what, &pem)?,
             (None, file) => TlsOptions::from_files(file, None, None)?,
         };
-        // Without a scheme, `kubectl` uses neither TLS nor credentials.
-        let (address, credentials) = match server.contains("://") {
-            true => (server.to_owned(), self.credentials(&tls, clock)?),
-            false => (format!("http://{server}"), Credentials::NoToken),
-        };
+        let address = if server.contains("://") { server.to_owned() } else { format!("http://{server}") };
+        // As in `kubectl`, credentials are never sent in clear text.
+        let has_tls = address.starts_with("https:");
+        let credentials = if has_tls { self.credentials(&tls, clock)? } else { Credentials::NoToken };
+        if !has_tls && self.user().as_object().is_some_and(|fields| !fields.is_empty()) {
+            let context = self.context();
+            tracing::warn!(context, "the kubeconfig's server has no TLS, so it gets no credentials; write https://");
+        }
         if let Some(domain) = text(&cluster["tls-server-name"]) {
             tls = tls.with_domain(domain)?;
         }
@@ -124,7 +127,7 @@ impl Kubeconfig {
             tls = tls.trusting_any_server();
         }
         Ok(Cluster {
-            tls: address.starts_with("https:").then_some(tls),
+            tls: has_tls.then_some(tls),
             address: address.split(['?', '#']).next().unwrap_or_default().trim_end_matches('/').to_owned(),
             is_unverified,
             proxy: match text(&cluster["proxy-url"]) {

@@ -1,5 +1,6 @@
 //! Finds, parses and merges the files of a kubeconfig, by the rules of `kubectl`. No error shows a value, except the names of entries.
 
+use crate::yaml_size::{self, MAX_TEXT_MIB, MAX_VALUES};
 use dlock_core::backend::input::read_file;
 use dlock_core::{Error, Result};
 use serde::Deserialize;
@@ -88,6 +89,11 @@ impl File {
         let source = read_file("the kubeconfig", path)?;
         let mut file =
             Self { path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()), content: Value::Null };
+        if !yaml_size::fits(&source) {
+            return Err(file.wrong(&format!(
+                "has more than {MAX_VALUES} values or {MAX_TEXT_MIB} MiB of text, with its aliases written out; split it, or remove aliases"
+            )));
+        }
         // YAML lacks some of JSON's escapes. Only its first document counts.
         let yaml = |_| yaml_serde::Deserializer::from_str(&source).next().map_or(Ok(Value::Null), Value::deserialize);
         file.content = serde_json::from_str(&source).or_else(yaml).map_err(|error| {
@@ -252,6 +258,16 @@ users:
             json!({ "tokenFile": "/token", "exec": { "command": "/T/0/bin/login" } })
         );
         assert_eq!(merged["clusters"][0]["cluster"]["certificate-authority"], "/T/3/ca.pem");
+    }
+
+    #[test]
+    fn aliases_that_stand_for_too_much_are_refused() {
+        let aliases = format!("more: [{}]", "*large, ".repeat(20_000));
+        for large in ["x".repeat(65_000), format!("[{}]", "1, ".repeat(50))] {
+            let error = read(&[format!("{YAML}large: &large {large}\n{aliases}").as_bytes()]).unwrap_err();
+            assert!(error.to_string().contains("remove aliases"), "{error}");
+        }
+        assert!(read(&[format!("{YAML}large: &large x\n{aliases}").as_bytes()]).is_ok());
     }
 
     #[test]

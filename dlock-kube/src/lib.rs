@@ -16,6 +16,7 @@ mod program;
 mod purge;
 mod renewal;
 mod store;
+mod yaml_size;
 
 pub use config::KUBE_CAPABILITIES;
 pub use connect::driver;

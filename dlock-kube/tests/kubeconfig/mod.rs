@@ -4,7 +4,7 @@ use crate::support::connect;
 use base64::Engine;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use dlock_core::{ErrorKind, Locks};
-use dlock_fixtures::{HttpAction, HttpProxy, KubeServer};
+use dlock_fixtures::{Certificate, HttpAction, HttpProxy, KubeServer};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -174,6 +174,26 @@ async fn each_kind_of_cluster_works(files: &Files) {
     }
 }
 
+/// Returns an `https:` URL that leads to a server without TLS.
+async fn start_tls_front(certificate: &Certificate, upstream: String) -> String {
+    use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+    use tokio_rustls::rustls::{ServerConfig, crypto::ring};
+    let chain = vec![CertificateDer::from_pem_file(&certificate.certificate).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(&certificate.key).unwrap();
+    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).unwrap()));
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            let (handshake, server) = (acceptor.accept(client), tokio::net::TcpStream::connect(upstream.clone()));
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut handshake.await?, &mut server.await?).await });
+        }
+    });
+    url
+}
+
 async fn slow_and_replaced_credentials_work(files: &Files) {
     let usual = json!({});
     files.write(&usual, &files.plugin(&json!({ "token": files.read("bot") }), 5));
@@ -191,8 +211,14 @@ async fn slow_and_replaced_credentials_work(files: &Files) {
             (true, true) => Some((403, refusal.clone())),
         });
     };
-    let cluster = json!({ "server": format!("http://{}", mock.address()) });
     accept("old");
+    files.write(&json!({ "server": format!("http://{}", mock.address()) }), &json!({ "token": "old" }));
+    assert_eq!(connect("kube://").await.unwrap_err().kind(), ErrorKind::Unauthorized);
+    let requests = mock.take_requests();
+    assert!(!requests.is_empty() && requests.iter().all(|request| request.header("authorization").is_none()));
+    let certificate = Certificate::make(&files.path(""));
+    let server = start_tls_front(&certificate, mock.address()).await;
+    let cluster = json!({ "server": server, "certificate-authority": certificate.certificate });
     files.write(&cluster, &json!({ "token": "old" }));
     let locks = connect("kube://?op_timeout=30s").await.unwrap();
     accept("new");
