@@ -3,6 +3,7 @@
 use crate::dialect::Dialect;
 use crate::error::{Problem, classify, is_cut_off, pool_exhausted};
 use crate::login::Login;
+use crate::options::SqlOptions;
 use crate::reply::Reply;
 use crate::statements::{Arg, Query};
 use crate::target::Target;
@@ -34,6 +35,8 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) op_timeout: Duration,
     /// Whether a connection is known to keep its prepared statements and bells. Behind a transaction pooler for PostgreSQL, it does not.
     pub(crate) has_sessions: AtomicBool,
+    /// Whether statements first try to do without a setting. At the mere sight of one, RDS Proxy stops sharing the connection.
+    avoids_settings: AtomicBool,
     /// Signals that the server has answered [`PREPARE_AFTER`] statements.
     pub(crate) is_busy: Notify,
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
@@ -136,7 +139,7 @@ fn timed_out() -> sqlx::Error {
 
 impl<DB: Dialect> Connections<DB> {
     /// Must be called on the client's runtime, which runs the statements.
-    pub(crate) fn new(pool: Pool<DB>, login: Option<Login>, op_timeout: Duration) -> Arc<Self> {
+    pub(crate) fn new(pool: Pool<DB>, login: Option<Login>, options: &SqlOptions) -> Arc<Self> {
         let this = Arc::new(Self {
             permits: Arc::new(Semaphore::new(pool.options().get_max_connections() as usize)),
             kept: Mutex::default(),
@@ -144,11 +147,12 @@ impl<DB: Dialect> Connections<DB> {
             reserved: AtomicU32::new(0),
             runtime: Handle::current(),
             has_sessions: AtomicBool::new(false),
+            avoids_settings: AtomicBool::new(options.pooler),
             is_busy: Notify::new(),
             demoted: Notify::new(),
             pool,
             login,
-            op_timeout,
+            op_timeout: options.op_timeout,
         });
         if this.login.is_some() {
             this.runtime.spawn(Self::keep_alive(Arc::downgrade(&this)));
@@ -199,7 +203,16 @@ impl<DB: Dialect> Connections<DB> {
     /// If the future is dropped, the statement still runs.
     pub(crate) async fn run(self: &Arc<Self>, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
         let answer_by = self.limit(answer_by);
-        let query = self.query(sql, args)?;
+        if let Some(plain) = self.avoids_settings.load(Ordering::Relaxed).then(|| DB::without_settings(sql)).flatten() {
+            match self.spawn(self.query(&plain, args)?, answer_by).await {
+                Err(error) if DB::needs_settings(&error) => self.avoids_settings.store(false, Ordering::Relaxed),
+                reply => return reply,
+            }
+        }
+        self.spawn(self.query(sql, args)?, answer_by).await
+    }
+
+    async fn spawn(self: &Arc<Self>, query: Query<DB>, answer_by: Moment) -> sqlx::Result<Reply> {
         let this = self.clone();
         let task = self.runtime.spawn(async move { this.send(query, answer_by).await });
         task.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))

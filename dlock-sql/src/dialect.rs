@@ -21,6 +21,16 @@ pub trait Dialect: Database {
     /// `has_pooler` is the parameter `pooler`.
     fn statements(table: &str, has_pooler: bool) -> Statements;
 
+    /// A form of the statement that changes no setting, if the statement may change one. It fails where the setting is needed.
+    fn without_settings(_sql: &str) -> Option<String> {
+        None
+    }
+
+    /// Whether the server has undone such a statement, because it needs the setting.
+    fn needs_settings(_error: &sqlx::Error) -> bool {
+        false
+    }
+
     fn fence() -> SqlFence;
 
     /// The SQL that creates the table of fences.

@@ -199,8 +199,8 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
         }
         Problem::Conflict => "another transaction changed the same row; try again".into(),
         Problem::ReadOnly => {
-            "the database server is read-only, so it is a replica or a former primary; if it stays so, name the \
-                              primary in the URL"
+            "the database is read-only: it is a replica or a former primary, or this user may only read; if it stays so, name the \
+             primary and a user that may write in the URL"
                 .into()
         }
         Problem::Busy if io == Some(std::io::ErrorKind::ResourceBusy) => {

@@ -215,11 +215,16 @@ impl ListenTask {
         matches!(self.clock.timeout_at(limit, row).await, Some(Ok(row)) if row.try_get(0).unwrap_or(false))
     }
 
-    /// Retries until it has connected to the primary. Waiters poll in the meantime.
+    /// Retries with growing pauses until it has connected to the primary. Waiters poll in the meantime.
     async fn reconnect(&self) -> PgListener {
+        let mut pause = POLL_INTERVAL;
         loop {
-            self.table.notifier.notify_all();
-            self.clock.sleep(POLL_INTERVAL).await;
+            let next_try = self.clock.now() + pause;
+            pause = QUIET.min(pause * 2);
+            while self.clock.now() < next_try {
+                self.table.notifier.notify_all();
+                self.clock.sleep(POLL_INTERVAL).await;
+            }
             let connected = async {
                 let mut listener = self.connect().await.ok()?;
                 if !self.is_primary(&mut listener).await {

@@ -39,7 +39,7 @@ pub struct LockTable<DB: Dialect> {
 impl<DB: Dialect> LockTable<DB> {
     pub(crate) fn new(pool: Pool<DB>, options: SqlOptions, login: Option<Login>) -> Arc<Self> {
         Arc::new(Self {
-            connections: Connections::new(pool, login, options.op_timeout),
+            connections: Connections::new(pool, login, &options),
             sql: DB::statements(&options.table, options.pooler),
             options,
             notifier: WaiterNotifier::default(),

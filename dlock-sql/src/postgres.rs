@@ -49,12 +49,19 @@ pub fn postgres_fences(table: &str) -> String {
 /// The server's time in microseconds since 1970.
 const MICROS: &str = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS number";
 
-/// True if the server is read-only.
-const READ_ONLY: &str = "current_setting('transaction_read_only')::bool AS read_only";
+/// True if the server is a replica, or if its configuration makes it read-only, as after a failover. On a primary, a user or a database
+/// that is read-only by default still reads the present state.
+const READ_ONLY: &str = "CASE WHEN current_setting('transaction_read_only')::bool THEN pg_is_in_recovery() OR NOT EXISTS \
+                         (SELECT FROM pg_show_all_settings() WHERE name = 'default_transaction_read_only' \
+                         AND source IN ('user', 'database', 'database user', 'client', 'session')) ELSE false END AS read_only";
 
 /// If `synchronous_commit` is off, turns it on for this transaction. Otherwise, a crash could undo a grant.
 const COMMIT: &str =
     "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
+
+/// Stands in for [`COMMIT`], and fails the statement if `synchronous_commit` is off. The server's error quotes the text.
+const COMMIT_OR_FAIL: &str = "CASE current_setting('synchronous_commit') WHEN 'off' \
+                              THEN ('dlock will turn on synchronous_commit, which is ' || current_setting('synchronous_commit'))::int END";
 
 /// The key of the advisory lock that a client holds while it creates the tables.
 const INIT_LOCK: i64 = 0x646c_6f63_6b00;
@@ -245,6 +252,14 @@ impl Dialect for Postgres {
             ),
             purge: format!("DELETE FROM {table} WHERE key = $1 AND version = $2"),
         }
+    }
+
+    fn without_settings(sql: &str) -> Option<String> {
+        sql.contains(COMMIT).then(|| sql.replace(COMMIT, COMMIT_OR_FAIL))
+    }
+
+    fn needs_settings(error: &sqlx::Error) -> bool {
+        error.as_database_error().is_some_and(|error| error.message().contains("dlock will turn on"))
     }
 
     fn create_fences(table: &str) -> String {

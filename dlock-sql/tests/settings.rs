@@ -5,8 +5,9 @@ mod common;
 
 use common::{Server, connect};
 use dlock_core::{ErrorKind, Locks};
-use dlock_fixtures::{MariaDbServer, PostgresServer};
+use dlock_fixtures::{MariaDbServer, PostgresServer, Relay};
 use dlock_sql::{MySqlStore, SqlOptions};
+use futures_util::TryStreamExt;
 use std::time::Duration;
 
 /// Checks that two clients exclude each other, and that they can repeatedly update the same row.
@@ -56,10 +57,11 @@ async fn locks_work_with_any_defaults_of_postgres() {
 async fn grants_survive_a_crash_with_asynchronous_commit() {
     let mut server = PostgresServer::start_with(&["synchronous_commit=off", "wal_writer_delay=10s"], None);
     let url = format!("{}?create=true", server.url());
-    let one = connect(&url).await.unwrap();
+    let direct = connect(&url).await.unwrap();
+    let pooled = connect(&format!("{url}&pooler=true")).await.unwrap();
     let two = connect(&url).await.unwrap();
-    // The first write inserts the row, and the second one updates it.
-    for _ in 0..2 {
+    // The first write inserts the row, and the others update it.
+    for one in [&direct, &direct, &pooled] {
         let guard = one.lock("k").acquire().await.unwrap();
         server = tokio::task::spawn_blocking(move || {
             server.restart();
@@ -70,4 +72,62 @@ async fn grants_survive_a_crash_with_asynchronous_commit() {
         assert!(two.lock("k").try_acquire().await.unwrap().is_none(), "the crash undid the grant");
         guard.release().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_behind_a_pooler_name_no_setting() {
+    let server = PostgresServer::start_with(&["synchronous_commit=on"], None);
+    drop(connect(&format!("{}?create=true", server.url())).await.unwrap());
+    let relay = Relay::recording(server.port());
+    let url = relay.url(&server.url());
+    let locks = connect(&format!("{url}?pooler=true")).await.unwrap();
+    for id in ["1", "2"] {
+        let work = async |_| Ok::<_, dlock_core::Error>(());
+        assert!(matches!(locks.job("k").once_for(id).run(work).await.unwrap(), dlock_core::JobOutcome::Ran(())));
+    }
+    let sent = String::from_utf8_lossy(&relay.sent()).into_owned();
+    assert!(sent.contains("UPDATE") && !sent.contains("set_config"), "{sent}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn user_that_may_only_read_sees_the_locks_of_a_primary() {
+    let server = Server::postgres();
+    let _guard = connect(&format!("{}?create=true", server.url())).await.unwrap().lock("k").acquire().await.unwrap();
+    if let Server::Postgres(server) = &server {
+        server.create_guarded_user();
+    }
+    server.sql("GRANT ALL ON dlock_locks TO guarded; ALTER ROLE guarded SET default_transaction_read_only = on");
+    let reader = connect(&format!("{}?op_timeout=3s", server.url_as("guarded:right"))).await.unwrap();
+    assert!(reader.inspect("k").await.unwrap().is_held());
+    assert_eq!(reader.list("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
+    let error = reader.lock("free").try_acquire().await.unwrap_err();
+    assert!(error.chain().contains("may only read"), "{}", error.chain());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_listener_pauses_between_its_attempts() {
+    let server = Server::postgres();
+    let holder = connect(&format!("{}?create=true", server.url())).await.unwrap();
+    let guard = holder.lock("k").acquire().await.unwrap();
+    if let Server::Postgres(server) = &server {
+        server.create_guarded_user();
+    }
+    server.sql("GRANT ALL ON dlock_locks TO guarded");
+    let relay = Relay::to(server.port());
+    let url = relay.url(&server.url_as("guarded:right"));
+    let waiter = tokio::spawn(connect(&format!("{url}?pool=1")).await.unwrap().lock("k").acquire());
+    let listeners = "FROM pg_stat_activity WHERE application_name = 'dlock-listener' AND usename = 'guarded'";
+    while server.sql(&format!("SELECT count(*) {listeners} AND query LIKE 'LISTEN%'")) != "1" {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let before = relay.connections();
+    let began = std::time::Instant::now();
+    server.sql("ALTER ROLE guarded NOLOGIN");
+    server.sql(&format!("SELECT pg_terminate_backend(pid) {listeners}"));
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    let attempts = (relay.connections() - before) as u64;
+    assert!((1..=8 + began.elapsed().as_secs() / 2).contains(&attempts), "{attempts} attempts");
+    guard.release().await.unwrap();
+    drop(waiter.await.unwrap().unwrap());
 }
