@@ -8,6 +8,9 @@ use std::fmt;
 /// Has one word for each [`Holding`] of the jobs around a command.
 const SCOPE: &str = "DLOCK_SCOPE";
 
+/// The option that gave the job its store, and the [`url_variables`] at that time.
+const URL_OPTION: &str = "DLOCK_SCOPE_STORE";
+
 /// A lock that this `dlock run` holds, or one around it.
 #[derive(Clone, Debug)]
 pub(crate) struct Holding {
@@ -47,7 +50,7 @@ pub(crate) fn for_command(
     store: &StoreArgs,
     named: &[(String, Holding)],
     outer: &[Holding],
-) -> [(&'static str, Option<String>); 7] {
+) -> [(&'static str, Option<String>); 8] {
     let (key, first) = &named[0];
     let holdings = named.iter().map(|(_, holding)| holding);
     let tokens: Vec<_> = holdings.clone().map(|holding| holding.token.to_string()).collect();
@@ -62,6 +65,7 @@ pub(crate) fn for_command(
         ("DLOCK_HOLDER", Some(first.holder.to_string())),
         ("DLOCK_FENCE_FLOOR", first.floor.map(|floor| floor.to_string())),
         (SCOPE, Some(scope.join(" "))),
+        (URL_OPTION, url_option(store).map(|option| format!("{option} {}", url_variables()))),
     ]
 }
 
@@ -100,6 +104,44 @@ pub(crate) fn warn_about_prefix(store: &StoreArgs) {
         && variable != prefix_of_url(store)
     {
         print_message("warning: DLOCK_PREFIX has no effect; use --prefix, or add the parameter prefix to the URL");
+    }
+}
+
+/// The option that overrides the URL of the environment.
+fn url_option(store: &StoreArgs) -> Option<&'static str> {
+    let is_option = store.url.is_some() && store.url != std::env::var("DLOCK_URL").ok();
+    store.url_file.as_ref().map(|_| "--url-file").or(is_option.then_some("--url"))
+}
+
+/// Changes if a job sets the URL for its inner commands. It has too few bits to show a password.
+fn url_variables() -> u16 {
+    let values = ["DLOCK_URL", "DLOCK_URL_FILE"].map(|name| std::env::var_os(name).unwrap_or_default());
+    let bytes = values.iter().flat_map(|value| value.as_encoded_bytes());
+    bytes.fold(0, |sum: u16, byte| sum.wrapping_mul(31).wrapping_add((*byte).into()))
+}
+
+/// An inner command inherits no options, so it may use other locks than its author thinks. `keys` are the keys that it names.
+pub(crate) fn warn_about_outer_options(store: &StoreArgs, keys: &[String]) {
+    let outer_option = std::env::var(URL_OPTION).unwrap_or_default();
+    if let Some(option) = outer_option.strip_suffix(&format!(" {}", url_variables()))
+        && url_option(store).is_none()
+        && !std::env::args_os().any(|word| word == "--url" || word.as_encoded_bytes().starts_with(b"--url="))
+    {
+        print_message(&format!(
+            "warning: the outer `dlock run` has {option}, which this command does not inherit; repeat it, or set DLOCK_URL"
+        ));
+    }
+    let prefix = std::env::var("DLOCK_PREFIX").unwrap_or_default();
+    let is_meant = |key: &String| key.starts_with(&format!("{prefix}/")) || key.parse::<dlocks::Ticket>().is_ok();
+    if !prefix.is_empty()
+        && std::env::var_os("DLOCK_HOLDER").is_some()
+        && store.prefix.is_none()
+        && prefix_of_url(store).is_none()
+        && !keys.iter().all(is_meant)
+    {
+        print_message(&format!(
+            "warning: the outer `dlock run` has the prefix {prefix:?}, and this command has none; repeat --prefix, or write --prefix ''"
+        ));
     }
 }
 

@@ -125,6 +125,19 @@ async fn prepare(cli: &Cli) -> Result<(), Failure> {
     }
     store::read_ahead(&cli.store).await?;
     environment::warn_about_prefix(&cli.store);
+    let keys = match &cli.command {
+        Command::Run(args) => &args.keys[..],
+        Command::Acquire(args) => &args.keys[..],
+        Command::Show { key, .. } | Command::Break { key, .. }
+            if std::env::var("DLOCK_KEY").is_ok_and(|own| own == *key) =>
+        {
+            &[]
+        }
+        Command::Show { key, .. } | Command::Break { key, .. } | Command::Forget { key } => std::slice::from_ref(key),
+        Command::Ls { begin, .. } | Command::Jobs { begin, .. } if !begin.is_empty() => std::slice::from_ref(begin),
+        _ => &[],
+    };
+    environment::warn_about_outer_options(&cli.store, keys);
     Ok(())
 }
 

@@ -87,6 +87,23 @@ fn inner_command_runs_or_fails_at_once() {
 }
 
 #[test]
+fn inner_command_warns_if_it_lacks_an_option_of_its_job() {
+    let store = TestStore::local();
+    for (line, warning) in [
+        ("--prefix shop a -- dlock run b -- echo ran", Some("has the prefix \"shop\"")),
+        ("--prefix shop a -- dlock run --prefix shop b -- echo ran", None),
+        ("--prefix shop a -- dlock run --prefix '' b -- echo ran", None),
+        ("--prefix shop a -- dlock run shop/b -- echo ran", None),
+        ("--url local:$PWD/other.db a -- dlock run b -- echo ran", Some("has --url,")),
+        ("--url local:$PWD/other.db a -- dlock run --url $DLOCK_URL b -- echo ran", None),
+        ("--url local:$PWD/other.db a -- env DLOCK_URL=local:$PWD/other.db dlock run b -- echo ran", None),
+    ] {
+        let text = expect(&store, &format!("dlock run {line}"), 0, "ran");
+        assert!(warning.map_or(!text.contains("warning"), |warning| text.contains(warning)), "{line}: {text}");
+    }
+}
+
+#[test]
 fn commands_of_one_job_take_turns_with_another_lock() {
     let store = TestStore::local();
     let inner = r#"dlock run b -c "echo in >>$J; sleep 2; echo out >>$J""#;

@@ -95,16 +95,30 @@ impl Page {
     }
 
     fn sample(&mut self, name: &str, labels: &[(&str, &str)], value: f64) {
-        let escape = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
         let labels: Vec<_> = labels.iter().map(|(label, text)| format!("{label}=\"{}\"", escape(text))).collect();
         let _ = writeln!(self.0, "dlock_store_{name}{{{}}} {value}", labels.join(","));
     }
+}
+
+/// The format has no escapes for other control characters than a line break, so they are written out as text.
+fn escape(text: &str) -> String {
+    let escaped = |c: char| match c {
+        '\\' | '"' | '\n' => c.escape_default().to_string(),
+        _ if c.is_control() => format!("\\{}", c.escape_unicode()),
+        _ => c.to_string(),
+    };
+    text.chars().map(escaped).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::commands::exporter::{census::Census, groups::Groups};
+
+    #[test]
+    fn labels_have_no_control_characters() {
+        assert_eq!(escape("ü\"\\\n\x1b[2J\r\0"), r#"ü\"\\\n\\u{1b}[2J\\u{d}\\u{0}"#);
+    }
 
     #[test]
     fn first_search_ends_no_alert() {
