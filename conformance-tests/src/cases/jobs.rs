@@ -147,7 +147,7 @@ async fn unknown_error_does_not_repeat_a_job(context: CaseContext) {
     let [direct, _] = clients(&context).await;
     let proxy = context.proxy().await;
     let locks = context.steady_locks_through(&proxy).await;
-    let job = |locks: &Locks| locks.job(locks.lock(context.name("a")).ttl(context.ttl(120_000))).once_for("id");
+    let job = |locks: &Locks| locks.job(locks.lock(context.name("a")).ttl(context.ttl(30_000))).once_for("id");
     let mut runs = 0;
     let has_worked = tokio::sync::Notify::new();
     // The gateway fails once as the call begins, and once as the work ends.

@@ -142,7 +142,7 @@ fn at_least_without_try_warns() {
 #[test]
 fn job_can_name_its_own_lock_under_a_prefix() {
     let store = TestStore::local();
-    let script = r#""$0" show -q "$DLOCK_KEY"; echo $? $DLOCK_KEY $DLOCK_PREFIX; "$0" run --try k -- sh -c 'echo inner ${DLOCK_PREFIX-none}'"#;
+    let script = r#""$0" show -q "$DLOCK_KEY"; echo $? $DLOCK_KEY $DLOCK_PREFIX; "$0" run --try k 2>/dev/null -- sh -c 'echo inner ${DLOCK_PREFIX-none}'"#;
     let arguments = ["run", "--prefix", "p", "k", "--", "sh", "-c", script, env!("CARGO_BIN_EXE_dlock")];
     assert_eq!(printed(&store, &arguments), (Some(0), "0 k p\ninner none\n".to_owned()));
 }
