@@ -108,19 +108,22 @@ async fn user_that_may_only_read_sees_the_locks_of_a_primary() {
 async fn refused_listener_pauses_between_its_attempts() {
     let server = Server::postgres();
     let holder = connect(&format!("{}?create=true", server.url())).await.unwrap();
-    let guard = holder.lock("k").acquire().await.unwrap();
+    let guard = holder.lock("k").shared().acquire().await.unwrap();
     if let Server::Postgres(server) = &server {
         server.create_guarded_user();
     }
     server.sql("GRANT ALL ON dlock_locks TO guarded");
     let relay = Relay::to(server.port());
     let url = relay.url(&server.url_as("guarded:right"));
-    let waiter = tokio::spawn(connect(&format!("{url}?pool=1")).await.unwrap().lock("k").acquire());
+    let locks = connect(&url).await.unwrap();
+    let waiter = tokio::spawn(locks.lock("k").run(async |_| ()));
     let listeners = "FROM pg_stat_activity WHERE application_name = 'dlock-listener' AND usename = 'guarded'";
-    while server.sql(&format!("SELECT count(*) {listeners} AND query LIKE 'LISTEN%'")) != "1" {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    let is_listening = || server.sql(&format!("SELECT count(*) {listeners}")) == "1";
+    tokio::task::block_in_place(|| {
+        dlock_fixtures::wait_until("the waiter listens", Duration::from_secs(60), is_listening)
+    });
+    guard.release().await.unwrap();
+    waiter.await.unwrap().unwrap();
     let before = relay.connections();
     let began = std::time::Instant::now();
     server.sql("ALTER ROLE guarded NOLOGIN");
@@ -128,6 +131,4 @@ async fn refused_listener_pauses_between_its_attempts() {
     tokio::time::sleep(Duration::from_secs(4)).await;
     let attempts = (relay.connections() - before) as u64;
     assert!((1..=8 + began.elapsed().as_secs() / 2).contains(&attempts), "{attempts} attempts");
-    guard.release().await.unwrap();
-    drop(waiter.await.unwrap().unwrap());
 }

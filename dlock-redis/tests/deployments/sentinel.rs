@@ -192,7 +192,7 @@ async fn client_does_not_wait_for_one_hanging_sentinel_of_two() {
     let ports = [0, 1].map(|at| deployment.sentinels[at].port());
     for host in ["127.0.0.1", "localhost"] {
         // The client would wait for a fifth of this time.
-        let url = format!("{}?op_timeout=1h", url_of(&ports).replace("127.0.0.1", host));
+        let url = format!("{}?op_timeout=10m", url_of(&ports).replace("127.0.0.1", host));
         tokio::time::timeout(PATIENCE, async { connect(&url).await.close().await }).await.unwrap().unwrap();
     }
 }
