@@ -118,7 +118,10 @@ impl Watch {
     /// Waits for the answers of half of the Sentinels. If they stay silent, the client has to believe the others.
     async fn primary(&self) -> Result<Address> {
         let context = &self.shared.context;
-        self.until(Moment::MAX, |reports| reports.primary().is_some() || !reports.is_any_pending()).await;
+        self.until(Moment::MAX, |reports| {
+            reports.primary().is_some() || reports.has_any_answer() || !reports.is_any_pending()
+        })
+        .await;
         let answer_by = context.clock.now() + context.op_timeout / PATIENCE_SHARE;
         self.until(answer_by, |reports| reports.has_enough_answers() || !reports.is_any_pending()).await;
         self.shared.change(Reports::bind);

@@ -1,7 +1,7 @@
 //! [`Connections`]: runs statements on the connections of a pool.
 
 use crate::dialect::Dialect;
-use crate::error::{Problem, classify, is_cut_off, pool_exhausted};
+use crate::error::{Problem, classify, has_state, is_cut_off, pool_exhausted};
 use crate::login::Login;
 use crate::options::SqlOptions;
 use crate::reply::Reply;
@@ -12,7 +12,7 @@ use sqlx::pool::{PoolConnection, PoolOptions};
 use sqlx::{Connection, Pool};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
@@ -41,6 +41,7 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) is_busy: Notify,
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
     pub(crate) demoted: Notify,
+    read_only_warning: Once,
 }
 
 /// A connection that the client has taken from the pool.
@@ -150,6 +151,7 @@ impl<DB: Dialect> Connections<DB> {
             avoids_settings: AtomicBool::new(options.pooler),
             is_busy: Notify::new(),
             demoted: Notify::new(),
+            read_only_warning: Once::new(),
             pool,
             login,
             op_timeout: options.op_timeout,
@@ -252,6 +254,11 @@ impl<DB: Dialect> Connections<DB> {
                 self.keep(borrowed);
             }
             Err(error) if classify(error).0 == Problem::ReadOnly || is_cut_off(error) => {
+                // Reads still work, so a waiter would otherwise see a free lock, and no reason why it does not get it.
+                if has_state(error, &["25006"]) {
+                    let warning = "the database refuses writes, because it or this user is read-only";
+                    self.read_only_warning.call_once(|| tracing::warn!("{warning}"));
+                }
                 drop(borrowed.connection.detach());
                 self.leave_server();
             }

@@ -123,7 +123,29 @@ impl Reports {
         if !self.is_bound && self.primary.is_some() {
             self.is_bound = true;
             self.sentinels.iter().filter(|one| one.is_stranger).for_each(warn_of_stranger);
+            if let Some(silent) = self.unconfirmed_by() {
+                tracing::warn!(
+                    silent,
+                    "the Sentinels that answer don't know the URL's silent ones, and may be of another deployment; check the URL's hosts"
+                );
+            }
         }
+    }
+
+    /// The URL's Sentinels that are silent and unknown to the members, if they are enough to dispute the choice of the deployment.
+    fn unconfirmed_by(&self) -> Option<String> {
+        self.listed_size()?;
+        let unknown = self.named().iter().filter(|one| one.answer.is_none() && !self.is_listed(one));
+        let unknown: Vec<_> = unknown.map(|one| one.address.to_string()).collect();
+        (2 * unknown.len() >= self.named).then(|| unknown.join(", "))
+    }
+
+    fn named(&self) -> &[Sentinel] {
+        &self.sentinels[..self.named]
+    }
+
+    fn is_listed(&self, one: &Sentinel) -> bool {
+        self.current().flat_map(Report::peers).any(|(_, address)| one.is_at(address))
     }
 
     /// Call this if the primary can't be used. The Sentinels may have been replaced by new ones, whose epochs begin at zero.
@@ -142,7 +164,7 @@ impl Reports {
     /// The deployment with most of the URL's Sentinels, and their number. `None` if there is a tie.
     fn most_named(&self) -> Option<(Deployment, usize)> {
         let all: Vec<_> = self.sentinels.iter().filter_map(Sentinel::report).collect();
-        let named = || self.sentinels[..self.named].iter().filter_map(Sentinel::report);
+        let named = || self.named().iter().filter_map(Sentinel::report);
         let counted = |first| {
             let deployment = Deployment::around(first, &all);
             let count = named().filter(|report| deployment.has(report)).count();
@@ -229,12 +251,15 @@ impl Reports {
         let agreeing = self.current().filter(|report| Some(&report.primary) == self.primary());
         let votes = agreeing.filter(|report| report.id.as_ref().is_none_or(|id| ids.insert(id))).count();
         let Some(size) = self.listed_size() else { return 2 * votes > self.sentinels.len() };
-        let named = &self.sentinels[..self.named];
-        let is_listed = |one: &Sentinel| self.current().flat_map(Report::peers).any(|(_, address)| one.is_at(address));
-        let members = named.iter().filter(|one| one.current().is_some()).count();
-        let doubtful = named.iter().filter(|one| one.is_stranger || (one.is_pending() && !is_listed(one))).count();
+        let members = self.named().iter().filter(|one| one.current().is_some()).count();
+        let is_doubtful = |one: &&Sentinel| one.is_stranger || (one.is_pending() && !self.is_listed(one));
+        let doubtful = self.named().iter().filter(is_doubtful).count();
         // A failover needs more than half of the Sentinels, so one of any half has taken part.
         2 * votes >= size.max(self.named) && (self.is_bound || members > doubtful)
+    }
+
+    pub(super) fn has_any_answer(&self) -> bool {
+        self.sentinels.iter().any(|one| one.answer.is_some())
     }
 
     /// Whether a Sentinel has neither answered nor failed so far.
@@ -252,11 +277,12 @@ impl Reports {
 
     /// Why the client has no primary.
     pub(super) fn failure(&self) -> Error {
-        let answered = self.list(|one| one.answer.is_some());
+        let describe = |one: &Sentinel| Some(format!("{} names {}", one.address, one.report()?.primary));
+        let answered: Vec<_> = self.named().iter().filter_map(describe).collect();
         if answered.is_empty() {
             return most_telling(self.sentinels.iter().filter_map(|one| one.failure.clone()).collect());
         }
-        let message = format!("the Sentinels {} belong to different deployments; {STRANGERS}", answered.join(", "));
+        let message = format!("the Sentinels belong to different deployments ({}); {STRANGERS}", answered.join(", "));
         Error::new(ErrorKind::Unavailable, message)
     }
 
@@ -371,6 +397,16 @@ mod tests {
         assert_eq!(reports.primary(), Some(&address(7)), "the primary has not failed again");
         reports.forget_silent();
         assert_eq!(reports.primary(), Some(&address(9)));
+    }
+
+    #[test]
+    fn silent_sentinel_that_no_member_knows_is_reported() {
+        for (ports, expected) in [(&[1, 2][..], None), (&[2], Some("host:1".to_owned()))] {
+            let mut reports = Reports::new((1..=2).map(address));
+            reports.failed(&address(1), from_redis(no_answer()));
+            hear(&mut reports, 2, ("any", ports), 7, 0);
+            assert_eq!(reports.unconfirmed_by(), expected);
+        }
     }
 
     #[test]
