@@ -109,8 +109,7 @@ pub(crate) fn warn_about_prefix(store: &StoreArgs) {
 
 /// The option that overrides the URL of the environment.
 fn url_option(store: &StoreArgs) -> Option<&'static str> {
-    let is_option = store.url.is_some() && store.url != std::env::var("DLOCK_URL").ok();
-    store.url_file.as_ref().map(|_| "--url-file").or(is_option.then_some("--url"))
+    store.url_file.as_ref().map(|_| "--url-file").or(crate::store::has_url_option(store).then_some("--url"))
 }
 
 /// Changes if a job sets the URL for its inner commands. It has too few bits to show a password.
@@ -145,11 +144,15 @@ pub(crate) fn warn_about_outer_options(store: &StoreArgs, keys: &[String]) {
     }
 }
 
+/// Whether this is the key of the job around this process.
+pub(crate) fn is_own_key(key: &str) -> bool {
+    std::env::var("DLOCK_KEY").is_ok_and(|outer| outer == key)
+}
+
 /// Lets `dlock show "$DLOCK_KEY"` find the job's own lock. Other keys and `dlock run` never inherit the prefix, because they would then
 /// name other locks than the same command outside the job.
 pub(crate) fn with_own_prefix(mut store: StoreArgs, key: &str) -> StoreArgs {
-    let is_own_key = std::env::var("DLOCK_KEY").is_ok_and(|outer| outer == key);
-    if store.prefix.is_none() && is_own_key && prefix_of_url(&store).is_none() {
+    if store.prefix.is_none() && is_own_key(key) && prefix_of_url(&store).is_none() {
         store.prefix = std::env::var("DLOCK_PREFIX").ok();
     }
     store

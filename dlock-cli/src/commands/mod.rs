@@ -128,11 +128,7 @@ async fn prepare(cli: &Cli) -> Result<(), Failure> {
     let keys = match &cli.command {
         Command::Run(args) => &args.keys[..],
         Command::Acquire(args) => &args.keys[..],
-        Command::Show { key, .. } | Command::Break { key, .. }
-            if std::env::var("DLOCK_KEY").is_ok_and(|own| own == *key) =>
-        {
-            &[]
-        }
+        Command::Show { key, .. } | Command::Break { key, .. } if environment::is_own_key(key) => &[],
         Command::Show { key, .. } | Command::Break { key, .. } | Command::Forget { key } => std::slice::from_ref(key),
         Command::Ls { begin, .. } | Command::Jobs { begin, .. } if !begin.is_empty() => std::slice::from_ref(begin),
         _ => &[],

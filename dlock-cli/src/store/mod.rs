@@ -2,7 +2,7 @@
 
 mod url;
 
-pub(crate) use url::{given_url, known_url, read_ahead, url};
+pub(crate) use url::{given_url, has_url_option, known_url, read_ahead, url};
 
 use crate::cli::StoreArgs;
 use crate::exit::{Failure, UNAVAILABLE, print_message};

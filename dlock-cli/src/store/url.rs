@@ -61,11 +61,16 @@ pub(crate) fn given_url(store: &StoreArgs) -> Result<Option<StoreUrl>, Failure> 
     Ok(url)
 }
 
+/// Whether `--url` names another URL than `DLOCK_URL`.
+pub(crate) fn has_url_option(store: &StoreArgs) -> bool {
+    store.url.is_some() && store.url != std::env::var("DLOCK_URL").ok()
+}
+
 /// The first of `--url-file`, `--url`, `DLOCK_URL` and `DLOCK_URL_FILE` counts. Released versions ignore `DLOCK_URL_FILE`, so it must
 /// not override a setting that they obey.
 fn read_url(store: &StoreArgs) -> dlocks::Result<Option<StoreUrl>> {
     let registry = &store.context.registry;
-    let is_option = store.url.is_some() && store.url != std::env::var("DLOCK_URL").ok();
+    let is_option = has_url_option(store);
     if let Some(path) = &store.url_file {
         if is_option {
             print_message("warning: both --url and --url-file are given, and --url-file counts; remove one");
