@@ -17,7 +17,7 @@ import org.redisson.config.Config;
 /**
  * Lets dlock-bench measure the locks of Java clients. Usage: {@code Peer NAME URL}.
  *
- * <p>The protocol is described in dlock-bench/src/protocol.rs.
+ * <p>The protocol is described in support/bench/src/protocol.rs.
  */
 public final class Peer {
     interface Release {
