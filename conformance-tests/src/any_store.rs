@@ -189,10 +189,6 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.expect_turn(key, waiter, record)
     }
 
-    fn take_prefetched(&self, key: &LockKey) -> Option<Snapshot<AnyVersion>> {
-        self.0.take_prefetched(key).map(erase)
-    }
-
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<AnyVersion>> {
         self.0.read(key, answer_by).await.map(erase)
     }

@@ -147,11 +147,6 @@ impl RecordStore for BehindProxy {
         self.store.max_bulk_size()
     }
 
-    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<AnyVersion>> {
-        // Such a record would bypass the proxy and its faults.
-        None
-    }
-
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<AnyVersion>> {
         let sent = key.clone();
         let call = move |store: AnyRecordStore, answer_by| {

@@ -1,4 +1,4 @@
-//! The columns that are for display only: the holders, the expiry time and the last token. dlock itself never reads them.
+//! The columns that repeat parts of the record: the holders, the expiry time and the last token. No grant relies on them.
 
 use crate::statements::Arg;
 use dlock_core::record::Record;
@@ -28,8 +28,7 @@ impl Columns {
             if index > 0 {
                 holders.push_str("; ");
             }
-            // Replace control characters with spaces, because PostgreSQL rejects NUL characters in text.
-            holders.extend(holder.entry.label.chars().map(|c| if c.is_control() { ' ' } else { c }));
+            holders.extend(Self::label(&holder.entry.label));
         }
         let expires = record.holders.iter().map(|holder| holder.expires.0).max();
         Self {
@@ -37,6 +36,11 @@ impl Columns {
             expires: expires.map(|micros| i64::try_from(micros).unwrap_or(LATEST).min(LATEST)),
             last_token: i64::try_from(record.last_token).unwrap_or(i64::MAX),
         }
+    }
+
+    /// Replaces control characters with spaces, because PostgreSQL rejects NUL characters in text.
+    pub(crate) fn label(label: &str) -> impl Iterator<Item = char> {
+        label.chars().map(|c| if c.is_control() { ' ' } else { c })
     }
 
     /// The arguments with which each write of one row begins.

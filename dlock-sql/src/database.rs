@@ -2,8 +2,8 @@
 
 use crate::diagnosis::Replication;
 use crate::dialect::Dialect;
+use crate::listen::Listener;
 use crate::lock_table::LockTable;
-use crate::waking::Waking;
 use async_trait::async_trait;
 use dlock_core::Result;
 use sqlx::Database;
@@ -18,7 +18,8 @@ pub trait SqlDatabase: Database + Dialect {
         Ok(Replication::default())
     }
 
-    /// Finishes connecting. `is_usual_session` is the answer to the statement `session`.
+    /// Finishes connecting. `is_usual_session` is the answer to the statement `session`. Waiters in a record's queue poll if the
+    /// result is `None`.
     #[doc(hidden)]
-    async fn start(table: &Arc<LockTable<Self>>, is_usual_session: bool) -> Result<Waking<Self>>;
+    async fn start(table: &Arc<LockTable<Self>>, is_usual_session: bool) -> Result<Option<Listener>>;
 }

@@ -36,8 +36,7 @@ pub trait Dialect: Database {
     /// The SQL that creates the table of fences.
     fn create_fences(table: &str) -> String;
 
-    /// Unless the connection `may_prepare` the statement, the arguments are written into its text.
-    fn query(sql: &str, args: &[Arg<'_>], may_prepare: bool) -> sqlx::Result<Query<Self>>;
+    fn query(sql: &str, args: &[Arg<'_>]) -> Query;
 
-    async fn send(connection: &mut Self::Connection, query: Query<Self>) -> sqlx::Result<Reply>;
+    async fn send(connection: &mut Self::Connection, query: Query) -> sqlx::Result<Reply>;
 }

@@ -1,6 +1,5 @@
 #![doc = include_str!("../README.md")]
 
-mod bells;
 mod clustered;
 mod columns;
 mod config;
@@ -12,6 +11,8 @@ mod dialect;
 mod environment;
 mod error;
 pub mod fence;
+mod gate;
+mod idle;
 mod listen;
 mod lock_table;
 mod login;
@@ -26,10 +27,10 @@ mod reply;
 mod schema;
 mod statements;
 mod store;
+mod swap;
 mod table;
 mod target;
 mod tls;
-mod waking;
 
 pub use config::{MYSQL_CAPABILITIES, POSTGRES_CAPABILITIES};
 pub use connect::{driver, driver_with};

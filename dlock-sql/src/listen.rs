@@ -1,16 +1,17 @@
 //! Receives the notifications that PostgreSQL uses to wake waiters.
 
-use crate::bells::Bells;
 use crate::config::POLL_INTERVAL;
-use crate::lock_table::{LockTable, MOST_PREFETCHED};
+use crate::error::{Problem, classify};
+use crate::idle::SPARE;
+use crate::lock_table::LockTable;
 use dlock_core::record::{Change, Entry, Holder};
-use dlock_core::{Clock, HolderId, LockKey, Moment};
+use dlock_core::{Clock, HolderId, Moment};
 use sqlx::postgres::{PgListener, PgPoolOptions};
 use sqlx::{Postgres, Row};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
 /// The channel that all clients listen to. Clients that have no channel of their own, or don't know of them, use only this one.
@@ -23,24 +24,14 @@ fn channel_of(origin: &str) -> Option<String> {
 
 /// The channels and texts that wake the waiters that got a lock. On [`CHANNEL`], each waiter gets `ID` and `ID KEY`, because each of the
 /// released versions reads only one of the two forms.
-pub(crate) fn notifications<V>(change: &Change<V>, own_origin: &str) -> Vec<[String; 2]> {
+pub(crate) fn notifications<V>(change: &Change<V>) -> Vec<[String; 2]> {
     let granted = change.granted.iter().filter_map(|id| change.next.holder(id));
     let notify = |Holder { entry: Entry { id, origin, .. }, .. }: &Holder| match origin.as_deref().and_then(channel_of)
     {
         Some(channel) => vec![[channel, id.to_string()]],
         None => [id.to_string(), format!("{id} {}", change.key)].map(|text| [CHANNEL.to_owned(), text]).into(),
     };
-    granted.flat_map(notify).chain(news_for_holder(change, own_origin)).collect()
-}
-
-/// Precedes the key of a record that the receiver holds, and should read again. Earlier releases find no waiter of this name.
-const CHANGED: &str = "changed ";
-
-/// Tells another client's holder of the first two waiters, so that its release meets no conflict. Later ones cause none (rule E9).
-fn news_for_holder<V>(change: &Change<V>, own_origin: &str) -> Option<[String; 2]> {
-    let ([holder], 1..=2, []) = (&*change.next.holders, change.next.queue.len(), &*change.granted) else { return None };
-    let origin = holder.entry.origin.as_deref().filter(|origin| *origin != own_origin)?;
-    Some([channel_of(origin)?, format!("{CHANGED}{}", change.key)])
+    granted.flat_map(notify).collect()
 }
 
 fn waiter_in(notification: &str) -> HolderId {
@@ -53,15 +44,20 @@ const LISTENER: &str = "dlock-listener";
 /// The timeout for checking that notifications arrive.
 const SELF_TEST: Duration = Duration::from_secs(1);
 
-/// If no notification arrives for this long, the client checks that the server is still the primary.
+/// At this interval, a listening client checks that the server is still the primary, and has room.
 const QUIET: Duration = Duration::from_secs(10);
 
-/// The longest pause before the client tests again whether notifications arrive.
-const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+/// Returns the number of connections that clients may still open before only a third is free, under the limits of the server, the database
+/// and the user. Other clients may be connecting, so the sum has a reserve.
+const ROOM: &str = "SELECT least(current_setting('max_connections')::int * 6 / 10 - (SELECT sum(numbackends) FROM pg_stat_database), \
+                    nullif(d.datconnlimit, -1) * 6 / 10 - (SELECT numbackends FROM pg_stat_database WHERE datid = d.oid), \
+                    nullif(r.rolconnlimit, -1) * 6 / 10 - (SELECT count(*) FROM pg_stat_activity WHERE usesysid = r.oid))::bigint AS number, \
+                    current_setting('transaction_read_only') = 'off' AS is_primary \
+                    FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database()";
 
-/// A task that receives notifications on its own connection.
+/// A task that receives notifications on its own connection, while the client has waiters in a record's queue and the server has room.
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub struct Listener {
     shared: Arc<ListenTask>,
     task: AbortHandle,
 }
@@ -69,28 +65,33 @@ pub(crate) struct Listener {
 impl Listener {
     /// Returns `None` if notifications don't arrive, for example behind a transaction pooler. If the connection `seems_direct`, that
     /// test is left until the client needs its result.
-    pub(crate) async fn start(
-        table: &Arc<LockTable<Postgres>>,
-        bells: Option<Arc<Bells<Postgres>>>,
-        seems_direct: bool,
-    ) -> Option<Self> {
+    pub(crate) async fn start(table: &Arc<LockTable<Postgres>>, seems_direct: bool) -> Option<Self> {
         let shared = Arc::new(ListenTask {
             table: table.clone(),
-            bells,
             own_channel: channel_of(&table.origin)?,
             is_wanted: Notify::new(),
+            waits: Arc::default(),
+            has_waited: AtomicBool::new(false),
             is_listening: AtomicBool::new(false),
             clock: Clock::system(),
         });
-        let tested = if seems_direct { None } else { Some(shared.test(SELF_TEST).await?) };
-        let task = table.connections.runtime.spawn(shared.clone().run(tested)).abort_handle();
+        if !seems_direct {
+            shared.test(SELF_TEST).await?;
+        }
+        let task = table.connections.runtime.spawn(shared.clone().run()).abort_handle();
         Some(Self { shared, task })
     }
 
-    /// Returns whether a waiter can rely on notifications. If not, the task begins to listen, and then wakes all waiters.
-    pub(crate) fn begin_wait(&self) -> bool {
-        self.shared.is_wanted.notify_one();
+    /// Whether a waiter can rely on notifications. The task wakes all waiters when that changes.
+    pub(crate) fn is_listening(&self) -> bool {
         self.shared.is_listening.load(Ordering::SeqCst)
+    }
+
+    /// The task listens, if it can, until some seconds after the returned value is dropped.
+    pub(crate) fn begin_wait(&self) -> Arc<()> {
+        self.shared.has_waited.store(true, Ordering::SeqCst);
+        self.shared.is_wanted.notify_one();
+        self.shared.waits.clone()
     }
 
     pub(crate) fn close(&self) {
@@ -98,44 +99,58 @@ impl Listener {
     }
 }
 
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
 #[derive(Debug)]
 struct ListenTask {
     table: Arc<LockTable<Postgres>>,
-    bells: Option<Arc<Bells<Postgres>>>,
     own_channel: String,
     is_wanted: Notify,
+    /// Each present wait has a clone.
+    waits: Arc<()>,
+    /// Whether a wait has begun since the last call of `is_needed`.
+    has_waited: AtomicBool,
     is_listening: AtomicBool,
     clock: Clock,
 }
 
 impl ListenTask {
-    async fn run(self: Arc<Self>, tested: Option<PgListener>) {
-        let listener = match tested {
-            Some(listener) => listener,
-            None => self.test_when_needed().await,
-        };
-        self.table.connections.has_sessions.store(true, Ordering::Relaxed);
-        self.is_listening.store(true, Ordering::SeqCst);
-        self.table.notifier.notify_all();
-        let (changed, keys) = mpsc::channel(MOST_PREFETCHED);
-        tokio::join!(self.receive(listener, changed), self.prefetch(keys));
-    }
-
-    async fn test_when_needed(&self) -> PgListener {
-        tokio::select! {
-            () = self.is_wanted.notified() => {}
-            // The test also proves that prepared statements work.
-            () = self.table.connections.is_busy.notified() => {}
-        }
+    async fn run(self: Arc<Self>) {
         let mut pause = POLL_INTERVAL;
         loop {
-            if let Some(listener) = self.test(self.table.connections.op_timeout).await {
-                return listener;
+            while !self.is_needed() {
+                self.is_wanted.notified().await;
             }
-            tracing::info!("waiters poll every {POLL_INTERVAL:?} for now, because no notification has arrived");
-            self.clock.sleep(pause).await;
-            pause = LONGEST_PAUSE.min(pause * 2);
+            let room = self.table.connections.run(ROOM, &[], Moment::MAX).await;
+            // A user may lack the right to ask.
+            let is_full = room.is_ok_and(|room| room.number <= Some(0));
+            if !is_full && let Some(listener) = self.test(self.table.connections.op_timeout).await {
+                self.set_listening(true);
+                self.receive(listener).await;
+                self.set_listening(false);
+                pause = POLL_INTERVAL;
+            } else {
+                tracing::info!(
+                    is_full,
+                    "waiters poll every {POLL_INTERVAL:?} for now, because the client can't listen"
+                );
+                pause = QUIET.min(pause * 2);
+            }
+            self.clock.sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
         }
+    }
+
+    fn is_needed(&self) -> bool {
+        self.has_waited.swap(false, Ordering::SeqCst) || Arc::strong_count(&self.waits) > 1
+    }
+
+    fn set_listening(&self, is_listening: bool) {
+        self.is_listening.store(is_listening, Ordering::SeqCst);
+        self.table.notifier.notify_all();
     }
 
     /// Returns a connection on which a notification has arrived in time.
@@ -162,33 +177,32 @@ impl ListenTask {
         Some(listener)
     }
 
-    async fn prefetch(&self, mut keys: mpsc::Receiver<LockKey>) {
-        while let Some(key) = keys.recv().await {
-            if let Ok(snapshot) = self.table.read(&key, Moment::MAX).await {
-                self.bells.iter().for_each(|bells| bells.give_to_holder(&key, &snapshot.record));
-                self.table.keep_prefetched(key, snapshot);
-            }
-        }
-    }
-
-    /// After a reconnect, wakes all waiters, because notifications may have been lost.
-    async fn receive(&self, mut listener: PgListener, changed: mpsc::Sender<LockKey>) {
+    /// Returns when the connection is lost, or should be closed.
+    async fn receive(&self, mut listener: PgListener) {
+        // The first check comes early, because many clients may have found room at the same time.
+        let mut check_at = self.clock.now();
+        let mut look_at = self.clock.now() + SPARE / 2;
         loop {
             let received = tokio::select! {
-                received = self.clock.timeout_at(self.clock.now() + QUIET, listener.try_recv()) => received,
-                () = self.table.connections.demoted.notified() => None,
+                received = self.clock.timeout_at(look_at, listener.try_recv()) => received,
+                () = self.table.connections.demoted.notified() => {
+                    check_at = Moment::MIN;
+                    None
+                }
             };
             match received {
-                Some(Ok(Some(notification))) => match notification.payload().strip_prefix(CHANGED).map(LockKey::new) {
-                    Some(Ok(key)) => drop(changed.try_send(key)),
-                    _ => self.table.notifier.notify(&waiter_in(notification.payload())),
-                },
-                None if self.is_primary(&mut listener).await => {}
-                Some(Ok(None) | Err(_)) | None => {
-                    listener = self.reconnect().await;
-                    tracing::debug!("reconnected, because the connection that receives notifications was lost");
-                    self.table.notifier.notify_all();
+                Some(Ok(Some(notification))) => self.table.notifier.notify(&waiter_in(notification.payload())),
+                Some(Ok(None) | Err(_)) => {
+                    return tracing::debug!("the connection that receives notifications was lost");
                 }
+                None if !self.is_needed() => return,
+                None => look_at = self.clock.now() + SPARE,
+            }
+            if self.clock.now() >= check_at {
+                if !self.may_stay(&mut listener).await {
+                    return;
+                }
+                check_at = self.clock.now() + QUIET;
             }
         }
     }
@@ -204,39 +218,18 @@ impl ListenTask {
             .acquire_timeout(self.table.connections.op_timeout)
             .connect_lazy_with((*self.table.connections.pool.connect_options()).clone().application_name(LISTENER));
         let mut listener = PgListener::connect_with(&pool).await?;
-        // Don't reconnect automatically. If the connection is lost, `receive` opens a new one and wakes all waiters.
+        // Don't reconnect automatically. If the connection is lost, `run` opens a new one and wakes all waiters.
         listener.eager_reconnect(false);
         Ok(listener)
     }
 
-    async fn is_primary(&self, listener: &mut PgListener) -> bool {
+    /// Whether the server answers, is the primary, and has room.
+    async fn may_stay(&self, listener: &mut PgListener) -> bool {
         let limit = self.clock.now() + self.table.connections.op_timeout;
-        let row = sqlx::raw_sql("SELECT current_setting('transaction_read_only') = 'off'").fetch_one(listener);
-        matches!(self.clock.timeout_at(limit, row).await, Some(Ok(row)) if row.try_get(0).unwrap_or(false))
-    }
-
-    /// Retries with growing pauses until it has connected to the primary. Waiters poll in the meantime.
-    async fn reconnect(&self) -> PgListener {
-        let mut pause = POLL_INTERVAL;
-        loop {
-            let next_try = self.clock.now() + pause;
-            pause = QUIET.min(pause * 2);
-            while self.clock.now() < next_try {
-                self.table.notifier.notify_all();
-                self.clock.sleep(POLL_INTERVAL).await;
-            }
-            let connected = async {
-                let mut listener = self.connect().await.ok()?;
-                if !self.is_primary(&mut listener).await {
-                    return None;
-                }
-                listener.listen_all([CHANNEL, &self.own_channel]).await.ok()?;
-                Some(listener)
-            };
-            let limit = self.clock.now() + self.table.connections.op_timeout;
-            if let Some(Some(listener)) = self.clock.timeout_at(limit, connected).await {
-                return listener;
-            }
+        match self.clock.timeout_at(limit, sqlx::raw_sql(ROOM).fetch_one(listener)).await {
+            Some(Ok(row)) => row.try_get("is_primary").unwrap_or(false) && row.try_get("number").unwrap_or(0_i64) >= 0,
+            Some(Err(error)) => classify(&error).0 == Problem::Right,
+            None => false,
         }
     }
 }
@@ -257,7 +250,7 @@ mod tests {
         let granted = holders.iter().map(|holder| holder.entry.id.clone()).collect();
         let next = dlock_core::record::Record { holders, ..Default::default() };
         let key = dlock_core::LockKey::new("a key").unwrap();
-        let sent = notifications(&Change::<i64> { key, expected: None, next, granted, answer_by: Moment::MAX }, "");
+        let sent = notifications(&Change::<i64> { key, expected: None, next, granted, answer_by: Moment::MAX });
         let expected =
             [[CHANNEL, "4f0c"], [CHANNEL, "4f0c a key"], ["dlock_0b1e", "5a"], [CHANNEL, "6b"], [CHANNEL, "6b a key"]];
         assert_eq!(sent, expected);

@@ -9,17 +9,13 @@ use crate::reply::{Reply, snapshot};
 use crate::schema::{self, Found, VERSION};
 use crate::statements::{Arg, Statements};
 use dlock_core::record::{Snapshot, WaiterNotifier};
-use dlock_core::{Clock, Error, LockKey, Moment, Result, locked};
+use dlock_core::{Clock, Error, LockKey, Moment, Result};
 use sqlx::Pool;
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// How often a read is repeated after a conflict.
 const MAX_REPEATS: u32 = 20;
-
-/// The largest number of records that are read ahead.
-pub(crate) const MOST_PREFETCHED: usize = 64;
 
 #[derive(Debug)]
 pub struct LockTable<DB: Dialect> {
@@ -31,9 +27,8 @@ pub struct LockTable<DB: Dialect> {
     pub(crate) origin: String,
     /// Whether the server supports `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
-    /// How many single updates the client has begun since its last conflict.
-    pub(crate) calm_writes: AtomicU64,
-    prefetched: Mutex<HashMap<LockKey, Snapshot<i64>>>,
+    /// Whether exclusive requests go through gates.
+    pub(crate) has_gates: AtomicBool,
 }
 
 impl<DB: Dialect> LockTable<DB> {
@@ -45,8 +40,7 @@ impl<DB: Dialect> LockTable<DB> {
             notifier: WaiterNotifier::default(),
             origin: format!("{:012x}", dlock_core::backend::random_id() >> 16),
             updates_many: AtomicBool::new(true),
-            calm_writes: AtomicU64::new(0),
-            prefetched: Mutex::default(),
+            has_gates: AtomicBool::new(false),
         })
     }
 
@@ -70,7 +64,11 @@ impl<DB: Dialect> LockTable<DB> {
                 self.run(&checks, &args, Moment::MAX).await?
             }
         };
-        let is_usual_session = reply.rows.first().ok_or_else(no_row)?.number == Some(1);
+        let session = reply.rows.first().ok_or_else(no_row)?;
+        let is_usual_session = session.number == Some(1);
+        // The sessions of a pooler or of the application's pool are not dlock's to keep.
+        let has_sessions = self.connections.login.is_some() && !options.pooler;
+        self.has_gates.store(has_sessions && session.version == Some(1), Ordering::Relaxed);
         let found = Found::of(reply.rows.drain(..).nth(2), options.names_schema);
         schema::check(&options.table, found.version)?;
         if let Some(error) = found.second_table() {
@@ -137,17 +135,10 @@ impl<DB: Dialect> LockTable<DB> {
         snapshot(reply.rows.first().ok_or_else(no_row)?, sent)
     }
 
-    /// Keeps the server's reply to a read for which no caller has asked yet.
-    pub(crate) fn keep_prefetched(&self, key: LockKey, snapshot: Snapshot<i64>) {
-        let mut prefetched = locked(&self.prefetched);
-        if prefetched.len() >= MOST_PREFETCHED {
-            prefetched.clear();
+    pub(crate) fn do_without_gates(&self, cause: &dyn std::fmt::Display) {
+        if self.has_gates.swap(false, Ordering::Relaxed) {
+            tracing::warn!(%cause, "the server can't order this client's waiters, so a busy lock may be slower and less fair");
         }
-        prefetched.insert(key, snapshot);
-    }
-
-    pub(crate) fn take_prefetched(&self, key: &LockKey) -> Option<Snapshot<i64>> {
-        locked(&self.prefetched).remove(key)
     }
 
     /// Runs a statement that may be repeated.

@@ -1,26 +1,23 @@
 //! The parts that are specific to MySQL and MariaDB.
 
-use crate::bells::Bells;
 use crate::clustered::Cluster;
 use crate::database::SqlDatabase;
 use crate::diagnosis::Replication;
 use crate::dialect::Dialect;
 use crate::error::Caller;
+use crate::listen::Listener;
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::statements::{Arg, BellStatements, PAGE, Query, Statements, in_text};
+use crate::statements::{Arg, GateStatements, PAGE, Query, Statements, in_text};
 use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
-use crate::waking::Waking;
 use async_trait::async_trait;
 use dlock_core::{Clock, Error, Moment, Result};
 use dlock_sql_fence::SqlFence;
-use sqlx::mysql::{MySqlArguments, MySqlConnectOptions, MySqlSslMode};
-use sqlx::{Arguments, AssertSqlSafe, MySql, MySqlConnection};
+use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
+use sqlx::{AssertSqlSafe, MySql, MySqlConnection};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 /// The SQL that creates the tables in MySQL or MariaDB. `dlock init` and `create=true` also update older tables.
 pub fn mysql_schema(table: &str) -> String {
@@ -57,12 +54,58 @@ const CHANGES: &str = "JSON_TABLE($1, '$[*]' COLUMNS (name varchar(255) CHARACTE
                        holders text CHARACTER SET utf8mb4 PATH '$.holders', expires bigint PATH '$.expires', \
                        last_token bigint PATH '$.last_token')) c";
 
-const LISTEN: &str = "SELECT IF(IS_FREE_LOCK($2), GET_LOCK($2, 0), 0), \
-                      CASE WHEN IS_FREE_LOCK($3) THEN -1 WHEN GET_LOCK($3, 1) THEN RELEASE_LOCK($3) ELSE 0 END AS number";
+const EXPIRES: &str = "TIMESTAMPADD(MICROSECOND, $4, '1970-01-01')";
 
-/// Returns a row if every connection that this user can see could open a second one.
-const HAS_ROOM: &str = "SELECT 1 FROM DUAL WHERE (SELECT COUNT(*) FROM information_schema.processlist) * 2 \
-                        < IF(@@max_user_connections > 0, LEAST(@@max_user_connections, @@max_connections), @@max_connections)";
+/// The value of the column `changed` after a write through a gate.
+const SELDOM_CHANGED: &str =
+    "IF(changed BETWEEN UTC_TIMESTAMP(6) - INTERVAL 1 MINUTE AND UTC_TIMESTAMP(6), changed, UTC_TIMESTAMP(6))";
+
+/// `update` makes the statement of that name from a value for the column `changed`. `full_name` is an expression for the table's name.
+fn gate_statements(table: &str, full_name: &str, update: impl Fn(&str) -> String) -> GateStatements {
+    let text = |text: &str| format!("_utf8mb4'{text}'");
+    let [start, exclusive, holders, floor, expires, end, idle_end] = [
+        r#"{"v":1,"last_token":"#,
+        r#","last_exclusive":"#,
+        r#","holders":["#,
+        r#","floor":"#,
+        r#","expires":"#,
+        "}]}",
+        "}",
+    ]
+    .map(text);
+    let record = format!(
+        "CONCAT({start}, @dlock_token + $5, {exclusive}, @dlock_token + $5, {holders}, $2, @dlock_token, $7, @dlock_token, \
+         {floor}, @dlock_token, {expires}, $4, {end})"
+    );
+    // The name of a named lock has at most 64 characters. The server assigns the columns in order, so only the first has the condition.
+    let take = format!(
+        "SET @dlock_gate = CONCAT('dlock:', SHA2(CONCAT(CAST({full_name} AS BINARY), $6), 224)); \
+         SET @dlock_passed = GET_LOCK(@dlock_gate, $9 / 1000) <=> 1; \
+         SET @dlock_token = {MICROS}, SESSION wait_timeout = IF(@dlock_passed, 1, @@session.wait_timeout); \
+         INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
+         SELECT $1, {record}, $3, {EXPIRES}, @dlock_token + $5, $6, UTC_TIMESTAMP(6) FROM DUAL \
+         WHERE @dlock_passed AND @dlock_token < $4 AND NOT {READ_ONLY} ON DUPLICATE KEY UPDATE \
+         version = IF(CAST(record AS BINARY) = CAST(CONCAT({start}, last_token, {exclusive}, last_token, {idle_end}) AS BINARY) \
+         AND last_token < @dlock_token AND changed < TIMESTAMPADD(MICROSECOND, $8, '1970-01-01'), $1, version), \
+         record = IF(version = $1, {record}, record), holders = IF(version = $1, $3, holders), \
+         expires = IF(version = $1, {EXPIRES}, expires), last_token = IF(version = $1, @dlock_token + $5, last_token), \
+         changed = IF(version = $1, {SELDOM_CHANGED}, changed); \
+         SELECT {MICROS} AS number, version, record, CAST(IF(@dlock_passed, CONNECTION_ID(), NULL) AS SIGNED) AS token, \
+         {READ_ONLY} AND NOT version <=> $1 AS read_only FROM (SELECT 1) one LEFT JOIN {table} ON `key` = $6"
+    );
+    let update = update(SELDOM_CHANGED);
+    let update_and_open = format!(
+        "{update}; SET SESSION wait_timeout = IF(ROW_COUNT() > 0 AND RELEASE_LOCK(@dlock_gate), @@global.wait_timeout, 1)"
+    );
+    GateStatements {
+        look: take.clone(),
+        wait: take,
+        update,
+        update_and_open_unflushed: update_and_open.clone(),
+        update_and_open,
+        open: "DO RELEASE_LOCK(@dlock_gate); SET SESSION wait_timeout = DEFAULT".to_owned(),
+    }
+}
 
 /// Some server defaults would break locks. Without `autocommit`, no write would be committed. Some SQL modes turn an empty
 /// string into NULL. With READ UNCOMMITTED, a waiter could see a grant that is then rolled back.
@@ -73,7 +116,7 @@ async fn cluster_of(table: &LockTable<MySql>) -> Result<Option<Cluster>> {
     let connections = &table.connections;
     let clock = Clock::system();
     // Otherwise, the pool may have no connection left.
-    connections.return_kept();
+    connections.idle.return_all();
     let ask = async { Cluster::of(&mut *connections.pool.acquire().await?, "").await };
     let cluster = clock.timeout_at(clock.now() + connections.op_timeout, Box::pin(ask)).await;
     cluster.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| table.explain(error, Caller::Store))
@@ -83,8 +126,10 @@ async fn cluster_of(table: &LockTable<MySql>) -> Result<Option<Cluster>> {
 impl Dialect for MySql {
     async fn on_connect(connection: &mut MySqlConnection) -> sqlx::Result<()> {
         let cluster = Cluster::of(connection, &format!("{ON_CONNECT}; ")).await?;
-        if let Some(statement) = cluster.and_then(|cluster| cluster.lacks) {
-            Self::send(connection, (AssertSqlSafe(statement.to_owned()), None)).await?;
+        if let Some(Cluster { lacks, .. }) = cluster {
+            // A named lock exists only on one node, so a cluster has no gates.
+            let statements: Vec<_> = lacks.into_iter().chain(["SET @dlock_cluster = 1"]).collect();
+            Self::send(connection, AssertSqlSafe(statements.join("; "))).await?;
         }
         Ok(())
     }
@@ -133,7 +178,6 @@ impl Dialect for MySql {
             None => ("DATABASE()".to_owned(), table),
         };
         let is_table = format!("table_schema = {schema} AND table_name = '{name}'");
-        let expires = "TIMESTAMPADD(MICROSECOND, $4, '1970-01-01')";
         // The reply contains the server's time as its "last insert id", which saves a second request.
         let returns_time = format!("LAST_INSERT_ID({MICROS}) > 0");
         // A write can't return a row, so a read travels in the same request. It goes first, so that its failure hides no write. A
@@ -145,11 +189,13 @@ impl Dialect for MySql {
             ),
         };
         let if_exists = present("");
-        let update_only = format!(
-            "UPDATE {table} SET version = IF({returns_time}, $1, NULL), record = $2, holders = $3, expires = {expires}, \
-             last_token = $5, changed = UTC_TIMESTAMP(6) WHERE `key` = $6 AND version = $7 AND NOT {READ_ONLY}"
-        );
-        let update = present(" AND version <> $7") + &update_only;
+        let update = |changed: &str| {
+            format!(
+                "{}UPDATE {table} SET version = IF({returns_time}, $1, NULL), record = $2, holders = $3, expires = {EXPIRES}, \
+                 last_token = $5, changed = {changed} WHERE `key` = $6 AND version = $7 AND NOT {READ_ONLY}",
+                present(" AND version <> $7")
+            )
+        };
         // MySQL has no `ADD COLUMN IF NOT EXISTS`, so this script first looks up which columns the table has.
         let migrate = format!(
             "{create}; SELECT CONCAT('ALTER TABLE {table} ', IF(SUM(column_name = 'last_token') > 0, '', 'ADD ({ADDED}), '), \
@@ -177,7 +223,7 @@ impl Dialect for MySql {
                 "SELECT IF(table_comment LIKE 'dlock schema %', CAST(SUBSTRING(table_comment, 14) AS SIGNED), 1) AS version \
                  FROM information_schema.tables WHERE {is_table}"
             ),
-            session: "SELECT CAST(@@autocommit AS SIGNED) AS number",
+            session: "SELECT CAST(@@autocommit AS SIGNED) AS number, CAST(@dlock_cluster IS NULL AS SIGNED) AS version",
             read: format!(
                 "SELECT {MICROS} AS number, version, record, {READ_ONLY} AS read_only \
                  FROM (SELECT 1) one LEFT JOIN {table} ON `key` = $1"
@@ -186,23 +232,10 @@ impl Dialect for MySql {
             // which causes an error.
             insert: format!(
                 "{if_exists}INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
-                 VALUES (IF({returns_time} AND NOT {READ_ONLY}, $1, NULL), $2, $3, {expires}, $5, $6, UTC_TIMESTAMP(6))"
+                 VALUES (IF({returns_time} AND NOT {READ_ONLY}, $1, NULL), $2, $3, {EXPIRES}, $5, $6, UTC_TIMESTAMP(6))"
             ),
-            bell: BellStatements {
-                has_room: HAS_ROOM,
-                take: "DO IF(IS_FREE_LOCK($1), GET_LOCK($1, 0), 0)",
-                listen: LISTEN,
-                longest_listen: Duration::from_secs(1),
-                ring: "DO RELEASE_LOCK($1)",
-                update: format!("{update}; DO IF(ROW_COUNT() > 0, RELEASE_LOCK($8), 0)"),
-                hand_over: None,
-                lifetime: None,
-            },
-            update,
-            update_only,
-            update_and_notify: None,
-            // After a conflict, a client needs two statements to join the queue, and would keep losing against releases that never conflict.
-            hand_over: None,
+            update: update("UTC_TIMESTAMP(6)"),
+            gate: gate_statements(table, &format!("CONCAT({schema}, '.{name}/')"), update),
             // MySQL needs `OF l`, which MariaDB lacks, so it stands in a comment that only MySQL runs. Without the limit, MySQL would merge
             // the subquery into the update, and wait for locked rows.
             update_many: format!(
@@ -247,29 +280,11 @@ impl Dialect for MySql {
         SqlFence::mysql()
     }
 
-    fn query(sql: &str, args: &[Arg<'_>], may_prepare: bool) -> sqlx::Result<Query<Self>> {
-        // The server can't prepare a script of several statements.
-        if !may_prepare || args.is_empty() || sql.contains(';') {
-            return Ok((AssertSqlSafe(in_text(sql, args, literal)), None));
-        }
-        let mut in_order = Vec::new();
-        let sql = in_text(sql, args, |arg| {
-            in_order.push(arg);
-            "?".to_owned()
-        });
-        let mut bound = MySqlArguments::default();
-        for arg in in_order {
-            let added = match arg {
-                Arg::Text(text) => bound.add(text),
-                Arg::Key(key) => bound.add(key),
-                Arg::Int(number) => bound.add(number),
-            };
-            added.map_err(sqlx::Error::Encode)?;
-        }
-        Ok((AssertSqlSafe(sql), Some(bound)))
+    fn query(sql: &str, args: &[Arg<'_>]) -> Query {
+        AssertSqlSafe(in_text(sql, args, literal))
     }
 
-    async fn send(connection: &mut MySqlConnection, query: Query<Self>) -> sqlx::Result<Reply> {
+    async fn send(connection: &mut MySqlConnection, query: Query) -> sqlx::Result<Reply> {
         let (rows, results) = fetch::<Self>(connection, query).await?;
         let write = results.into_iter().find(|result| result.rows_affected() > 0).unwrap_or_default();
         Ok(Reply { rows, affected: write.rows_affected(), number: i64::try_from(write.last_insert_id()).ok() })
@@ -285,22 +300,19 @@ impl SqlDatabase for MySql {
         Ok(Replication { is_hidden, cluster: cluster_of(table).await? })
     }
 
-    async fn start(table: &Arc<LockTable<Self>>, has_autocommit: bool) -> Result<Waking<Self>> {
+    async fn start(table: &Arc<LockTable<Self>>, has_autocommit: bool) -> Result<Option<Listener>> {
         if !has_autocommit {
             return Err(Error::invalid_config(
                 "the connections of this pool have autocommit off, so no lock would be committed; run SET autocommit = 1 in the pool's \
                  after_connect",
             ));
         }
-        table.connections.has_sessions.store(true, Ordering::Relaxed);
         let has_own_pool = table.connections.login.is_some();
         // The sessions of an application's pool are not dlock's to change.
         if !has_own_pool && let Some(error) = cluster_of(table).await?.and_then(Cluster::problem) {
             tracing::warn!(error, "the pool's reads may be outdated");
         }
-        // A pool of the application has no connections to spare, and a pooler would have to reserve its own.
-        let bells = (has_own_pool && !table.options.pooler).then(|| Bells::new(table.clone()));
-        Ok(Waking { listener: None, bells })
+        Ok(None)
     }
 }
 

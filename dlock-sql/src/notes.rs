@@ -31,7 +31,7 @@ impl<DB: Dialect> NoteStore for Notes<DB> {
         let key = format!("{name}{NOTE_MARK}");
         let columns = Columns::default();
         let mut args = columns.args(random_id().cast_signed(), text, &key);
-        args.extend(expected.map(|note| Arg::Int(note.version.parse().ok())));
+        args.extend([Arg::Int(expected.and_then(|note| note.version.parse().ok())), Arg::Text("[]")]);
         let statement = if expected.is_some() { &self.0.sql.update } else { &self.0.sql.insert };
         Ok(self.0.write(statement, &args, Moment::MAX).await?.affected > 0)
     }

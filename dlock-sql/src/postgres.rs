@@ -1,6 +1,5 @@
 //! The parts that are specific to PostgreSQL.
 
-use crate::bells::Bells;
 use crate::config::POLL_INTERVAL;
 use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
@@ -8,17 +7,16 @@ use crate::listen::Listener;
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::statements::{Arg, BellStatements, PAGE, Query, Statements, in_text};
+use crate::statements::{Arg, GateStatements, PAGE, Query, Statements, in_text};
 use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
-use crate::waking::Waking;
 use async_trait::async_trait;
 use dlock_core::Result;
 use dlock_sql_fence::SqlFence;
-use sqlx::postgres::{PgArguments, PgConnectOptions, PgSslMode};
-use sqlx::{Arguments, AssertSqlSafe, PgConnection, Postgres};
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use sqlx::{AssertSqlSafe, PgConnection, Postgres};
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
 /// The SQL that creates the tables in PostgreSQL, or updates older ones.
 ///
@@ -71,21 +69,66 @@ const INIT_LOCK: i64 = 0x646c_6f63_6b00;
 const CHANGES: &str = "unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) change CROSS JOIN jsonb_to_record(change) \
                        c (name text, expected bigint, next bigint, record text, holders text, expires bigint, last_token bigint)";
 
-/// Returns a row if a third of the connections is free, under the limits of the server, the database and the user.
-const HAS_ROOM: &str = "SELECT FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database() \
-                        AND (SELECT sum(numbackends) FROM pg_stat_database) * 1.5 \
-                        < least(current_setting('max_connections')::int, nullif(r.rolconnlimit, -1), nullif(d.datconnlimit, -1))";
+/// Opens the session's gate. A waiter that passes it before the commit then waits for the row.
+const OPEN: &str = "pg_advisory_unlock_all()::text || set_config('idle_session_timeout', NULL, false)";
 
-/// While the waiter waits for a bell, it holds a third advisory lock, named after both bells. This tells the releasing statement that no
-/// notification is needed. The time limit only matters behind a frozen client, because a bell ends after [`BELL_LIFETIME`].
-const LISTEN: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '7s'; \
-                      SELECT pg_try_advisory_lock(hashtextextended($2, 0)), \
-                      CASE WHEN pg_try_advisory_xact_lock_shared(hashtextextended($3, 0)) THEN -1 \
-                      WHEN pg_try_advisory_xact_lock(hashtextextended($3 || $2, 0)) IS NULL THEN 0 \
-                      ELSE length(pg_advisory_xact_lock_shared(hashtextextended($3, 0))::text) + 1 END::bigint AS number";
+/// The value of the column `changed` after a write through a gate.
+const SELDOM_CHANGED: &str = "CASE WHEN l.changed BETWEEN clock_timestamp() - interval '1 minute' AND clock_timestamp() \
+                              THEN l.changed ELSE clock_timestamp() END";
 
-/// A waiting statement keeps the server from removing old row versions. After a longer wait, one more round trip hardly matters.
-const BELL_LIFETIME: Duration = Duration::from_secs(3);
+const EXPIRES: &str = "timestamptz 'epoch' + $4 * interval '1 microsecond'";
+
+/// The form of [`Statements::update`] with this value for `changed`. It evaluates `then` if it has written the row.
+fn update(table: &str, changed: &str, then: &str) -> String {
+    // If the row changed while the statement waited for it, the second SELECT still sees the expected version, and returns nothing. The
+    // condition `number > 0` makes the server notify once for the changed row, and not before it.
+    format!(
+        "WITH changed AS (UPDATE {table} l SET version = $1, record = $2, holders = $3, expires = {EXPIRES}, last_token = $5, \
+         changed = {changed} WHERE key = $6 AND version = $7 RETURNING {MICROS}, {COMMIT}) \
+         SELECT number, NULL::bigint AS version, NULL::text AS record, pg_backend_pid()::bigint AS token, {then}, \
+         (SELECT count(pg_notify(n ->> 0, n ->> 1)) FROM json_array_elements($8::json) n WHERE number > 0) FROM changed \
+         UNION ALL SELECT {MICROS}, version, record, NULL, NULL, 0 FROM {table} WHERE key = $6 AND version <> $7"
+    )
+}
+
+fn gate_statements(table: &str) -> GateStatements {
+    let gate = format!("hashtextextended($6, '{table}'::regclass::oid::bigint)");
+    // One statement, so that the server has planned it before the wait. It sees the table as it was then, except where it locks a row.
+    let take = |settings: &str, is_passed: String| {
+        format!(
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {settings}\
+             WITH gate AS MATERIALIZED (SELECT {MICROS}, set_config('idle_session_timeout', '1s', false) WHERE {is_passed}), \
+             taken AS (INSERT INTO {table} AS l (version, record, holders, expires, last_token, key, changed) \
+             SELECT $1, concat('{{\"v\":1,\"last_token\":', number + $5, ',\"last_exclusive\":', number + $5, ',\"holders\":[', \
+             $2, number, $7, number, ',\"floor\":', number, ',\"expires\":', $4, '}}]}}'), \
+             $3, {EXPIRES}, number + $5, $6, clock_timestamp() FROM gate WHERE number < $4 \
+             ON CONFLICT (key) DO UPDATE SET version = excluded.version, record = excluded.record, holders = excluded.holders, \
+             expires = excluded.expires, last_token = excluded.last_token, changed = {SELDOM_CHANGED} \
+             WHERE l.record = concat('{{\"v\":1,\"last_token\":', l.last_token, ',\"last_exclusive\":', l.last_token, '}}') \
+             AND l.last_token < excluded.last_token - $5 AND l.changed < timestamptz 'epoch' + $8 * interval '1 microsecond' \
+             RETURNING version, record, {COMMIT}) \
+             SELECT {MICROS}, version, record, (SELECT pg_backend_pid()::bigint FROM gate) AS token FROM (VALUES (1)) one LEFT JOIN \
+             (SELECT version, record FROM taken UNION ALL SELECT * FROM (SELECT version, record FROM {table} WHERE key = $6 \
+             AND EXISTS (SELECT FROM gate) AND NOT EXISTS (SELECT FROM taken) FOR SHARE) latest \
+             UNION ALL SELECT version, record FROM {table} WHERE key = $6 AND NOT EXISTS (SELECT FROM gate)) found ON true"
+        )
+    };
+    // Without the second setting, the request of a client that has gone would go on waiting. PostgreSQL 14 has it only on Linux.
+    let limits = "SELECT set_config('lock_timeout', $9::text, true), \
+                  CASE WHEN version() LIKE '%linux%' THEN set_config('client_connection_check_interval', '250', true) END; ";
+    GateStatements {
+        look: take("", format!("pg_try_advisory_lock({gate})")),
+        wait: take(limits, format!("pg_advisory_lock({gate})::text IS NOT NULL")),
+        update: update(table, SELDOM_CHANGED, "NULL::text"),
+        update_and_open: update(table, SELDOM_CHANGED, OPEN),
+        update_and_open_unflushed: update(
+            table,
+            SELDOM_CHANGED,
+            &format!("{OPEN} || set_config('synchronous_commit', 'off', true)"),
+        ),
+        open: format!("SELECT pg_backend_pid()::bigint AS token, {OPEN}"),
+    }
+}
 
 #[async_trait]
 impl Dialect for Postgres {
@@ -132,36 +175,6 @@ impl Dialect for Postgres {
 
     fn statements(table: &str, _has_pooler: bool) -> Statements {
         let create = postgres_schema(table);
-        let expires = "timestamptz 'epoch' + $4 * interval '1 microsecond'";
-        let write = |record: &str, condition: &str| {
-            format!(
-                "UPDATE {table} SET version = $1, record = {record}, holders = $3, expires = {expires}, last_token = $5, \
-                 changed = clock_timestamp() WHERE key = $6 AND {condition} RETURNING {MICROS}, {COMMIT}"
-            )
-        };
-        let update = write("$2", "version = $7");
-        let hand_over = write("$2 || substr(record, length($7) + 1)", "starts_with(record, $7)");
-        // The condition makes the server notify once for the changed row, and not before it.
-        let notifications =
-            "SELECT count(pg_notify(n ->> 0, n ->> 1)) FROM json_array_elements($8::json) n WHERE number > 0";
-        let notify = format!("({notifications})");
-        // The bell passes from the session to the transaction, so it rings at the commit.
-        let ring = format!(
-            "({notifications} AND pg_try_advisory_xact_lock_shared(hashtextextended($9 || 'dlock:' || (n ->> 1), 0))) + \
-             CASE WHEN pg_try_advisory_xact_lock(hashtextextended($9, 0)) THEN length(pg_advisory_unlock_all()::text) END"
-        );
-        // If the row changed while the statement waited for it, the second SELECT still sees the expected version, and returns nothing.
-        let update_and = |signal: &str| {
-            format!(
-                "WITH changed AS ({update}) SELECT number, NULL::bigint AS version, NULL::text AS record, {signal} FROM changed \
-                 UNION ALL SELECT {MICROS}, version, record, 0 FROM {table} WHERE key = $6 AND version <> $7"
-            )
-        };
-        let hand_over_and = |signal: &str| {
-            format!(
-                "WITH changed AS ({hand_over}, version, record) SELECT number, version, record, {signal} FROM changed"
-            )
-        };
         // While the migration is waiting for a table lock, it blocks all other statements on that table. So limit the wait to 3 s.
         let alone = format!("SELECT set_config('lock_timeout', '3s', true); SELECT pg_advisory_xact_lock({INIT_LOCK})");
         let (schema, name) = match table.rsplit_once('.') {
@@ -198,31 +211,17 @@ impl Dialect for Postgres {
                 "SELECT {MICROS}, version, record, {READ_ONLY} FROM (VALUES (1)) one LEFT JOIN {table} ON key = $1"
             ),
             // The driver sends both settings when it logs in. A pooler has logged in before, and applies them with `SET`.
-            session: "SELECT count(*) / 2 AS number FROM pg_settings \
-                      WHERE name IN ('DateStyle', 'TimeZone') AND source = 'client'",
+            session: "SELECT count(*) FILTER (WHERE name IN ('DateStyle', 'TimeZone') AND source = 'client') / 2 AS number, \
+                      count(*) FILTER (WHERE name = 'idle_session_timeout') AS version FROM pg_settings",
             // The second SELECT does not see the row that this statement inserts.
             insert: format!(
                 "WITH inserted AS (INSERT INTO {table} (version, record, holders, expires, last_token, key, changed) \
-                 VALUES ($1, $2, $3, {expires}, $5, $6, clock_timestamp()) ON CONFLICT (key) DO NOTHING \
+                 VALUES ($1, $2, $3, {EXPIRES}, $5, $6, clock_timestamp()) ON CONFLICT (key) DO NOTHING \
                  RETURNING {MICROS}, {COMMIT}) SELECT number, NULL::bigint AS version, NULL::text AS record FROM inserted \
                  UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
             ),
-            update: update_and("0"),
-            update_only: update.clone(),
-            update_and_notify: Some(update_and(&notify)),
-            hand_over: Some(hand_over_and(&notify)),
-            bell: BellStatements {
-                has_room: HAS_ROOM,
-                // The first waiter has looked for the bell before, and tries again when it is woken.
-                take: "SELECT pg_try_advisory_lock(hashtextextended($1, 0)), \
-                       (SELECT count(pg_notify('dlock_' || $2, $3)) WHERE $2 <> '')",
-                listen: LISTEN,
-                longest_listen: Duration::from_secs(7),
-                ring: "SELECT pg_advisory_unlock_all()",
-                update: update_and(&ring),
-                hand_over: Some(hand_over_and(&ring)),
-                lifetime: Some(BELL_LIFETIME),
-            },
+            update: update(table, "clock_timestamp()", "NULL::text"),
+            gate: gate_statements(table),
             update_many: format!(
                 "UPDATE {table} l SET version = c.next, record = c.record, holders = c.holders, \
                  expires = timestamptz 'epoch' + c.expires * interval '1 microsecond', last_token = c.last_token, \
@@ -270,23 +269,11 @@ impl Dialect for Postgres {
         SqlFence::postgres()
     }
 
-    fn query(sql: &str, args: &[Arg<'_>], may_prepare: bool) -> sqlx::Result<Query<Self>> {
-        if !may_prepare || args.is_empty() {
-            return Ok((AssertSqlSafe(in_text(sql, args, literal)), None));
-        }
-        let mut bound = PgArguments::default();
-        for arg in args {
-            let added = match *arg {
-                Arg::Text(text) => bound.add(text),
-                Arg::Key(key) => bound.add(String::from_utf8_lossy(key)),
-                Arg::Int(number) => bound.add(number),
-            };
-            added.map_err(sqlx::Error::Encode)?;
-        }
-        Ok((AssertSqlSafe(sql.to_owned()), Some(bound)))
+    fn query(sql: &str, args: &[Arg<'_>]) -> Query {
+        AssertSqlSafe(in_text(sql, args, literal))
     }
 
-    async fn send(connection: &mut PgConnection, query: Query<Self>) -> sqlx::Result<Reply> {
+    async fn send(connection: &mut PgConnection, query: Query) -> sqlx::Result<Reply> {
         let (rows, results) = fetch::<Self>(connection, query).await?;
         let returned = rows.iter().filter(|row| row.version.is_some()).count() as u64;
         let affected = results.last().map_or(0, |result| result.rows_affected()).saturating_sub(returned);
@@ -296,19 +283,17 @@ impl Dialect for Postgres {
 
 #[async_trait]
 impl SqlDatabase for Postgres {
-    async fn start(table: &Arc<LockTable<Self>>, seems_direct: bool) -> Result<Waking<Self>> {
-        // A pool of the application has no connections to spare.
-        let bells = table.connections.login.is_some().then(|| Bells::new(table.clone()));
-        let listener =
-            if table.options.pooler { None } else { Listener::start(table, bells.clone(), seems_direct).await };
+    async fn start(table: &Arc<LockTable<Self>>, seems_direct: bool) -> Result<Option<Listener>> {
+        let listener = if table.options.pooler { None } else { Listener::start(table, seems_direct).await };
         if listener.is_none() {
+            table.has_gates.store(false, Ordering::Relaxed);
             tracing::info!(
                 table = table.options.table,
                 "waiters poll every {POLL_INTERVAL:?}, because notifications don't arrive through a transaction pooler; with \
                  pooler=true in the URL, the client connects without a test for one"
             );
         }
-        Ok(Waking { bells: bells.filter(|_| listener.is_some()), listener })
+        Ok(listener)
     }
 }
 

@@ -25,14 +25,14 @@ pub struct Row {
     pub key: Option<Vec<u8>>,
     pub version: Option<i64>,
     pub record: Option<String>,
-    /// The column of the table of fences.
+    /// The column of the table of fences, or the id of a session that has a gate.
     pub token: Option<i64>,
 }
 
 /// Returns an error if the server is read-only, because its rows may be outdated.
 pub(crate) async fn fetch<DB: Database>(
     connection: &mut DB::Connection,
-    query: Query<DB>,
+    query: Query,
 ) -> sqlx::Result<(Vec<Row>, Vec<DB::QueryResult>)>
 where
     for<'c> &'c mut DB::Connection: Executor<'c, Database = DB>,

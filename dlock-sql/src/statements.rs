@@ -1,8 +1,7 @@
 //! [`Statements`]: the SQL for one lock table, and its arguments. In both dialects, `$1` to `$9` stand for the arguments.
 
 use dlock_core::LockKey;
-use sqlx::{AssertSqlSafe, Database};
-use std::time::Duration;
+use sqlx::AssertSqlSafe;
 
 /// The maximum number of rows in a reply to [`Statements::unused`].
 pub(crate) const PAGE: usize = 200;
@@ -11,7 +10,7 @@ pub(crate) const PAGE: usize = 200;
 pub(crate) const NOTE_MARK: &str = "\u{1f}note";
 
 /// The statements for one lock table. The arguments of `insert` are: new version, record, holders, expiry, last token, key.
-/// `update` also takes the expected version.
+/// `update` also takes the expected version, and a JSON array of the channels to notify, each with its text.
 #[derive(Debug)]
 pub struct Statements {
     /// Creates the tables. Error messages show this SQL to the user.
@@ -27,20 +26,13 @@ pub struct Statements {
     pub schema_version: String,
     /// Returns one row, even if the lock does not exist. Argument: key.
     pub read: String,
-    /// Returns the number 1 if the session is as dlock likes it: in PostgreSQL without signs of a pooler, in MySQL with `autocommit`.
+    /// Returns the number 1 if the session is as dlock likes it: in PostgreSQL without signs of a pooler, in MySQL with `autocommit`. Returns
+    /// the version 1 if the server can have gates.
     pub session: &'static str,
     /// Inserts a row. If the key already has a row, returns that row.
     pub insert: String,
     /// Updates a row. If the row had another version when the statement began, returns that row.
     pub update: String,
-    /// Like `update`, but returns no row after a conflict, which costs the server less.
-    pub update_only: String,
-    /// Like `update`, but also notifies waiters. The last argument is a JSON array of channels with
-    /// their texts.
-    pub update_and_notify: Option<String>,
-    /// Replaces the beginning of a record, and returns the row. The arguments are those of `update_and_notify`, with the new and the old
-    /// beginning in place of the record and the expected version.
-    pub hand_over: Option<String>,
     /// Updates many locks, but skips rows that other transactions have locked. Argument: a JSON array with one object per lock.
     pub update_many: String,
     /// Inserts many rows. If a key already has a row, the statement skips that key or inserts nothing. Takes the same argument as
@@ -58,28 +50,28 @@ pub struct Statements {
     pub unused: String,
     /// Deletes a row that still has a version. Each write changes the version. Arguments: key, version.
     pub purge: String,
-    pub bell: BellStatements,
+    pub gate: GateStatements,
 }
 
-/// The statements for the named locks that wake waiters.
+/// The statements for the gates. The server ends a session that has a gate and stays idle for a second (rule G3).
 #[derive(Debug)]
-pub struct BellStatements {
-    /// Returns a row if the server has connections to spare.
-    pub has_room: &'static str,
-    /// Takes the bell `$1` for a holder. `$2` and `$3` are the origin and the id of the first waiter, or empty.
-    pub take: &'static str,
-    /// Takes the bell `$2`, and waits for the bell `$3`. Returns the number -1 if nobody had it, 0 if it is still held, or else 1.
-    pub listen: &'static str,
-    /// How long `listen` waits at most.
-    pub longest_listen: Duration,
-    /// Gives up the bell `$1`.
-    pub ring: &'static str,
-    /// Like `update_and_notify`, or `update` if there is none, but rings the bell in its last argument when the write is committed.
+pub struct GateStatements {
+    /// Takes the key's gate if it is free, and then carries out `Take::apply`. The last row is the record afterwards, with the session's
+    /// id as its token if the session has the gate.
+    ///
+    /// Arguments: new version, the first of `Take::texts`, holders, expiry, number of further tokens, key, the second text, `Take::sent`,
+    /// and the longest wait in milliseconds.
+    pub look: String,
+    /// Like `look`, but waits for the gate.
+    pub wait: String,
+    /// Like [`Statements::update`], but changes the column `changed` only once per minute (rule G2).
     pub update: String,
-    /// The same for `hand_over`.
-    pub hand_over: Option<String>,
-    /// After how long an acquisition gives up its bell. Set if notifications can take the place of bells.
-    pub lifetime: Option<Duration>,
+    /// Like `update`, and opens the gate if it has written the row.
+    pub update_and_open: String,
+    /// The same, without a flush where the database allows that.
+    pub update_and_open_unflushed: String,
+    /// Opens the session's gate. On PostgreSQL, each statement that does so returns the session's id as the token.
+    pub open: String,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -96,8 +88,8 @@ impl<'a> Arg<'a> {
     }
 }
 
-/// A statement and its arguments. The arguments are `None` if all values are inlined in the SQL text.
-pub(crate) type Query<DB> = (AssertSqlSafe<String>, Option<<DB as Database>::Arguments>);
+/// A statement with its arguments in its text. Preparing it would cost a round trip per connection, and fail behind a pooler.
+pub(crate) type Query = AssertSqlSafe<String>;
 
 /// Replaces `$1` to `$9` with the arguments. A `$2` within an argument is left unchanged.
 pub(crate) fn in_text<'a>(sql: &str, args: &[Arg<'a>], mut literal: impl FnMut(Arg<'a>) -> String) -> String {

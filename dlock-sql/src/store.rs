@@ -1,21 +1,19 @@
 //! [`SqlStore`]: stores lock records in a table.
 
-use crate::bells::Bells;
-use crate::columns::Columns;
 use crate::config::POLL_INTERVAL;
 use crate::database::SqlDatabase;
-use crate::listen::{Listener, notifications};
+use crate::gate::SqlGates;
+use crate::listen::Listener;
 use crate::lock_table::LockTable;
 use crate::notes::Notes;
 use crate::options::SqlOptions;
-use crate::reply::{Reply, listed, reading, snapshot};
+use crate::reply::listed;
 use crate::statements::{Arg, NOTE_MARK, PAGE};
-use crate::waking::Waking;
+use crate::swap::Swap;
 use async_trait::async_trait;
 use dlock_core::backend::NoteStore;
-use dlock_core::record::{
-    Change, HandOver, Purge, Purger, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
-};
+use dlock_core::record::gate::Gates;
+use dlock_core::record::{Change, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
 use dlock_core::{Capabilities, Clock, Error, HolderId, LockKey, Moment, Result, Wake};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -23,9 +21,6 @@ use sqlx::{MySql, Pool, Postgres};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-/// After this many updates without a conflict, a client stops sending a read with each one. The next conflict costs a round trip more.
-const CALM_WRITES: u64 = 100;
 
 /// Stores lock records in PostgreSQL.
 pub type PostgresStore = SqlStore<Postgres>;
@@ -44,20 +39,26 @@ pub type MySqlBackend = RecordBackend<MySqlStore>;
 pub struct SqlStore<DB: SqlDatabase> {
     table: Arc<LockTable<DB>>,
     notes: Notes<DB>,
-    waking: Arc<Waking<DB>>,
+    gates: Arc<SqlGates<DB>>,
+    listener: Option<Arc<Listener>>,
     purger: Purger,
 }
 
 impl<DB: SqlDatabase> Clone for SqlStore<DB> {
     fn clone(&self) -> Self {
-        let notes = Notes(self.table.clone());
-        Self { table: self.table.clone(), notes, waking: self.waking.clone(), purger: self.purger.clone() }
+        Self {
+            table: self.table.clone(),
+            notes: Notes(self.table.clone()),
+            gates: self.gates.clone(),
+            listener: self.listener.clone(),
+            purger: self.purger.clone(),
+        }
     }
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {
     /// Stores locks through an existing `sqlx` 0.9 connection pool. In MySQL, the pool's connections must have `autocommit` on.
-    /// With PostgreSQL, the store opens one more connection to receive notifications. To combine the pool with a URL or a `Config`,
+    /// With PostgreSQL, the store opens one more connection while it waits, to receive notifications. To combine the pool with a URL or a `Config`,
     /// use [`driver_with`](crate::driver_with).
     ///
     /// Locks can't be renewed while the rest of the program uses all connections of the pool. If this can happen, give the locks
@@ -98,8 +99,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     pub(crate) async fn open(table: Arc<LockTable<DB>>) -> Result<Self> {
         let is_usual_session = table.explained(table.check().await).await?;
-        let waking = Arc::new(DB::start(&table, is_usual_session).await?);
-        let mut store = Self { notes: Notes(table.clone()), table, waking, purger: Purger::default() };
+        let listener = DB::start(&table, is_usual_session).await?.map(Arc::new);
+        let gates = Arc::new(SqlGates::new(table.clone()));
+        let mut store = Self { notes: Notes(table.clone()), table, gates, listener, purger: Purger::default() };
         if let Some(unused_for) = store.table.options.purge_after {
             store.purger = Purger::start(store.clone(), "", unused_for);
         }
@@ -118,30 +120,6 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         };
         stream::once(locks).try_flatten().boxed()
     }
-
-    /// Sends `plain`, or else `ringing` if the change ends an entry whose bell can ring in the same request.
-    async fn write(
-        &self,
-        change: &Change<i64>,
-        plain: &str,
-        ringing: Option<&str>,
-        args: &[Arg<'_>],
-        has_written: fn(&Reply) -> bool,
-    ) -> Result<Reply> {
-        if let Some(bells) = self.bells() {
-            bells.count_write();
-            if let Some(sql) = ringing
-                && let Some(reply) = bells.write_and_ring(change, sql, args, has_written).await
-            {
-                return reply;
-            }
-        }
-        self.table.write(plain, args, change.answer_by).await
-    }
-
-    fn bells(&self) -> Option<&Arc<Bells<DB>>> {
-        self.waking.bells.as_ref()
-    }
 }
 
 impl<DB: SqlDatabase> dlock_core::record::HasNew for SqlStore<DB> {}
@@ -155,11 +133,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.table.options.capabilities(if self.waking.listener.is_some() {
-            Wake::Event
-        } else {
-            Wake::Poll(POLL_INTERVAL)
-        })
+        self.table.options.capabilities(if self.listener.is_some() { Wake::Event } else { Wake::Poll(POLL_INTERVAL) })
     }
 
     fn clock_margin(&self) -> Duration {
@@ -167,64 +141,17 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<i64>> {
-        self.table.take_prefetched(key);
-        let snapshot = self.table.read(key, answer_by).await?;
-        self.bells().into_iter().for_each(|bells| bells.seen(key, &snapshot.record));
-        Ok(snapshot)
+        self.table.read(key, answer_by).await
     }
 
-    fn take_prefetched(&self, key: &LockKey) -> Option<Snapshot<i64>> {
-        self.table.take_prefetched(key)
+    fn gates(&self) -> Option<&dyn Gates<i64>> {
+        self.gates.are_usable().then_some(&*self.gates)
     }
 
     async fn swap(&self, change: &Change<i64>) -> Result<SwapOutcome<i64>> {
-        let sent = Clock::system().now();
-        let version = dlock_core::backend::random_id().cast_signed();
-        let sql = &self.table.sql;
-        let record = change.next.encode();
-        let columns = Columns::of(&change.next);
-        let waiters;
-        let mut args = columns.args(version, &record, change.key.as_str());
-        // A new record has no waiters to notify.
-        let mut statement = &sql.insert;
-        if let Some(expected) = change.expected {
-            args.push(Arg::Int(Some(expected)));
-            let is_calm = self.table.calm_writes.fetch_add(1, Ordering::Relaxed) >= CALM_WRITES;
-            statement = if is_calm { &sql.update_only } else { &sql.update };
-            let is_contended = !change.granted.is_empty() || !change.next.queue.is_empty();
-            if let Some(update_and_notify) = sql.update_and_notify.as_ref().filter(|_| is_contended) {
-                waiters = serde_json::json!(notifications(change, &self.table.origin)).to_string();
-                args.push(Arg::Text(&waiters));
-                statement = update_and_notify;
-            }
-        }
-        let ringing = (change.expected.is_some() && !change.granted.is_empty()).then_some(&*sql.bell.update);
-        let reply = self.write(change, statement, ringing, &args, |reply| reply.affected > 0).await?;
-        if reply.affected == 0 {
-            self.table.calm_writes.store(0, Ordering::Relaxed);
-            return Ok(SwapOutcome::Conflict(reply.rows.first().map(|present| snapshot(present, sent)).transpose()?));
-        }
-        self.bells().into_iter().for_each(|bells| bells.written(&change.key, &change.next));
-        Ok(SwapOutcome::Written { version: Some(version), reading: reading(reply.number, sent) })
-    }
-
-    fn can_hand_over(&self) -> bool {
-        self.table.sql.hand_over.is_some()
-    }
-
-    async fn hand_over(&self, change: &Change<i64>, front: &HandOver) -> Result<Option<Snapshot<i64>>> {
-        let Some(statement) = &self.table.sql.hand_over else { return Ok(None) };
-        let sent = Clock::system().now();
-        let columns = Columns::of(&change.next);
-        let waiters = serde_json::json!(notifications(change, &self.table.origin)).to_string();
-        let mut args = columns.args(dlock_core::backend::random_id().cast_signed(), &front.after, change.key.as_str());
-        args.extend([Arg::Text(&front.before), Arg::Text(&waiters)]);
-        let ringing = self.table.sql.bell.hand_over.as_deref();
-        let reply = self.write(change, statement, ringing, &args, |reply| !reply.rows.is_empty()).await?;
-        let stored = reply.rows.first().map(|row| snapshot(row, sent)).transpose();
-        let stored = stored.map_err(|error| error.with_effect(dlock_core::Effect::Unknown))?;
-        self.bells().into_iter().zip(&stored).for_each(|(bells, stored)| bells.seen(&change.key, &stored.record));
-        Ok(stored)
+        let swap = Swap::new(change);
+        let statement = if change.expected.is_some() { &self.table.sql.update } else { &self.table.sql.insert };
+        swap.outcome(&self.table.write(statement, &swap.args(), change.answer_by).await?)
     }
 
     fn max_batch_size(&self) -> usize {
@@ -232,14 +159,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn swap_many(&self, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
-        self.bells().into_iter().for_each(|bells| bells.count_write());
-        let outcomes = crate::many::swap(&self.table, changes).await?;
-        if let Some(bells) = self.bells() {
-            let written =
-                changes.iter().zip(&outcomes).filter(|(_, outcome)| matches!(outcome, SwapOutcome::Written { .. }));
-            written.for_each(|(change, _)| bells.seen(&change.key, &change.next));
-        }
-        Ok(outcomes)
+        crate::many::swap(&self.table, changes).await
     }
 
     fn max_bulk_size(&self) -> usize {
@@ -247,8 +167,6 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<i64>>>> {
-        // These records are about to be written.
-        self.bells().into_iter().for_each(|bells| bells.count_write());
         crate::many::read(&self.table, keys, answer_by).await
     }
 
@@ -257,11 +175,11 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     fn origin(&self) -> Option<String> {
-        (self.waking.listener.is_some() || self.bells().is_some()).then(|| self.table.origin.clone())
+        self.listener.as_ref().map(|_| self.table.origin.clone())
     }
 
-    fn expect_turn(&self, key: &LockKey, waiter: &HolderId, record: &Record) -> Option<Duration> {
-        self.bells()?.expect_turn(key, waiter, record)
+    fn poll_interval(&self) -> Option<Duration> {
+        (!self.listener.as_ref().is_some_and(|listener| listener.is_listening())).then_some(POLL_INTERVAL)
     }
 
     async fn wait_for_change(
@@ -271,7 +189,8 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         _since: Option<&i64>,
         at_most: Duration,
     ) -> Result<()> {
-        let is_notified = self.waking.listener.as_ref().is_some_and(Listener::begin_wait);
+        let _waiting = self.listener.as_ref().map(|listener| listener.begin_wait());
+        let is_notified = self.poll_interval().is_none();
         let poll = if is_notified { Duration::MAX } else { POLL_INTERVAL.mul_f64(rand::random_range(0.5..1.0)) };
         Clock::system().sleep(at_most.min(poll)).await;
         Ok(())
@@ -308,7 +227,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
 
     async fn close(&self) -> Result<()> {
         self.purger.stop();
-        self.waking.close();
+        self.listener.iter().for_each(|listener| listener.close());
         self.table.connections.close().await;
         Ok(())
     }

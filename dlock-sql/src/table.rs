@@ -24,7 +24,7 @@ const PARAMETERS: &[Parameter] = &[
         .selects_locks(),
     Parameter::setting(
         "pool",
-        "The maximum number of connections, from 2 to 1000. PostgreSQL needs one more for notifications.",
+        "The maximum number of connections, from 2 to 1000. While it waits, a PostgreSQL client may open one more.",
     )
     .default("`5`"),
     Parameter::setting(

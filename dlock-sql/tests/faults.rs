@@ -75,14 +75,15 @@ fn listeners(server: &Server) -> Vec<i32> {
     pids.lines().map(|pid| pid.parse().unwrap()).collect()
 }
 
-/// A client begins to listen at its first wait.
-async fn make_both_listen(server: &Server, one: &Locks, two: &Locks) {
+/// A client listens while it waits. Both wait for another lock until the returned value is dropped.
+async fn make_both_listen(server: &Server, one: &Locks, two: &Locks) -> impl Sized + use<> {
     assert!(listeners(server).is_empty(), "a client listens before it has waited");
-    for (holder, waiter, count) in [(one, two, "1"), (two, one, "2")] {
-        let sql =
-            "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'dlock-listener' AND query LIKE 'LISTEN%'";
-        hand_over(holder, waiter, || wait_until("the waiter listens", SOON, || server.sql(sql) == count)).await;
-    }
+    let holder = connect(&server.url()).await.unwrap().lock("other").acquire().await.unwrap();
+    let waiters: tokio::task::JoinSet<_> = [one, two].map(|locks| locks.lock("other").acquire()).into_iter().collect();
+    let sql =
+        "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'dlock-listener' AND query LIKE '%is_primary%'";
+    tokio::task::block_in_place(|| wait_until("both clients listen", SOON, || server.sql(sql) == "2"));
+    (waiters, holder)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,7 +92,7 @@ async fn a_broken_connection_for_notifications_is_replaced() {
     let url = format!("{}?create=true", server.url());
     let one = connect(&url).await.unwrap();
     let two = connect(&url).await.unwrap();
-    make_both_listen(&server, &one, &two).await;
+    let _waiting = make_both_listen(&server, &one, &two).await;
     let cut = || {
         server.sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'dlock-listener'")
     };
@@ -121,7 +122,7 @@ async fn a_dead_connection_for_notifications_is_replaced() {
     let url = format!("{}?create=true&op_timeout=3s", server.url());
     let one = connect(&url).await.unwrap();
     let two = connect(&url).await.unwrap();
-    make_both_listen(&server, &one, &two).await;
+    let _waiting = make_both_listen(&server, &one, &two).await;
     let stopped = listeners(&server);
     assert_eq!(stopped.len(), 2);
     let signal = |signal| stopped.iter().for_each(|pid| kill_process(Pid::from_raw(*pid).unwrap(), signal).unwrap());

@@ -120,7 +120,7 @@ pub(crate) fn config(url: StoreUrl, store: &StoreArgs) -> Config {
     config
 }
 
-/// Retries until the command's limit. The check for a move runs beside the command's own requests.
+/// Retries until the command's limit. The check for a move runs beside the command's own requests, except in SQL.
 pub(crate) async fn connect_with(store: &StoreArgs, config: &Config, note: fn(&str)) -> Result<Locks, Failure> {
     if store.context.wait_until.is_some() {
         store.context.registry.read_pipes(&config.url, url::read_by(store)).await?;
@@ -128,11 +128,17 @@ pub(crate) async fn connect_with(store: &StoreArgs, config: &Config, note: fn(&s
     let locks = retry(store, || open(store, config)).await?;
     let client = locks.clone();
     let url = config.url.clone();
+    let (checked, is_checked) = tokio::sync::oneshot::channel::<()>();
     *locked(&store.context.move_check) = Some(tokio::spawn(async move {
+        let _checked = checked;
         if let Some(warning) = client.move_warning(&url).await {
             note(&format!("warning: {warning}"));
         }
     }));
+    // There, two requests at once would need two connections.
+    if ["postgres", "postgresql", "mysql", "mariadb"].contains(&config.url.scheme()) {
+        let _ = tokio::time::timeout(std::time::Duration::from_millis(250), is_checked).await;
+    }
     Ok(locks)
 }
 

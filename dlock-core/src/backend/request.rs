@@ -33,6 +33,8 @@ struct Progress {
     holder: HolderId,
     seen: Option<LockInfo>,
     was_queued: bool,
+    /// Whether the request has waited at a gate.
+    was_at_gate: bool,
     /// Whether the store has confirmed the queue entry since the client last looked.
     has_confirmation: bool,
     /// Whether a failed request may still reach the store.
@@ -57,6 +59,7 @@ impl Request {
             holder: HolderId::random(),
             seen: None,
             was_queued: false,
+            was_at_gate: false,
             has_confirmation: false,
             is_in_doubt: false,
             is_adoption: false,
@@ -262,6 +265,21 @@ impl Request {
             progress.seen = info;
             progress.reports = progress.reports.wrapping_add(1);
         }
+    }
+
+    /// Like [`report_queued`](Self::report_queued), for a request that waits at a gate and so has no queue entry.
+    pub(crate) fn report_waiting(&self, info: LockInfo) {
+        let mut progress = locked(&self.progress);
+        progress.was_at_gate = true;
+        progress.has_confirmation = true;
+        progress.seen = Some(info);
+        progress.reports = progress.reports.wrapping_add(1);
+    }
+
+    /// Whether the store has ever told the acquisition to wait.
+    pub(crate) fn has_waited(&self) -> bool {
+        let progress = locked(&self.progress);
+        progress.was_queued || progress.was_at_gate
     }
 
     /// Returns whether [`report_queued`](Self::report_queued) was called since the last call of this method.

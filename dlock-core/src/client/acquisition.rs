@@ -33,7 +33,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             () = request.cancel().fired() => return None,
         });
         let lease = self.wait_in_store(&mut slot).await;
-        if request.was_queued() {
+        if request.has_waited() {
             self.metrics.contended();
         }
         let lease = lease?;
@@ -81,7 +81,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             let now = store.clock.now();
             let since = *failing_since.get_or_insert(now);
             let next_try = now + pauses.next().unwrap_or_default();
-            let was_waiting = self.was_waiting || request.was_queued();
+            let was_waiting = self.was_waiting || request.has_waited();
             let limit = if was_waiting { since + outage } else { start + request.op_timeout() };
             last_error = (!was_waiting).then(|| error.clone());
             tracing::debug!(key = %request.key(), error = %error.chain(), "could not wait for the lock in the store; trying again");
@@ -107,7 +107,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
     async fn fail_at(&self, limit: Moment, last_error: Option<Error>) -> Infallible {
         if let Some(error) = last_error {
             self.store.clock.sleep_until(limit).await;
-            if !self.request.was_queued() {
+            if !self.request.has_waited() {
                 (self.report)(self.not_queued_in_time(error));
             }
         }

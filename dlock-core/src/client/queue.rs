@@ -249,7 +249,7 @@ impl Queue {
 
     async fn acquire(self: &Arc<Self>, request: &Request, was_waiting: bool) -> Option<Granted> {
         let report = |progress| {
-            self.was_queued.fetch_or(request.was_queued(), Ordering::Relaxed);
+            self.was_queued.fetch_or(request.has_waited(), Ordering::Relaxed);
             self.handle(|machine, now| machine.progress(progress, now));
         };
         let _entry = match self.entries.try_acquire() {

@@ -1,6 +1,8 @@
 //! [`RecordBackend`]: turns a [`RecordStore`] into a [`LockBackend`].
 
-use super::lease::RecordLease;
+use super::entrance::{Entrance, PassedGate, Taken, time_to_keep};
+use super::gate::{LONGEST_HOLD, Then};
+use super::lease::{Hold, RecordLease};
 use super::planner::QueueSpeed;
 use super::retry::Purpose;
 use super::transitions::queue_ttl;
@@ -19,13 +21,12 @@ use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
 use futures_util::future::join;
-use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 /// The smallest number of fencing tokens for an exclusive request that has to wait. More tasks of the client may arrive during the
 /// wait. With only one token, these tasks would have to wait for all other clients a second time.
-const MIN_TOKENS_WHEN_QUEUED: u32 = 64;
+pub(super) const MIN_TOKENS_WHEN_QUEUED: u32 = 64;
 
 /// A [`LockBackend`] for any [`RecordStore`], with exclusive locks, shared locks and permits. Clones share one cache of records.
 #[derive(Debug)]
@@ -54,6 +55,7 @@ impl<S: RecordStore> RecordBackend<S> {
         &self,
         request: &Request,
         kind: AcquireKind,
+        gate: Option<&PassedGate<S>>,
     ) -> Result<Option<Updated<AcquireOutcome, S::Version>>> {
         let entry = Entry::of(request, self.0.store.origin());
         let purpose = if request.is_bulk { Purpose::BulkAcquire(entry.ttl()) } else { Purpose::Acquire(entry.ttl()) };
@@ -73,7 +75,9 @@ impl<S: RecordStore> RecordBackend<S> {
             }
             record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
         };
-        let Some(updated) = Update::run(&self.0, request.key(), purpose, last_try, answer_by, acquire).await? else {
+        let gate = gate.map(|gate| (&**gate, Then::Keep));
+        let Some(updated) = Update::run(&self.0, request.key(), purpose, gate, last_try, answer_by, acquire).await?
+        else {
             return Ok(None);
         };
         match updated.answer {
@@ -89,7 +93,16 @@ impl<S: RecordStore> RecordBackend<S> {
     }
 
     /// Creates a lease that expires `ttl` after `sent`. The client sent its last successful request at `sent`.
-    fn lease(&self, request: &Request, holder: &Holder, sent: Moment, ttl: Duration) -> Arc<dyn Lease> {
+    fn lease(
+        &self,
+        request: &Request,
+        holder: &Holder,
+        sent: Moment,
+        ttl: Duration,
+        gate: Option<PassedGate<S>>,
+    ) -> Arc<dyn Lease> {
+        let since = self.0.clock.now();
+        gate.iter().for_each(|gate| gate.keep_until(since + LONGEST_HOLD));
         let deadline = Deadline::new(self.0.valid_until(holder, sent, ttl));
         self.0.notifier.add_holder(&holder.entry.id, &deadline);
         Arc::new(RecordLease {
@@ -100,7 +113,21 @@ impl<S: RecordStore> RecordBackend<S> {
             is_bulk: request.is_bulk,
             deadline,
             state: ReleaseState::default(),
+            hold: Mutex::new(Some(Hold { since, gate, _counted: self.0.leases.clone() })),
         })
+    }
+
+    /// Like [`lease`](Self::lease), after a wait. Returns `None` if the lease is about to end, so that the waiter extends it first
+    /// (rule E6).
+    fn lease_after_wait(
+        &self,
+        request: &Request,
+        taken: &Taken,
+        gate: &mut Option<PassedGate<S>>,
+    ) -> Option<Arc<dyn Lease>> {
+        let Taken { holder, sent, ttl } = taken;
+        let left = self.0.valid_until(holder, *sent, *ttl).since(self.0.clock.now());
+        (left > *ttl / 3).then(|| self.lease(request, holder, *sent, *ttl, gate.take()))
     }
 
     /// Waits in the queue until the lock is granted. Returns `None` if the waiter must send its request again. While it waits,
@@ -111,21 +138,14 @@ impl<S: RecordStore> RecordBackend<S> {
         subscription: &Subscription,
         queued: Updated<AcquireOutcome, S::Version>,
         speed: &mut QueueSpeed,
-    ) -> Result<Option<Arc<dyn Lease>>> {
+    ) -> Result<Option<Taken>> {
         let updater = &self.0;
         let key = request.key();
         let id = request.holder();
         let Updated { mut snapshot, mut view, sent: refreshed, .. } = queued;
         let ttl = queue_ttl(request.ttl().get());
         let refresh_at = refreshed + ttl / 3;
-        let own_grant = updater.grants.expect(&id);
-        // The lease expires when the queue entry would have expired (rule E6). If the lease is about to end, the waiter must extend it
-        // before using the lock.
-        let lease_of = |holder: &Holder| {
-            Some(self.lease(request, holder, refreshed, ttl))
-                .filter(|lease| lease.deadline().at().since(updater.clock.now()) > ttl / 3)
-        };
-        let lease = loop {
+        let taken = loop {
             let time_left = refresh_at.since(updater.clock.now());
             let Some(at_most) = time_to_next_read(&snapshot.record, &id, &view).filter(|_| !time_left.is_zero()) else {
                 break None;
@@ -141,42 +161,15 @@ impl<S: RecordStore> RecordBackend<S> {
                 () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => {}
                 _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => {}
             }
-            if let Some(holder) = own_grant.take(&updater.clock).await {
-                return Ok(lease_of(&holder));
-            }
-            snapshot = self.read_for_waiter(request, subscription).await?;
+            snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;
             view = updater.view(key, &snapshot)?;
             if let Some(holder) = snapshot.record.holder(&id) {
-                break lease_of(holder);
+                // The lease expires when the queue entry would have expired (rule E6).
+                break Some(Taken { holder: holder.clone(), sent: refreshed, ttl });
             }
         };
         updater.cache(key, snapshot);
-        Ok(lease)
-    }
-
-    /// Reads the record, unless the store's own read shows the waiter's grant first.
-    async fn read_for_waiter(&self, request: &Request, subscription: &Subscription) -> Result<Snapshot<S::Version>> {
-        let id = request.holder();
-        let mut read = pin!(self.0.read(request.key(), self.0.clock.now() + request.op_timeout()));
-        let mut was_notified = false;
-        loop {
-            if let Some(granted) =
-                self.0.store.take_prefetched(request.key()).filter(|read| read.record.holder(&id).is_some())
-            {
-                return Ok(granted);
-            }
-            tokio::select! {
-                biased;
-                snapshot = &mut read => {
-                    // The reply may be older than the notification, so the waiter must read once more.
-                    if was_notified {
-                        self.0.notifier.notify(&id);
-                    }
-                    return snapshot;
-                }
-                () = subscription.notified() => was_notified = true,
-            }
-        }
+        Ok(taken)
     }
 
     async fn remove(&self, key: &LockKey, id: &HolderId, op_timeout: Duration, purpose: Purpose) -> Result<bool> {
@@ -221,10 +214,10 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
         let Updated { answer, snapshot, view, sent, .. } =
-            self.request(request, AcquireKind::Try).await?.ok_or_else(crowded)?;
+            self.request(request, AcquireKind::Try, None).await?.ok_or_else(crowded)?;
         Ok(match answer {
             AcquireOutcome::Granted(holder) => {
-                Attempt::Acquired(self.lease(request, &holder, sent, holder.entry.ttl()))
+                Attempt::Acquired(self.lease(request, &holder, sent, holder.entry.ttl(), None))
             }
             _ => Attempt::Held(lock_info(request.key(), &snapshot, &view)),
         })
@@ -232,18 +225,32 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
         let mut kind = if request.was_queued() { AcquireKind::Refresh } else { AcquireKind::Enqueue };
+        let held = || Attempt::Held(request.last_seen().unwrap_or_else(|| LockInfo::free(request.key().clone())));
+        let mut gate = match Box::pin(self.0.enter(request)).await? {
+            Entrance::Taken(taken, mut gate) => match self.lease_after_wait(request, &taken, &mut gate) {
+                Some(lease) => return Ok(Attempt::Acquired(lease)),
+                None => {
+                    // From now on, the record has an entry that must be removed after a failure.
+                    request.report_queued(None);
+                    kind = AcquireKind::Refresh;
+                    gate
+                }
+            },
+            Entrance::Record(gate) => gate,
+            Entrance::Cancelled => return Ok(held()),
+        };
         let mut subscription = self.0.notifier.subscribe(request.holder());
         let mut pauses = crate::backoff();
         let mut speed = QueueSpeed::default();
         while !request.cancel().is_fired() {
-            let Some(updated) = self.request(request, kind).await? else {
+            let Some(updated) = self.request(request, kind, gate.as_ref()).await? else {
                 // The store works, and other clients keep the lock busy.
                 request.report_queued(None);
                 continue;
             };
             kind = match &updated.answer {
                 AcquireOutcome::Granted(holder) => {
-                    let lease = self.lease(request, holder, updated.sent, holder.entry.ttl());
+                    let lease = self.lease(request, holder, updated.sent, holder.entry.ttl(), gate);
                     return Ok(Attempt::Acquired(lease));
                 }
                 AcquireOutcome::NotFound => {
@@ -257,6 +264,8 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                 AcquireOutcome::Held | AcquireOutcome::ModeConflict(_) => AcquireKind::Enqueue,
             };
             request.report_queued(Some(lock_info(request.key(), &updated.snapshot, &updated.view)));
+            let keep_until = self.0.clock.now() + time_to_keep(&updated.snapshot.record, &updated.view);
+            gate.iter().for_each(|gate| gate.keep_until(keep_until));
             let granted = async {
                 if kind == AcquireKind::Refresh {
                     return self.wait_for_grant(request, &subscription, updated, &mut speed).await;
@@ -272,7 +281,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
             tokio::select! {
                 biased;
                 () = request.cancel().fired() => {}
-                lease = granted => if let Some(lease) = lease? {
+                taken = granted => if let Some(lease) = taken?.and_then(|taken| self.lease_after_wait(request, &taken, &mut gate)) {
                     return Ok(Attempt::Acquired(lease));
                 },
             }
@@ -280,7 +289,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
         if request.was_queued() {
             self.remove(request.key(), &request.holder(), request.op_timeout(), Purpose::Remove).await?;
         }
-        Ok(Attempt::Held(request.last_seen().unwrap_or_else(|| LockInfo::free(request.key().clone()))))
+        Ok(held())
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
@@ -329,7 +338,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
         let adopted = self.0.transfer(&parked.holder, request, self.0.store.origin()).await?;
-        Ok(adopted.map(|(holder, sent)| self.lease(request, &holder, sent, holder.entry.ttl())))
+        Ok(adopted.map(|(holder, sent)| self.lease(request, &holder, sent, holder.entry.ttl(), None)))
     }
 
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
@@ -367,7 +376,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 }
 
-fn lock_info<V>(key: &LockKey, snapshot: &Snapshot<V>, view: &ExpiryView) -> LockInfo {
+pub(super) fn lock_info<V>(key: &LockKey, snapshot: &Snapshot<V>, view: &ExpiryView) -> LockInfo {
     let since = |entry: &Entry| Some(SystemTime::UNIX_EPOCH + Duration::from_micros(entry.since));
     let mut info = LockInfo::free(key.clone());
     // Show the last token only if the key has a record. Without a record, some stores return the largest token of any removed

@@ -1,14 +1,18 @@
 //! [`RecordLease`]: a held lock.
 
+use super::entrance::PassedGate;
+use super::gate::Then;
 use super::retry::Purpose;
+use super::update::{Update, crowded};
 use super::updater::RecordUpdater;
-use super::{Holder, RecordStore};
+use super::{ExpiryView, Holder, Record, RecordStore, queue_ttl};
 use crate::backend::Parked;
+use crate::types::mutex::locked;
 use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result};
 use async_trait::async_trait;
 use std::fmt;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub(super) struct RecordLease<S: RecordStore> {
@@ -22,6 +26,30 @@ pub(super) struct RecordLease<S: RecordStore> {
     pub(super) is_bulk: bool,
     pub(super) deadline: Deadline,
     pub(super) state: ReleaseState,
+    /// `None` once the release has begun.
+    pub(super) hold: Mutex<Option<Hold<S>>>,
+}
+
+/// What the first attempt to release a lease needs.
+pub(super) struct Hold<S: RecordStore> {
+    pub(super) since: Moment,
+    pub(super) gate: Option<PassedGate<S>>,
+    pub(super) _counted: Arc<()>,
+}
+
+impl<S: RecordStore> RecordLease<S> {
+    /// Prepares the release, and returns the gate that it opens.
+    async fn end_hold(&self, answer_by: Moment) -> Option<(PassedGate<S>, Then)> {
+        let clock = &self.updater.clock;
+        let Hold { since, gate, .. } = locked(&self.hold).take()?;
+        let now = clock.now();
+        let stretch = (since + self.updater.shortest_hold(&self.key)).since(now);
+        if !stretch.is_zero() && !self.is_bulk {
+            clock.sleep(stretch.min(answer_by.min(self.deadline.at()).since(now) / 4)).await;
+        }
+        let ends_soon = self.deadline.at().since(now) <= queue_ttl(Duration::MAX);
+        Some((gate?, if ends_soon { Then::OpenUnflushed } else { Then::Open }))
+    }
 }
 
 impl<S: RecordStore> Drop for RecordLease<S> {
@@ -87,7 +115,11 @@ impl<S: RecordStore> Lease for RecordLease<S> {
         let alone = Purpose::Release { is_still_wanted: self.is_for_several_tasks };
         let purpose = if self.is_bulk { Purpose::BulkRelease } else { alone };
         let remove = pin!(async {
-            let updated = updater.update(&self.key, purpose, answer_by, |record, view| record.remove(id, view)).await?;
+            let gate = self.end_hold(answer_by).await;
+            let gate = gate.as_ref().map(|(gate, then)| (&**gate, *then));
+            let remove = |record: &mut Record, view: &ExpiryView| record.remove(id, view);
+            let updated = Update::run(updater, &self.key, purpose, gate, answer_by, answer_by, remove).await?;
+            let updated = updated.ok_or_else(crowded)?;
             // An earlier write of this call may have removed the lease (rule R4).
             Ok(updated.answer || (updated.is_repeated && updater.clock.now() < self.deadline.at()))
         });

@@ -47,12 +47,13 @@
 // - document.rs: `Record` and its JSON
 // - transitions.rs, hand_over.rs: acquire, renew and remove, as functions of a record
 // - store_clock.rs, expiry.rs: the time on the store's clock, and which entries have expired
-// - planner.rs, retry.rs: when a client writes, when it reads, and when it tries again
+// - planner.rs, retry.rs, streaks.rs: when a client writes, when it reads, and when it tries again
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
 // - update.rs: the compare-and-swap of one update
 // - updater.rs, write_order.rs, joint_renewals.rs, batcher.rs: what the updates of a client share
-// - backend.rs, lease.rs, own_grants.rs: the `LockBackend` and its leases
+// - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
+// - backend.rs, lease.rs: the `LockBackend` and its leases
 // - purge.rs: deletes the records of unused locks
 //
 // The files of the first four lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
@@ -63,17 +64,20 @@ mod batcher;
 mod connect;
 mod deprecated;
 mod document;
+mod entrance;
 mod expiry;
+#[doc(hidden)]
+pub mod gate;
 mod hand_over;
 mod joint_renewals;
 mod lease;
-mod own_grants;
 mod planner;
 mod polling;
 mod purge;
 mod retry;
 mod store;
 mod store_clock;
+mod streaks;
 mod transitions;
 mod update;
 mod updater;

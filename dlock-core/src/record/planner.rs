@@ -99,7 +99,7 @@ impl QueueSpeed {
 }
 
 /// Returns a lower bound for the age of the newest lease. The bound allows for the uncertainty of the store's clock.
-fn age_of_newest_lease(record: &Record, view: &ExpiryView) -> Duration {
+pub(super) fn age_of_newest_lease(record: &Record, view: &ExpiryView) -> Duration {
     let granted = record.holders.iter().map(|holder| holder.entry.since).max().unwrap_or(u64::MAX);
     let uncertainty = view.now.latest.since(view.now.earliest);
     Duration::from_micros(view.now.unix_micros.saturating_sub(granted)).saturating_sub(uncertainty)

@@ -85,11 +85,15 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// [`ErrorKind::Corrupt`](crate::ErrorKind::Corrupt) if the value under this key is not a record: see [`Snapshot::decode`].
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<Self::Version>>;
 
-    /// Removes and returns a record that the store has read before dlock asked for it, for example in the request that waited for a
-    /// waiter's turn. It must be the store's reply to a read, never the content of a notification. It may be outdated.
-    ///
-    /// A waiter that this record shows as a holder needs no read (rule E6). A release or a renewal tries it instead of the cached record.
+    #[doc(hidden)]
+    #[deprecated(note = "dlock reads the record itself, so this method need not be implemented")]
     fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<Self::Version>> {
+        None
+    }
+
+    /// No API.
+    #[doc(hidden)]
+    fn gates(&self) -> Option<&dyn super::gate::Gates<Self::Version>> {
         None
     }
 

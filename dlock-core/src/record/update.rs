@@ -1,5 +1,6 @@
 //! [`Update`]: changes one record by compare-and-swap, and starts over after each conflict.
 
+use super::gate::{Gate, Then};
 use super::retry::{Purpose, Retries};
 use super::updater::RecordUpdater;
 use super::{
@@ -22,10 +23,14 @@ pub(super) struct Updated<T, V> {
     pub(super) is_repeated: bool,
 }
 
+/// The gate that an update writes through, and what follows the write.
+pub(super) type Through<'a, V> = Option<(&'a dyn Gate<V>, Then)>;
+
 pub(super) struct Update<'a, S: RecordStore> {
     updater: &'a Arc<RecordUpdater<S>>,
     key: &'a LockKey,
     retries: Retries<S::Version>,
+    gate: Through<'a, S::Version>,
     /// Whether the update shares its first requests with those for other locks.
     is_bulk: bool,
     is_repeated: bool,
@@ -46,6 +51,7 @@ impl<S: RecordStore> Update<'_, S> {
         updater: &Arc<RecordUpdater<S>>,
         key: &LockKey,
         purpose: Purpose,
+        gate: Through<'_, S::Version>,
         last_try: Moment,
         answer_by: Moment,
         mut transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
@@ -53,7 +59,8 @@ impl<S: RecordStore> Update<'_, S> {
         let clock = &updater.clock;
         let mut turn = updater.begin_write(key, purpose, answer_by).await;
         let retries = Retries::new(purpose, clock.now(), last_try, answer_by);
-        let mut update = Update { updater, key, retries, is_bulk: updater.is_for_bulk(purpose), is_repeated: false };
+        let is_bulk = gate.is_none() && updater.is_for_bulk(purpose);
+        let mut update = Update { updater, key, retries, gate, is_bulk, is_repeated: false };
         let mut throttled_pauses = backoff();
         // In bulk, a read costs little, but a wrong guess that there is no record can fail the writes of other locks too.
         let cached = updater.cached(key, purpose).filter(|snapshot| !update.is_bulk || snapshot.version.is_some());
@@ -148,14 +155,12 @@ impl<S: RecordStore> Update<'_, S> {
             FencingToken(change.next.last_token).check_range()?;
         }
         let granted = change.granted.clone();
-        let granting = updater.grants.begin(&granted);
-        let is_release = matches!(self.retries.purpose, Purpose::Release { .. });
+        let is_release = matches!(self.retries.purpose, Purpose::Release { .. }) && self.gate.is_none();
         let may_hand_over = is_release && self.retries.is_first_write() && updater.store.can_hand_over();
         let swapped = match may_hand_over.then(|| HandOver::between(&before.record, &change.next, view)).flatten() {
             Some(front) => Box::pin(self.hand_over(&change, &front)).await,
             None => self.swap(change, before, view, sent).await,
         };
-        granting.end(if let Ok(Swapped::Done(after, _)) = &swapped { Some(&after.record) } else { None });
         // Notify the waiters even after an error, because the record may have been written.
         if matches!(swapped, Ok(Swapped::Done(..)) | Err(_)) {
             granted.iter().for_each(|waiter| updater.notifier.notify(waiter));
@@ -171,6 +176,17 @@ impl<S: RecordStore> Update<'_, S> {
         Ok(Swapped::Done(after, Duration::ZERO))
     }
 
+    async fn swap_alone(&self, change: &Change<S::Version>) -> Result<SwapOutcome<S::Version>> {
+        if let Some((gate, then)) = self.gate {
+            // A grant must survive a crash of the store (rule G4).
+            let then = if then == Then::OpenUnflushed && !change.next.is_idle() { Then::Open } else { then };
+            if let Some(outcome) = gate.swap(change, then).await {
+                return outcome;
+            }
+        }
+        self.updater.store.swap(change).await
+    }
+
     async fn swap(
         &mut self,
         change: Change<S::Version>,
@@ -184,7 +200,7 @@ impl<S: RecordStore> Update<'_, S> {
             if is_first_renewal { Some(&updater.renewals) } else { self.is_in_bulk().then_some(&updater.bulk) };
         let outcome = match batcher.filter(|batcher| batcher.accepts(&change)) {
             Some(batcher) => Box::pin(batcher.swap(change.clone())).await?,
-            None => Some(updater.store.swap(&change).await?),
+            None => Some(self.swap_alone(&change).await?),
         };
         self.is_repeated |= outcome.is_none();
         Ok(match outcome.unwrap_or(SwapOutcome::Conflict(None)) {
@@ -213,7 +229,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         answer_by: Moment,
         transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
     ) -> Result<Updated<T, S::Version>> {
-        Update::run(self, key, purpose, answer_by, answer_by, transition).await?.ok_or_else(crowded)
+        Update::run(self, key, purpose, None, answer_by, answer_by, transition).await?.ok_or_else(crowded)
     }
 
     /// Renews a lease. Returns its entry and the time from which it counts, or `None` if the record has no such holder.

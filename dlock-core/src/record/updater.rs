@@ -2,8 +2,8 @@
 
 use super::batcher::{Batch, Batcher};
 use super::joint_renewals::JointRenewals;
-use super::own_grants::OwnGrants;
 use super::retry::{MAX_PAUSE, Purpose};
+use super::streaks::Streaks;
 use super::write_order::{Write, WriteOrder};
 use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
 use crate::types::mutex::locked;
@@ -21,7 +21,8 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) store: Arc<S>,
     pub(super) clock: Clock,
     pub(super) notifier: WaiterNotifier,
-    pub(super) grants: OwnGrants,
+    /// Each lease has a clone until its release begins.
+    pub(super) leases: Arc<()>,
     pub(super) renewals: Batcher<S>,
     pub(super) bulk: Batcher<S>,
     /// The result of a renewal is the record afterwards, and the time from which the leases count.
@@ -30,6 +31,7 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
     cache: Mutex<LruCache<LockKey, Snapshot<S::Version>>>,
     order: WriteOrder,
+    streaks: Streaks,
     /// The duration of the fastest recent request, in nanoseconds.
     round_trip: AtomicU64,
 }
@@ -53,13 +55,14 @@ impl<S: RecordStore> RecordUpdater<S> {
         let store = Arc::new(store);
         Self {
             notifier: store.notifier(),
-            grants: OwnGrants::default(),
+            leases: Arc::default(),
             renewals: Batcher::new(Batch::Renewals, store.clone(), clock.clone()),
             bulk: Batcher::new(Batch::Bulk, store.clone(), clock.clone()),
             joint: JointRenewals::new(),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
             order: WriteOrder::new(clock.clone()),
+            streaks: Streaks::new(),
             round_trip: AtomicU64::new(u64::MAX),
             clock,
             store,
@@ -91,6 +94,16 @@ impl<S: RecordStore> RecordUpdater<S> {
         // The value grows slowly, so that it follows a store that has become slower, but not one slow reply.
         let fastest = self.round_trip.load(Ordering::Relaxed);
         self.round_trip.store(took.min(fastest.saturating_add(fastest / 16 + 1)), Ordering::Relaxed);
+    }
+
+    /// Counts a hold that is about to end, and returns how long it must have lasted (rule E12).
+    pub(super) fn shortest_hold(&self, key: &LockKey) -> Duration {
+        let round_trip = Duration::from_nanos(self.round_trip.load(Ordering::Relaxed));
+        self.streaks.shortest_hold(key, round_trip, self.clock.now())
+    }
+
+    pub(super) fn has_leases(&self) -> bool {
+        Arc::strong_count(&self.leases) > 1
     }
 
     /// The longest queue that a waiter joins if it must refresh its entry at this interval (rule E7). A record takes at most one write
@@ -141,18 +154,20 @@ impl<S: RecordStore> RecordUpdater<S> {
     ///
     /// Returns `None` if the update must first read the time on the store's clock.
     pub(super) fn cached(&self, key: &LockKey, purpose: Purpose) -> Option<Snapshot<S::Version>> {
-        let mut expiry = locked(&self.expiry);
-        self.store.read_clock().iter().for_each(|reading| expiry.observe(reading));
         let lease_ttl = match purpose {
             Purpose::Acquire(ttl) | Purpose::BulkAcquire(ttl) | Purpose::Renew(ttl) => ttl,
             Purpose::Release { .. } | Purpose::BulkRelease | Purpose::Remove | Purpose::Withdraw => Duration::MAX,
         };
         // Remove the record from the cache, because it may be outdated if the update fails.
         let cached = locked(&self.cache).pop(key);
-        let is_holder = matches!(purpose, Purpose::Release { .. } | Purpose::Renew(_));
-        let prefetched = self.store.take_prefetched(key).filter(|read| is_holder && read.version.is_some());
-        let cached = prefetched.map(|read| Snapshot { reading: None, ..read }).or(cached);
-        expiry.can_write_lease(lease_ttl, self.clock.now()).then(|| cached.unwrap_or_else(|| Snapshot::new(None, None)))
+        self.knows_time(lease_ttl).then(|| cached.unwrap_or_else(|| Snapshot::new(None, None)))
+    }
+
+    /// Whether the client knows the store's time well enough to write a lease with this TTL.
+    pub(super) fn knows_time(&self, ttl: Duration) -> bool {
+        let mut expiry = locked(&self.expiry);
+        self.store.read_clock().iter().for_each(|reading| expiry.observe(reading));
+        expiry.can_write_lease(ttl, self.clock.now())
     }
 
     pub(super) fn cache(self: &Arc<Self>, key: &LockKey, snapshot: Snapshot<S::Version>) {

@@ -20,6 +20,7 @@ mod call;
 mod chance;
 mod elections;
 mod faults;
+mod gates;
 mod hosts;
 mod jobs;
 mod model;

@@ -58,6 +58,10 @@ impl Link {
         &self.process.clock
     }
 
+    pub(super) fn network(&self) -> &Arc<Host> {
+        &self.network
+    }
+
     /// Has no effect on the link of a dead process, whose condition lasts for ever.
     pub(super) fn set(&self, condition: Condition, until: Moment) {
         let mut present = locked(&self.condition);

@@ -1,9 +1,11 @@
-//! [`Records`]: a remote record store in memory, with the batches and hand-overs of a SQL database.
+//! [`Records`]: a remote record store in memory, with batches, hand-overs and, in some runs, gates.
 
+use super::gates::GateLocks;
 use super::network::Link;
 use super::notes::Notes;
 use crate::backend::NoteStore;
 use crate::memory::Memory;
+use crate::record::gate::{Gates, Take};
 use crate::record::{
     Change, ClockReading, HandOver, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome,
     WaiterNotifier,
@@ -26,6 +28,10 @@ type Rows = BoxStream<'static, Result<(LockKey, Snapshot<u64>)>>;
 pub(super) struct Table {
     rows: BTreeMap<LockKey, (u64, Record)>,
     written: BTreeMap<LockKey, StoreTime>,
+    /// The time of each row's last write without a gate.
+    changed: BTreeMap<LockKey, StoreTime>,
+    pub(super) gates: GateLocks,
+    has_gates: bool,
     /// The time of the present statement.
     now: StoreTime,
     /// The records that a purge has deleted although they were still needed.
@@ -39,7 +45,7 @@ pub(super) struct Table {
 impl Table {
     /// The lock `ahead` was last used before the store's clock was set back by a day, so its tokens are ahead of that clock.
     pub(super) fn new(ahead: Option<&str>) -> Self {
-        let mut table = Self::default();
+        let mut table = Self { has_gates: super::chance::one_in(2), ..Self::default() };
         table.now = table.time_at(Moment::MIN);
         if let Some(key) = ahead {
             let last_token = (table.now + Ttl::MAX_DURATION).0;
@@ -77,7 +83,33 @@ impl Table {
         !is_misled && self.rows.remove(key).is_some()
     }
 
+    pub(super) fn row(&self, key: &LockKey) -> Option<(u64, Record)> {
+        self.rows.get(key).cloned()
+    }
+
+    pub(super) fn take(&mut self, key: &LockKey, take: &Take, now: Moment) {
+        self.now = self.time_at(now);
+        let (changed, record) = self.row(key).map(|(_, record)| (self.changed[key], record)).unwrap_or_default();
+        if let Some(next) = take.apply(&record, changed, self.now) {
+            self.put_at_gate(key, next);
+        }
+    }
+
+    pub(super) fn swap_at_gate(&mut self, change: &Change<u64>) -> Option<u64> {
+        self.is_expected(change).then(|| self.put_at_gate(&change.key, change.next.clone()))
+    }
+
+    fn is_expected(&self, change: &Change<u64>) -> bool {
+        self.rows.get(&change.key).map(|(version, _)| *version) == change.expected
+    }
+
     fn put(&mut self, key: &LockKey, record: Record) -> u64 {
+        self.changed.insert(key.clone(), self.now);
+        self.put_at_gate(key, record)
+    }
+
+    fn put_at_gate(&mut self, key: &LockKey, record: Record) -> u64 {
+        self.changed.entry(key.clone()).or_insert(self.now);
         self.last_version += 1;
         self.written.insert(key.clone(), self.now);
         self.rows.insert(key.clone(), (self.last_version, record));
@@ -86,8 +118,7 @@ impl Table {
 
     /// Returns the new version, unless the row has another version than expected.
     fn swap(&mut self, change: &Change<u64>) -> Option<u64> {
-        let version = self.rows.get(&change.key).map(|(version, _)| *version);
-        (version == change.expected).then(|| self.put(&change.key, change.next.clone()))
+        self.is_expected(change).then(|| self.put(&change.key, change.next.clone()))
     }
 }
 
@@ -124,6 +155,23 @@ impl Records {
         let (output, at) = answer.unwrap_or_else(|| Err(Error::no_answer(effect)))?;
         let granularity = Duration::from_micros(1);
         Ok((output, Some(ClockReading { at, granularity, unix_micros: at.0, sent, received: clock.now() })))
+    }
+
+    /// The store's clock, as a reply shows it that arrives now.
+    pub(super) fn reading(&self, sent: Moment) -> Option<ClockReading> {
+        let received = self.link.clock().now();
+        let at = locked(&self.table).time_at(received) + self.clock_error;
+        Some(ClockReading { at, granularity: Duration::from_micros(1), unix_micros: at.0, sent, received })
+    }
+
+    /// `swap` returns the new version, or `None` after a conflict.
+    pub(super) async fn write(
+        &self,
+        answer_by: Moment,
+        swap: impl FnOnce(&mut Table) -> Option<u64> + Send + 'static,
+    ) -> Result<SwapOutcome<u64>> {
+        let (version, reading) = self.run(Effect::Unknown, answer_by, swap).await?;
+        Ok(if version.is_some() { SwapOutcome::Written { version, reading } } else { SwapOutcome::Conflict(None) })
     }
 
     fn select(&self, prefix: &str, unused_for: Duration) -> Rows {
@@ -180,8 +228,11 @@ impl RecordStore for Records {
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         let own = change.clone();
-        let (version, reading) = self.run(Effect::Unknown, change.answer_by, move |table| table.swap(&own)).await?;
-        Ok(if version.is_some() { SwapOutcome::Written { version, reading } } else { SwapOutcome::Conflict(None) })
+        self.write(change.answer_by, move |table| table.swap(&own)).await
+    }
+
+    fn gates(&self) -> Option<&dyn Gates<u64>> {
+        locked(&self.table).has_gates.then_some(self)
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {

@@ -12,7 +12,7 @@ use sqlx::AssertSqlSafe;
 pub(super) const TABLE: &str = "dlock_fences";
 
 pub(super) async fn send<DB: Dialect>(connection: &mut DB::Connection, sql: String) -> sqlx::Result<Reply> {
-    DB::send(connection, (AssertSqlSafe(sql), None)).await
+    DB::send(connection, AssertSqlSafe(sql)).await
 }
 
 /// The error of one of the fence's own statements, before the commit.

@@ -31,7 +31,7 @@ impl From<Error> for Failure {
 
 /// Returns the number of rows in the reply.
 async fn execute<DB: SqlDatabase>(db: &mut DB::Connection, sql: &str) -> sqlx::Result<usize> {
-    Ok(DB::send(db, (AssertSqlSafe(sql.to_owned()), None)).await?.rows.len())
+    Ok(DB::send(db, AssertSqlSafe(sql.to_owned())).await?.rows.len())
 }
 
 async fn pass<DB: SqlDatabase>(fence: &Fence<DB>, held: &Held) -> Result<(), ErrorKind> {

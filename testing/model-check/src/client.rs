@@ -1,7 +1,7 @@
 //! [`Client`]: a process that acquires and releases the lock.
 
 use crate::{Fault, Operation, Setup};
-use dlock_core::record::{AcquireKind, ExpiryTracker, Record};
+use dlock_core::record::{AcquireKind, Entry, ExpiryTracker, Record};
 use dlock_core::{HolderId, Moment};
 use std::time::Duration;
 
@@ -68,6 +68,18 @@ impl Client {
 
     pub(crate) fn id(&self) -> HolderId {
         HolderId::from_store(format!("{}.{}", self.index, self.acquisition))
+    }
+
+    pub(crate) fn entry(&self, setup: &Setup) -> Entry {
+        Entry {
+            id: self.id(),
+            mode: setup.modes[self.index],
+            ttl_ms: u64::try_from(setup.ttl.as_millis()).expect("a short TTL"),
+            label: String::new(),
+            since: 0,
+            tokens: (setup.tokens * u32::try_from(self.index + 1).expect("few clients")).max(1),
+            origin: None,
+        }
     }
 
     /// The fencing token, or `None` if the client does not have a valid lease.

@@ -1,6 +1,7 @@
 //! [`Message`]: a request or a reply in flight.
 
 use crate::Front;
+use dlock_core::record::gate::Take;
 use dlock_core::record::{AcquireKind, AcquireOutcome, Holder, Record, StoreTime};
 use dlock_core::{HolderId, Moment};
 
@@ -47,6 +48,8 @@ pub enum Message {
         expected: Version,
         /// For a hand-over, what the store compares and replaces. The store then ignores `expected` (rule E9).
         front: Option<Box<Front>>,
+        /// Whether the write goes through the gate, and so stops no take.
+        is_at_gate: bool,
         /// The record to write.
         next: Record,
         /// The waiters to which this write grants the lock.
@@ -55,6 +58,19 @@ pub enum Message {
         operation: Operation,
         /// The result of the operation if the write succeeds.
         answer: Answer,
+        /// When the request was sent.
+        sent: Moment,
+    },
+    /// A request that waits at the gate for any time, and then takes the record if it may (rule G1).
+    Take {
+        /// The index of the client that sent it.
+        client: usize,
+        /// Whether the client is still waiting for the reply.
+        is_awaited: bool,
+        /// What the store compares and writes.
+        take: Take,
+        /// Whether a write without the gate has reached the store since the request was sent (rule G2).
+        is_stopped: bool,
         /// When the request was sent.
         sent: Moment,
     },
@@ -103,6 +119,7 @@ impl Message {
     pub(crate) fn client(&self) -> usize {
         match self {
             Self::Swap { client, .. }
+            | Self::Take { client, .. }
             | Self::Written { client, .. }
             | Self::Conflict { client, .. }
             | Self::Granted { client, .. } => *client,
@@ -112,7 +129,7 @@ impl Message {
     /// Whether the client is still waiting for a reply. This message can be either the request or the reply.
     pub(crate) fn is_awaited(&self) -> bool {
         match self {
-            Self::Swap { is_awaited, .. } => *is_awaited,
+            Self::Swap { is_awaited, .. } | Self::Take { is_awaited, .. } => *is_awaited,
             Self::Written { .. } | Self::Conflict { .. } => true,
             Self::Granted { .. } => false,
         }

@@ -6,7 +6,7 @@ use crate::{Answer, Fault, Front, Message, Operation, Setup, Stage, World};
 use dlock_core::record::{
     AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, Record, Snapshot, UpdatePlan, plan_update,
 };
-use dlock_core::{Moment, valid_until};
+use dlock_core::{Mode, Moment, valid_until};
 use std::time::Duration;
 
 impl World {
@@ -17,6 +17,9 @@ impl World {
             (stage @ Stage::Idle, Operation::Acquire(kind)) => {
                 client.started += 1;
                 *stage = Stage::Acquiring { kind, in_doubt: false, refreshed: Moment::MIN, sent: now };
+                if setup.has_gate && kind == AcquireKind::Enqueue && setup.modes[index] == Mode::Exclusive {
+                    return self.send_take(setup, index);
+                }
             }
             (Stage::Acquiring { sent, .. }, Operation::Acquire(_)) => *sent = now,
             (stage @ Stage::Holding { .. }, Operation::Release) => {
@@ -83,15 +86,7 @@ impl World {
                 view.alive.clear();
                 view.expired.clear();
             }
-            let entry = Entry {
-                id: client.id(),
-                mode: setup.modes[index],
-                ttl_ms: u64::try_from(setup.ttl.as_millis()).expect("a short TTL"),
-                label: String::new(),
-                since: 0,
-                tokens: (setup.tokens * u32::try_from(index + 1).expect("few clients")).max(1),
-                origin: None,
-            };
+            let entry = client.entry(setup);
             let always_write =
                 operation == Operation::Withdraw { always_write: true } && !setup.has(Fault::WithdrawalWritesNothing);
             let change = |record: &mut Record| apply(setup, operation, entry, record, &view);
@@ -110,6 +105,8 @@ impl World {
                         is_awaited: true,
                         expected,
                         front,
+                        is_at_gate: setup.has_gate && !client.is_in_doubt()
+                            || setup.has(Fault::WithdrawsAtGate) && always_write,
                         next,
                         granted,
                         operation,
@@ -125,7 +122,7 @@ impl World {
     pub(crate) fn receive(&mut self, setup: &Setup, message: Message) {
         let now = self.now();
         match message {
-            Message::Swap { .. } => {}
+            Message::Swap { .. } | Message::Take { .. } => {}
             Message::Written { client: index, version, record, operation, answer, sent, store_time } => {
                 let client = &mut self.clients[index];
                 client.expiry.observe_write(store_time.map(|time| reading(time, sent, now)).as_ref());

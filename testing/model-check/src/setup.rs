@@ -50,6 +50,9 @@ pub struct Setup {
     pub keeps_lock: bool,
     /// Whether the store has hand-overs that ignore the version (rule E9). They need a holder and two waiters.
     pub hands_over: bool,
+    /// Whether the first request of an exclusive acquisition is a take, and all its writes but a withdrawal go through the gate. The model
+    /// lets any client pass at any time, because no promise may depend on the gate's order.
+    pub has_gate: bool,
     /// How many clients hold the lock or wait for it at the start. This reduces the number of states.
     pub queued: usize,
     /// The rule violation to inject, if any.
@@ -83,6 +86,7 @@ impl Setup {
             waiters_read: false,
             keeps_lock: false,
             hands_over: false,
+            has_gate: false,
             queued: 0,
             fault: None,
             liveness_one_in: 1,

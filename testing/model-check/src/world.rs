@@ -136,7 +136,8 @@ impl World {
 
     /// Whether the store may purge the record (rule F1).
     fn may_purge(&self, setup: &Setup) -> bool {
-        let has_request = self.network.iter().any(|message| matches!(message, Message::Swap { .. }));
+        let has_request =
+            self.network.iter().any(|message| matches!(message, Message::Swap { .. } | Message::Take { .. }));
         let is_old = if setup.forgets_tokens {
             self.tick > self.last_write
         } else {
@@ -178,7 +179,8 @@ impl World {
             Action::Lose(position) => {
                 self.budget.lost -= 1;
                 let client = self.network[position].client();
-                if let Message::Swap { is_awaited, .. } = &mut self.network[position] {
+                if let Message::Swap { is_awaited, .. } | Message::Take { is_awaited, .. } = &mut self.network[position]
+                {
                     *is_awaited = false;
                 } else {
                     self.network.remove(position);
@@ -223,7 +225,7 @@ impl World {
     /// Drops all in-flight replies to a client. The client's requests may still arrive.
     pub(crate) fn disconnect(&mut self, index: usize) {
         self.network.retain_mut(|message| match message {
-            Message::Swap { client, is_awaited, .. } if *client == index => {
+            Message::Swap { client, is_awaited, .. } | Message::Take { client, is_awaited, .. } if *client == index => {
                 *is_awaited = false;
                 true
             }
@@ -233,7 +235,11 @@ impl World {
 
     fn deliver(&mut self, setup: &Setup, position: usize) {
         let message = self.network.remove(position);
-        let Message::Swap { client, is_awaited, expected, front, next, granted, operation, answer, sent } = message
+        if matches!(message, Message::Take { .. }) {
+            return self.deliver_take(setup, position, message);
+        }
+        let Message::Swap { client, is_awaited, expected, front, is_at_gate, next, granted, operation, answer, sent } =
+            message
         else {
             return self.receive(setup, message);
         };
@@ -246,6 +252,9 @@ impl World {
         };
         let reply = if let Some(next) = written {
             self.write(setup, &next, &granted);
+            if !is_at_gate {
+                self.stop_takes();
+            }
             let store_time = setup.replies_have_time.then(|| self.store_time());
             Message::Written { client, version: self.version, record: next, operation, answer, sent, store_time }
         } else {
@@ -259,7 +268,7 @@ impl World {
         }
     }
 
-    fn write(&mut self, setup: &Setup, next: &Record, granted: &[HolderId]) {
+    pub(crate) fn write(&mut self, setup: &Setup, next: &Record, granted: &[HolderId]) {
         for holder in &next.holders {
             if self.record.holder(&holder.entry.id).is_none_or(|before| before.token != holder.token) {
                 self.violations.token |= holder.token <= self.last_token;
@@ -316,6 +325,7 @@ impl World {
                 // A late request has no effect if it expects an old version, unless it is a hand-over.
                 *is_awaited || *expected != Some(0) || front.is_some()
             }
+            Message::Take { is_awaited, is_stopped, .. } => *is_awaited || !*is_stopped,
             Message::Written { version, record, .. } | Message::Conflict { version, record, .. } => {
                 renumber(version);
                 clear_since(record);

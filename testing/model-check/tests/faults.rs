@@ -161,3 +161,13 @@ fn hand_over_that_ignores_the_first_waiter() {
     let setup = Setup { modes: vec![Mode::Exclusive; 3], queued: 3, hands_over: true, ticks: 0, ..two_clients() };
     expect_found(Fault::HandOverIgnoresFirstWaiter, setup, &["no orphans"]);
 }
+
+#[test]
+fn withdrawal_that_does_not_stop_a_take() {
+    expect_found(Fault::WithdrawsAtGate, Setup { has_gate: true, lost: 1, ticks: 0, ..two_clients() }, &["no orphans"]);
+}
+
+#[test]
+fn take_that_ignores_the_last_token() {
+    expect_found(Fault::TakeIgnoresLastToken, Setup { has_gate: true, ticks: 0, ..two_clients() }, &["tokens grow"]);
+}

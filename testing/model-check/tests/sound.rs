@@ -155,3 +155,20 @@ fn hand_over_while_waiters_refresh_and_leave() {
 fn hand_over_that_arrives_late() {
     check_sound("hand-over that arrives late", Setup { lost: 1, ..queue_of_three() }, &[CHANGED]);
 }
+
+/// A client that gives up at the gate acts like one whose request is lost.
+#[test]
+fn take_that_waits_or_arrives_late() {
+    check_sound("late take", Setup { has_gate: true, lost: 1, ..two_clients() }, &[STOPPED]);
+}
+
+#[test]
+#[ignore = "full: takes more than ten seconds"]
+fn take_beside_a_reader_and_a_crash() {
+    let modes = vec![Mode::Exclusive, Mode::Shared];
+    check_sound(
+        "take beside a reader",
+        Setup { modes, has_gate: true, lost: 1, crashes: 1, ..two_clients() },
+        &[STOPPED],
+    );
+}

@@ -82,10 +82,6 @@ impl RecordStore for Store {
         })
     }
 
-    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<u64>> {
-        None
-    }
-
     async fn read(&self, key: &LockKey, _answer_by: Moment) -> Result<Snapshot<u64>> {
         if self.has(Flaw::OverwritesGarbage) && self.with(|table| self.snapshot(table.rows.get(key.as_str())).is_err())
         {

@@ -1,0 +1,131 @@
+//! How an acquisition passes a store's [gate](super::gate).
+
+use super::backend::lock_info;
+use super::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Visit};
+use super::retry::Purpose;
+use super::updater::RecordUpdater;
+use super::{Entry, ExpiryView, Holder, MAX_TOKEN_LEAD, Record, RecordStore, Snapshot, queue_ttl};
+use crate::{Effect, Mode, Moment, Request, Result};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(super) type PassedGate<S> = Box<dyn Gate<<S as RecordStore>::Version>>;
+
+/// Where an acquisition stands after the gate.
+pub(super) enum Entrance<S: RecordStore> {
+    /// The record has granted the lock.
+    Taken(Taken, Option<PassedGate<S>>),
+    /// The acquisition must go on in the record, through the gate if it has one.
+    Record(Option<PassedGate<S>>),
+    /// The request was cancelled, and has left nothing behind.
+    Cancelled,
+}
+
+pub(super) struct Taken {
+    pub(super) holder: Holder,
+    pub(super) sent: Moment,
+    /// How long after `sent` the lease expires.
+    pub(super) ttl: Duration,
+}
+
+/// An answered request.
+struct Reply<S: RecordStore> {
+    entered: Entered<S::Version>,
+    view: ExpiryView,
+    sent: Moment,
+    ttl: Duration,
+}
+
+impl<S: RecordStore> RecordUpdater<S> {
+    /// First asks without waiting, so that a free lock gets its whole TTL, and a caller learns at once who holds a busy one.
+    pub(super) async fn enter(self: &Arc<Self>, request: &Request) -> Result<Entrance<S>> {
+        let is_first_request = !request.has_waited() && !request.is_in_doubt();
+        let may_enter = is_first_request && request.mode() == Mode::Exclusive && !request.is_bulk;
+        let Some(gates) = self.store.gates().filter(|_| may_enter && !request.cancel().is_fired()) else {
+            return Ok(Entrance::Record(None));
+        };
+        let key = request.key();
+        let ttl = request.ttl().get();
+        let answer_by = self.clock.now() + request.op_timeout();
+        let turn = self.begin_write(key, Purpose::Acquire(ttl), answer_by).await;
+        if !self.knows_time(ttl) {
+            let snapshot = self.read(key, answer_by).await?;
+            self.view(key, &snapshot)?;
+            self.cache(key, snapshot);
+        }
+        let visit = Visit { key: key.clone(), wait: Duration::ZERO, answer_by, has_leases: false };
+        let Some(mut reply) = self.take(gates, request, &visit, request.tokens(), ttl).await? else {
+            return Ok(Entrance::Record(None));
+        };
+        drop(turn);
+        self.record_round_trip(reply.sent);
+        let record = &reply.entered.snapshot.record;
+        let wait = patience(record, &reply.view, queue_ttl(ttl));
+        let is_blocked = reply.entered.gate.is_none() && record.holder(&request.holder()).is_none();
+        if is_blocked && !wait.is_zero() {
+            request.report_waiting(lock_info(key, &reply.entered.snapshot, &reply.view));
+            if request.cancel().is_fired() {
+                return Ok(Entrance::Cancelled);
+            }
+            let answer_by = self.clock.now() + wait + request.op_timeout();
+            let visit = Visit { wait, answer_by, has_leases: self.has_leases(), ..visit };
+            let tokens = request.tokens().max(super::backend::MIN_TOKENS_WHEN_QUEUED);
+            let waited = tokio::select! {
+                biased;
+                waited = self.take(gates, request, &visit, tokens, queue_ttl(ttl)) => waited?,
+                () = request.cancel().fired() => return self.leave(request).await,
+            };
+            let Some(waited) = waited else { return Ok(Entrance::Record(None)) };
+            reply = waited;
+        }
+        let Reply { entered: Entered { gate, snapshot }, sent, ttl, .. } = reply;
+        let holder = snapshot.record.holder(&request.holder()).cloned();
+        self.cache(key, snapshot);
+        Ok(match holder {
+            Some(holder) => Entrance::Taken(Taken { holder, sent, ttl }, gate),
+            None => Entrance::Record(gate),
+        })
+    }
+
+    /// Asks for a lease that expires `ttl` from now, however long the request waits (rule E6).
+    async fn take(
+        &self,
+        gates: &dyn Gates<S::Version>,
+        request: &Request,
+        visit: &Visit,
+        tokens: u32,
+        ttl: Duration,
+    ) -> Result<Option<Reply<S>>> {
+        // Read the local clock first (rule E3).
+        let sent = self.clock.now();
+        let now = self.view(request.key(), &Snapshot::new(None, None))?.now;
+        let tokens = tokens.min(u32::try_from(MAX_TOKEN_LEAD).unwrap_or(1));
+        let entry = Entry { tokens, ..Entry::of(request, self.store.origin()) };
+        let Some(entered) = gates.enter(&Take::new(entry, now.latest + ttl, now.earliest), visit).await? else {
+            return Ok(None);
+        };
+        self.observe_write(entered.snapshot.reading.as_ref());
+        Ok(Some(Reply { view: self.view(request.key(), &entered.snapshot)?, entered, sent, ttl }))
+    }
+
+    /// The request may still wait in the store. A write without the gate stops it (rule G2).
+    async fn leave(self: &Arc<Self>, request: &Request) -> Result<Entrance<S>> {
+        let id = request.holder();
+        let answer_by = self.clock.now() + request.op_timeout();
+        let left = self.update(request.key(), Purpose::Withdraw, answer_by, |record, view| record.remove(&id, view));
+        left.await.map(|_| Entrance::Cancelled).map_err(|error| error.with_effect(Effect::Unknown))
+    }
+}
+
+/// How long a request may wait at the gate. A third of its lease must be left, and a frozen holder may delay it only until its expiry.
+fn patience(record: &Record, view: &ExpiryView, ttl: Duration) -> Duration {
+    let ends = record.holders.iter().map(|holder| (holder.expires + view.margin).since(view.now.earliest));
+    // A holder whose lease came from a long wait has little time left, but will pass the gate on soon.
+    let frozen = record.holders.iter().zip(ends).filter(|(holder, _)| holder.entry.ttl() < ttl).map(|(_, left)| left);
+    frozen.fold(ttl * 2 / 3, Duration::min)
+}
+
+/// How long a waiter in the record's queue keeps the gate. While holds are short, the others stay behind the gate, and the queue empties.
+pub(super) fn time_to_keep(record: &Record, view: &ExpiryView) -> Duration {
+    LONGEST_HOLD.saturating_sub(super::planner::age_of_newest_lease(record, view))
+}

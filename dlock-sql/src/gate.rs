@@ -1,0 +1,203 @@
+//! [`SqlGates`]: one advisory or named lock per key, in whose queue the server orders the waiters (rules G1 to G4).
+
+use crate::columns::Columns;
+use crate::connections::{Session, SharedSession};
+use crate::dialect::Dialect;
+use crate::error::{Caller, Problem, classify, has_state, no_row};
+use crate::lock_table::LockTable;
+use crate::reply::{Reply, snapshot};
+use crate::statements::Arg;
+use crate::swap::Swap;
+use async_trait::async_trait;
+use dlock_core::record::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Then, Visit};
+use dlock_core::record::{Change, SwapOutcome};
+use dlock_core::{Clock, Effect, Moment, Result};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::{Semaphore, watch};
+
+/// How long a write waits for the gate's connection, if another statement has borrowed it.
+const BORROWED: Duration = Duration::from_millis(50);
+
+#[derive(Debug)]
+pub(crate) struct SqlGates<DB: Dialect> {
+    table: Arc<LockTable<DB>>,
+    /// Gates leave nearly half of the pool to other statements.
+    slots: Arc<Semaphore>,
+    /// Each request that waits at a gate has a clone.
+    waiting: Arc<()>,
+}
+
+impl<DB: Dialect> SqlGates<DB> {
+    pub(crate) fn new(table: Arc<LockTable<DB>>) -> Self {
+        let slots = table.connections.pool.options().get_max_connections().div_ceil(2) as usize;
+        Self { table, slots: Arc::new(Semaphore::new(slots)), waiting: Arc::default() }
+    }
+
+    pub(crate) fn are_usable(&self) -> bool {
+        self.table.has_gates.load(Ordering::Relaxed)
+    }
+
+    /// Sends the statement in a task of its own. If the caller has gone by the reply, the gate opens at once.
+    async fn send(&self, take: &Take, visit: &Visit) -> sqlx::Result<Option<(Passed<DB>, Reply)>> {
+        let LockTable { connections, sql, .. } = &*self.table;
+        let Ok(slot) = self.slots.clone().try_acquire_owned() else { return Ok(None) };
+        let Some(mut session) = connections.session(slot, visit.answer_by - visit.wait).await? else { return Ok(None) };
+        let waiting = (!visit.wait.is_zero()).then(|| self.waiting.clone());
+        // The server may refuse a further connection when a renewal needs it.
+        if visit.has_leases && !connections.has_more_than(Arc::strong_count(&self.waiting) - 1).await {
+            session.give_back();
+            return Ok(None);
+        }
+        let [before, between] = take.texts();
+        let label = Columns::label(&take.entry.label).collect::<String>();
+        let number = |number: u64| Arg::Int(Some(i64::try_from(number).unwrap_or(i64::MAX)));
+        let args = [
+            Arg::Int(Some(dlock_core::backend::random_id().cast_signed())),
+            Arg::Text(&before),
+            Arg::Text(&label),
+            number(take.expires.0),
+            number(u64::from(take.entry.tokens.max(1)) - 1),
+            Arg::key(&visit.key),
+            Arg::Text(&between),
+            number(take.sent.0),
+            number(u64::try_from(visit.wait.as_micros().div_ceil(1_000)).unwrap_or(0)),
+        ];
+        let query = DB::query(if waiting.is_some() { &sql.gate.wait } else { &sql.gate.look }, &args);
+        let table = self.table.clone();
+        let answer_by = visit.answer_by;
+        let request = connections.runtime.spawn(async move {
+            let reply = table.connections.closed.run_until_cancelled(session.send(query, answer_by)).await;
+            drop(waiting);
+            let reply = reply.unwrap_or_else(|| Err(sqlx::Error::WorkerCrashed));
+            // A failed statement may have left the session with the gate.
+            if reply.as_ref().is_err_and(|error| has_state(error, &["55P03"])) {
+                open(&table, session, None).await;
+                return Ok(None);
+            }
+            let reply = reply?;
+            let id = reply.rows.last().and_then(|row| row.token);
+            Ok(Some((Passed::new(table, session, id), reply)))
+        });
+        request.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
+    }
+}
+
+#[async_trait]
+impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
+    async fn enter(&self, take: &Take, visit: &Visit) -> Result<Option<Entered<i64>>> {
+        let sent = Clock::system().now();
+        let error = match self.send(take, visit).await {
+            Ok(None) => return Ok(None),
+            Ok(Some((passed, reply))) => {
+                // A record that dlock can't read is not idle, so the statement has not changed it.
+                let found = snapshot(reply.rows.last().ok_or_else(no_row)?, sent)?;
+                let gate = passed.id.map(|_| Box::new(passed) as Box<dyn Gate<i64>>);
+                return Ok(Some(Entered::new(gate, found)));
+            }
+            Err(error) => error,
+        };
+        let (problem, effect) = classify(&error);
+        if error.as_database_error().is_some()
+            && matches!(problem, Problem::Right | Problem::Unsupported | Problem::Other)
+        {
+            self.table.do_without_gates(&error);
+        }
+        match (problem, effect) {
+            // If the cause lies elsewhere, the record's own statement reports it.
+            (Problem::Conflict | Problem::Right | Problem::Unsupported, Effect::NotApplied) => Ok(None),
+            _ => Err(self.table.explain(error, Caller::Store)),
+        }
+    }
+}
+
+/// The session of an answered request. Other statements may borrow its connection until the gate opens.
+#[derive(Debug)]
+struct Passed<DB: Dialect> {
+    table: Arc<LockTable<DB>>,
+    session: SharedSession<DB>,
+    /// The server's id for the session, if it has the gate.
+    id: Option<i64>,
+    until: watch::Sender<Moment>,
+}
+
+impl<DB: Dialect> Passed<DB> {
+    fn new(table: Arc<LockTable<DB>>, session: Session<DB>, id: Option<i64>) -> Self {
+        let clock = Clock::system();
+        let (until, mut changes) = watch::channel(clock.now() + LONGEST_HOLD);
+        if id.is_none() {
+            session.give_back();
+            return Self { table, session: SharedSession::default(), id, until };
+        }
+        let this = Self { session: table.connections.share(session), table: table.clone(), id, until };
+        let session = this.session.clone();
+        this.table.connections.runtime.spawn(async move {
+            loop {
+                let until = *changes.borrow_and_update();
+                if !matches!(clock.timeout_at(until, changes.changed()).await, Some(Ok(()))) {
+                    break;
+                }
+            }
+            let session = session.lock().await.take();
+            if let Some(session) = session {
+                open(&table, session, id).await;
+            }
+        });
+        this
+    }
+}
+
+/// Opens the session's gate. If that fails, the connection is closed, which opens the gate too.
+async fn open<DB: Dialect>(table: &LockTable<DB>, mut session: Session<DB>, id: Option<i64>) {
+    let answer_by = table.connections.limit(Moment::MAX);
+    if let Ok(reply) = session.send(DB::query(&table.sql.gate.open, &[]), answer_by).await {
+        check_session(table, id, &reply);
+        session.give_back();
+    }
+}
+
+/// Behind a transaction pooler, the gate stays with another session, until the server ends that for being idle.
+fn check_session<DB: Dialect>(table: &LockTable<DB>, id: Option<i64>, reply: &Reply) {
+    if id.zip(reply.rows.first().and_then(|row| row.token)).is_some_and(|(before, now)| before != now) {
+        table.do_without_gates(&"the connection goes through a pooler; add pooler=true to the URL");
+    }
+}
+
+#[async_trait]
+impl<DB: Dialect> Gate<i64> for Passed<DB> {
+    fn keep_until(&self, until: Moment) {
+        self.until.send_replace(until);
+    }
+
+    async fn swap(&self, change: &Change<i64>, then: Then) -> Option<Result<SwapOutcome<i64>>> {
+        change.expected?;
+        let clock = Clock::system();
+        let mut shared = clock.timeout_at(clock.now() + BORROWED, self.session.clone().lock_owned()).await?;
+        let mut session = shared.take()?;
+        let LockTable { connections, sql, .. } = &*self.table;
+        let swap = Swap::new(change);
+        let statement = match then {
+            Then::Keep => &sql.gate.update,
+            Then::OpenUnflushed => &sql.gate.update_and_open_unflushed,
+            _ => &sql.gate.update_and_open,
+        };
+        let query = DB::query(statement, &swap.args());
+        let (table, id, answer_by) = (self.table.clone(), self.id, connections.limit(change.answer_by));
+        let write = connections.runtime.spawn(async move {
+            let reply = match session.send(query, answer_by).await {
+                Err(error) if classify(&error).0 == Problem::Conflict => Reply::default(),
+                reply => reply?,
+            };
+            if reply.affected > 0 && then != Then::Keep {
+                check_session(&table, id, &reply);
+                session.give_back();
+            } else {
+                *shared = Some(session);
+            }
+            Ok(reply)
+        });
+        let reply = write.await.unwrap_or(Err(sqlx::Error::WorkerCrashed));
+        Some(reply.map_err(|error| self.table.explain(error, Caller::Store)).and_then(|reply| swap.outcome(&reply)))
+    }
+}

@@ -1,0 +1,266 @@
+//! Tests how clients wait: at the gate or in the record's queue, and with how many connections.
+#![allow(clippy::unwrap_used)]
+
+mod common;
+
+use common::{Server, connect};
+use dlock_core::record::Record;
+use dlock_core::{ErrorKind, LockGuard, Locks, Result};
+use dlock_fixtures::{Relay, wait_until};
+use sqlx::postgres::PgListener;
+use sqlx::{Connection, MySqlConnection, PgConnection};
+use std::time::Duration;
+use tokio::task::{JoinHandle, block_in_place};
+
+const SOON: Duration = Duration::from_secs(30);
+
+async fn queue_up(locks: &Locks) -> JoinHandle<Result<LockGuard>> {
+    let waiters = async || locks.inspect("k").await.unwrap().waiters.unwrap().len();
+    let before = waiters().await;
+    let waiting = tokio::spawn(locks.lock("k").acquire());
+    while waiters().await == before {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    waiting
+}
+
+async fn granted(waiting: JoinHandle<Result<LockGuard>>) -> LockGuard {
+    tokio::time::timeout(SOON, waiting).await.unwrap().unwrap().unwrap()
+}
+
+fn wait_for(server: &Server, query: &str, expected: &str) {
+    block_in_place(|| wait_until(query, SOON, || server.sql(query) == expected));
+}
+
+/// Counts the sessions that wait at a gate.
+fn at_gate(server: &Server) -> &'static str {
+    match server {
+        Server::Postgres(_) => "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted",
+        Server::MariaDb(_) => "SELECT COUNT(*) FROM information_schema.processlist WHERE state = 'User lock'",
+    }
+}
+
+/// Counts the sessions of the user `app`.
+fn sessions(server: &Server) -> &'static str {
+    match server {
+        Server::Postgres(_) => "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'",
+        Server::MariaDb(_) => "SELECT COUNT(*) FROM information_schema.processlist WHERE user = 'app'",
+    }
+}
+
+/// Creates the table, and returns the URL of a user who may have `limit` connections.
+async fn limited_user(server: &Server, limit: u32) -> String {
+    connect(&format!("{}?create=true", server.url())).await.unwrap().close().await.unwrap();
+    server.sql(&match server {
+        Server::Postgres(_) => {
+            format!("CREATE ROLE app LOGIN CONNECTION LIMIT {limit}; GRANT ALL ON dlock_locks TO app")
+        }
+        Server::MariaDb(_) => format!("CREATE USER app WITH MAX_USER_CONNECTIONS {limit}; GRANT ALL ON test.* TO app"),
+    });
+    server.url_as("app")
+}
+
+/// Takes the gate of the key `k` in a session of its own, as a client does, but keeps it until the returned value is dropped.
+async fn close_gate(server: &Server) -> Box<dyn Send> {
+    match server {
+        Server::Postgres(_) => {
+            let mut session = PgConnection::connect(&server.url()).await.unwrap();
+            let lock = "SELECT pg_advisory_lock(hashtextextended('k', 'dlock_locks'::regclass::oid::bigint))";
+            sqlx::raw_sql(lock).execute(&mut session).await.unwrap();
+            Box::new(session)
+        }
+        Server::MariaDb(_) => {
+            let mut session = MySqlConnection::connect(&server.url()).await.unwrap();
+            let lock = "DO GET_LOCK(CONCAT('dlock:', SHA2('test.dlock_locks/k', 224)), 30)";
+            sqlx::raw_sql(lock).execute(&mut session).await.unwrap();
+            Box::new(session)
+        }
+    }
+}
+
+async fn clients(url: &str, count: usize) -> Vec<Locks> {
+    let mut clients = Vec::new();
+    for _ in 0..count {
+        clients.push(connect(url).await.unwrap());
+    }
+    clients
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_waiter_without_its_own_channel_is_notified_on_the_shared_one() {
+    let server = Server::postgres();
+    let url = format!("{}?create=true", server.url());
+    let mut shared = PgListener::connect(&server.url()).await.unwrap();
+    shared.listen("dlock_grants").await.unwrap();
+    let first = connect(&url).await.unwrap().lock("k").acquire().await.unwrap();
+    let with_channel = queue_up(&connect(&url).await.unwrap()).await;
+    let without_channel = queue_up(&connect(&format!("{url}&pooler=true")).await.unwrap()).await;
+    first.release().await.unwrap();
+    granted(with_channel).await.release().await.unwrap();
+    let id = granted(without_channel).await.holder();
+    for expected in [id.to_string(), format!("{id} k")] {
+        assert_eq!(shared.recv().await.unwrap().payload(), expected);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_server_orders_the_waiters_and_each_needs_one_connection() {
+    for server in Server::both() {
+        let clients = clients(&limited_user(&server, 100).await, 4).await;
+        let gate = close_gate(&server).await;
+        let mut waiters = Vec::new();
+        for (index, locks) in clients.iter().enumerate() {
+            waiters.push(tokio::spawn(locks.lock("k").label(r#"it's "$1" \ é"#).acquire()));
+            wait_for(&server, at_gate(&server), &(index + 1).to_string());
+        }
+        assert_eq!(server.sql(sessions(&server)), "4");
+        drop(gate);
+        let mut last = None;
+        for waiting in waiters {
+            let guard = granted(waiting).await;
+            assert!(last.replace(guard.token()) < Some(guard.token()));
+            assert_eq!(clients[0].inspect("k").await.unwrap().holders[0].label.as_deref(), Some(r#"it's "$1" \ é"#));
+            guard.release().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_server_writes_the_same_text_as_a_client() {
+    for server in Server::both() {
+        let locks = connect(&format!("{}?create=true", server.url())).await.unwrap();
+        for _ in 0..3 {
+            let guard = locks.lock("k").label("a label").acquire().await.unwrap();
+            let text = server.sql("SELECT record FROM dlock_locks");
+            assert_eq!(Record::decode(text.as_bytes()).unwrap().encode(), text);
+            assert_eq!(
+                server.sql("SELECT CONCAT(holders, last_token) FROM dlock_locks"),
+                format!("a label{}", guard.token())
+            );
+            guard.release().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_still_waits_at_the_gate_takes_nothing_after_its_withdrawal() {
+    for server in Server::both() {
+        let clients = clients(&format!("{}?create=true", server.url()), 2).await;
+        for has_row in [false, true] {
+            let gate = close_gate(&server).await;
+            let version = || server.sql("SELECT version FROM dlock_locks");
+            let before = version();
+            assert_eq!(!before.is_empty(), has_row);
+            let waiting = tokio::spawn(clients[0].lock("k").acquire());
+            wait_for(&server, at_gate(&server), "1");
+            waiting.abort();
+            block_in_place(|| wait_until("the withdrawal", SOON, || version() != before));
+            let withdrawn = version();
+            drop(gate);
+            // This session passes the gate after the abandoned request.
+            drop(close_gate(&server).await);
+            assert_eq!(version(), withdrawn);
+        }
+        clients[1].lock("k").try_acquire().await.unwrap().expect("the lock is free").release().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_closed_gate_never_grants_and_delays_only_for_a_while() {
+    for server in Server::both() {
+        let clients = clients(&format!("{}?create=true&ttl=3s", server.url()), 2).await;
+        let holder = clients[0].lock("k").label("first").ttl(SOON).acquire().await.unwrap();
+        let gate = close_gate(&server).await;
+        let error = clients[1].lock("k").wait_at_most(Duration::from_secs(1)).acquire().await.unwrap_err();
+        assert!(error.kind() == ErrorKind::TimedOut && error.to_string().contains("first"), "[delay] {error}");
+        let waiting = queue_up(&clients[1]).await;
+        drop(gate);
+        assert!(holder.is_valid() && !waiting.is_finished());
+        holder.release().await.unwrap();
+        granted(waiting).await.release().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_server_takes_the_gate_from_a_client_that_has_gone_silent() {
+    for server in Server::both() {
+        let relay = Relay::to(server.port());
+        let locks = connect(&format!("{}?create=true", relay.url(&server.url()))).await.unwrap();
+        let _guard = locks.lock("k").acquire().await.unwrap();
+        relay.forget_connections();
+        tokio::time::timeout(Duration::from_secs(20), close_gate(&server)).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_whose_server_has_no_room_still_renews_its_other_lock() {
+    for server in Server::both() {
+        let locks = connect(&limited_user(&server, 1).await).await.unwrap();
+        let other = locks.lock("other").ttl(Duration::from_secs(6)).try_acquire().await.unwrap().unwrap();
+        let _gate = close_gate(&server).await;
+        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        assert!(other.is_valid(), "[delay] the wait has taken the only connection");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_waits_leave_a_third_of_the_connections_free_and_give_theirs_back() {
+    for server in Server::both() {
+        let clients = clients(&limited_user(&server, 20).await, 8).await;
+        let holder = clients[0].lock("k").acquire().await.unwrap();
+        let mut waiters = Vec::new();
+        for locks in &clients[1..] {
+            waiters.push(queue_up(locks).await);
+        }
+        let is_modest = || server.sql(sessions(&server)).parse::<u32>().unwrap() <= 13;
+        block_in_place(|| wait_until("a third of the connections is free", SOON, is_modest));
+        holder.release().await.unwrap();
+        for waiting in waiters {
+            granted(waiting).await.release().await.unwrap();
+        }
+        wait_for(&server, sessions(&server), "8");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_loop_does_not_starve_a_distant_client_without_a_gate() {
+    let server = Server::postgres();
+    let near = connect(&format!("{}?create=true", server.url())).await.unwrap();
+    let relay = Relay::slow(server.port(), Duration::from_millis(5));
+    let distant = connect(&format!("{}?pooler=true", relay.url(&server.url()))).await.unwrap();
+    let busy = async {
+        loop {
+            near.lock("k").acquire().await.unwrap().release().await.unwrap();
+        }
+    };
+    let turns = async {
+        for _ in 0..3 {
+            distant.lock("k").acquire().await.unwrap().release().await.unwrap();
+        }
+    };
+    tokio::select! {
+        _ = busy => {}
+        done = tokio::time::timeout(SOON * 2, turns) => done.unwrap(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes more than two minutes"]
+async fn an_idle_client_falls_silent() {
+    let idle = async |server: Server| {
+        let relay = Relay::to(server.port());
+        let url = relay.url(&limited_user(&server, 20).await);
+        let clients = clients(&url, 2).await;
+        let holder = clients[0].lock("k").acquire().await.unwrap();
+        let waiting = queue_up(&clients[1]).await;
+        holder.release().await.unwrap();
+        granted(waiting).await.release().await.unwrap();
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        wait_for(&server, sessions(&server), "0");
+        relay.take_round_trips();
+        tokio::time::sleep(SOON).await;
+        assert_eq!(relay.take_round_trips(), 0);
+        clients[1].lock("k").acquire().await.unwrap().release().await.unwrap();
+    };
+    futures_util::future::join_all(Server::both().map(idle)).await;
+}
