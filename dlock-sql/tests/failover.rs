@@ -23,6 +23,8 @@ async fn locks_survive_a_failover(primary: Server, replica: Server, user: &str) 
     for number in 0..10 {
         held.push(locks.lock(&*format!("held/{number}")).ttl(TTL).acquire().await.unwrap());
     }
+    // With another TTL, this task has a queue entry of its own, so the client listens.
+    let waiting = tokio::spawn(locks.lock("held/0").ttl(TTL * 2).acquire());
     let pairs = Arc::new(AtomicUsize::new(0));
     let is_over = Arc::new(AtomicBool::new(false));
     let load: Vec<_> = (0..4)
@@ -69,16 +71,17 @@ async fn locks_survive_a_failover(primary: Server, replica: Server, user: &str) 
     for task in load {
         task.await.unwrap();
     }
-    for guard in held {
-        assert!(guard.is_valid(), "{} was lost: {:?}", guard.key(), guard.lost_cause());
-        guard.release().await.unwrap();
-    }
     if let Server::Postgres(_) = replica {
         let listeners = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'dlock-listener'";
         wait_until("the client listens to the new primary", SOON, || replica.sql(listeners) == "1");
         let connections = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'dlock%'";
         wait_until("no connection stays with the old primary", SOON, || primary.sql(connections) == "0");
     }
+    for guard in held {
+        assert!(guard.is_valid(), "{} was lost: {:?}", guard.key(), guard.lost_cause());
+        guard.release().await.unwrap();
+    }
+    waiting.await.unwrap().unwrap().release().await.unwrap();
     locks.close().await.unwrap();
     // The client rejects the old primary, because its data may be outdated.
     let error = connect(&primary.url()).await.unwrap_err();

@@ -111,6 +111,18 @@ pub(super) fn aim_at(world: &World, process: &Process) {
     process.links[stores].iter().for_each(|link| link.set(condition, until));
 }
 
+/// Now and then, pauses a process at one of its next writes, until its leases have ended.
+pub(super) fn outlast_lease(world: &World, process: &Process) {
+    let now = world.clock.now();
+    if world.settings.faults.is_empty() || now > world.busy_until || !one_in(4) {
+        return;
+    }
+    let until = now + world.settings.ttl + up_to(2_000);
+    world.model().note(format_args!("AboutToPause of process {}, for {:?}", process.id, until.since(now)));
+    world.add_fault_until(until);
+    process.links.iter().for_each(|link| link.set(Condition::AboutToPause, until));
+}
+
 fn exit(process: &Process) {
     process.links.iter().for_each(|link| link.set(Condition::Silent, Moment::MAX));
     process.crashed.fire();

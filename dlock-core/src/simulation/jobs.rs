@@ -96,6 +96,7 @@ impl Call {
     /// Does what a blocking program does, whose work can't be dropped.
     async fn begin_job(&self, task: &Task, job: &Job) -> Result<JobOutcome<()>> {
         let limit = task.lock.0.wait_at_most.map_or(Duration::MAX, |limit| limit + self.requests(8));
+        super::faults::outlast_lease(&self.world, &self.process);
         let guard: JobGuard = match self.wait(self.within(limit, job.begin())).await?.ran() {
             Ok(guard) => guard,
             Err(skipped) => return Ok(skipped),

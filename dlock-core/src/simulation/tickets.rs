@@ -179,6 +179,10 @@ impl Call {
             .iter_mut()
             .filter(|hold| hold.call == self.number)
             .for_each(|hold| hold.is_in_both = false);
+        // Few calls adopt a ticket, so many of them must last long enough to need renewals.
+        if one_in(2) {
+            self.clock().sleep(self.world.settings.ttl + up_to(1_000)).await;
+        }
         self.work().await;
         if one_in(3) { self.hand_over(guard).await } else { self.end(guard.held(), guard.release()).await }
     }
