@@ -18,6 +18,7 @@ mod subject;
 mod table;
 mod workload;
 
+pub mod contention;
 #[cfg(feature = "plots")]
 pub mod plots;
 pub mod protocol;

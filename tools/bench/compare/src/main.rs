@@ -1,12 +1,13 @@
 //! Compares dlock with the stores' own client libraries and with other lock libraries. `cargo xtask bench` runs this program.
 
 mod closures;
+mod network;
 mod setup;
 mod stores;
 
 use clap::{Parser, Subcommand};
 use dlock_bench::{
-    BoxError, GROUPS, MeasureOptions, NotRun, Report, Role, SubjectSpec, Workload, measure, measure_crash_recovery,
+    BoxError, GROUPS, MeasureOptions, NotRun, Report, SubjectSpec, Workload, measure, measure_crash_recovery,
     measure_held_leases, time_text, workloads,
 };
 use indicatif::{ProgressBar, ProgressStyle};
@@ -22,6 +23,8 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Let separate clients compete for one key behind a network, with dlock and with the store's usual lock
+    Network(network::Network),
     /// Measure dlock, the raw client and other lock libraries on a store
     Compare {
         /// redis, postgres, mariadb, etcd, zookeeper, consul, dynamodb, nats, kubernetes, local or memory
@@ -40,9 +43,6 @@ enum Command {
         /// Measure only these groups
         #[arg(long, value_delimiter = ',', value_parser = GROUPS)]
         only: Vec<String>,
-        /// Skip the lock libraries of other projects
-        #[arg(long)]
-        no_peers: bool,
         /// Measure only dlock, and compare it with PROGRAM, the benchmark binary from another checkout
         #[arg(long, value_name = "PROGRAM", conflicts_with = "peers")]
         against: Option<PathBuf>,
@@ -52,9 +52,6 @@ enum Command {
         /// The length of a round in milliseconds [default: 2000, or 300 with --quick]
         #[arg(long)]
         millis: Option<u64>,
-        /// The store's name in the report
-        #[arg(long)]
-        name: Option<String>,
     },
     /// Acquire and release locks in a loop, for a profiler
     Loop {
@@ -76,6 +73,7 @@ enum Command {
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     match Arguments::parse().command {
+        Command::Network(network) => network.compare_all().await,
         Command::Serve { store, url, subject } => {
             let setup = Setup::new(&store, &url, None)?;
             dlock_bench::protocol::serve(&*setup.subject(&subject)?).await
@@ -83,16 +81,13 @@ async fn main() -> Result<(), BoxError> {
         Command::Loop { store, url, subject, tasks, acquisitions, one_key } => {
             run_loop(&Setup::new(&store, &url, None)?, &subject, tasks, acquisitions, one_key).await
         }
-        Command::Compare { store, url, quick, json, peers, only, no_peers, against, rounds, millis, name } => {
+        Command::Compare { store, url, quick, json, peers, only, against, rounds, millis } => {
             let mut setup = Setup::new(&store, &url, peers.as_deref())?;
             if let Some(program) = &against {
                 setup.compare_with(program);
             }
-            if no_peers {
-                setup.specs.retain(|spec| spec.role != Role::Peer);
-            }
             let options = MeasureOptions {
-                store: name.unwrap_or(store),
+                store,
                 rounds: rounds.unwrap_or(if quick { 3 } else { 7 }),
                 round: Duration::from_millis(millis.unwrap_or(if quick { 300 } else { 2_000 })),
                 key_prefix: format!("bench-{:08x}-", std::process::id()),

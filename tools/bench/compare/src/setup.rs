@@ -59,7 +59,7 @@ impl Setup {
 
     /// Returns the store's URL without dlock's parameters.
     pub(crate) fn plain_url(&self) -> &str {
-        self.url.split('?').next().unwrap_or_default()
+        plain_url(&self.url)
     }
 
     #[cfg(any(feature = "dynamo", feature = "kube"))]
@@ -167,7 +167,12 @@ impl Setup {
     }
 }
 
-fn dlock(url: &str) -> Dlock {
+/// Returns a URL without dlock's parameters.
+pub(crate) fn plain_url(url: &str) -> &str {
+    url.split('?').next().unwrap_or_default()
+}
+
+pub(crate) fn dlock(url: &str) -> Dlock {
     let url = url.to_owned();
     Dlock::new(move || {
         let url = url.clone();

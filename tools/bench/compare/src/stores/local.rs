@@ -15,7 +15,12 @@ pub(crate) fn add_subjects(setup: &mut Setup) {
     let path = format!("{}-raw", setup.plain_url().trim_start_matches("local:"));
     let note = "blocks the calling thread; no fencing tokens, and a crashed holder keeps its lock";
     setup.add_pair_baselines("raw insert + delete", note, || pairs(path.clone()));
-    setup.add("flock", Role::Peer, "blocks a thread for each waiting task; has no TTL, order or fencing token", flock(path));
+    setup.add(
+        "flock",
+        Role::Peer,
+        "blocks a thread for each waiting task; has no TTL, order or fencing token",
+        flock(path),
+    );
 }
 
 fn flock(path: String) -> impl Subject {

@@ -1,13 +1,15 @@
 //! On MariaDB and MySQL, the benchmark compares dlock with raw statements and with `GET_LOCK`.
 
 use crate::closures::subject;
-use crate::setup::Setup;
+use crate::network::UsualLock;
+use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
 use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
 use sqlx::mysql::MySqlPoolOptions;
-use sqlx::{MySqlPool, Row};
+use sqlx::{Connection, MySqlConnection, MySqlPool, Row};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Mutex;
 
 /// The number of connections in dlock's pool.
 const POOL: u32 = 5;
@@ -64,6 +66,11 @@ fn pairs(url: String) -> impl Subject {
     })
 }
 
+async fn wait_for_lock(connection: &mut MySqlConnection, key: &str) -> Result<()> {
+    let lock = sqlx::query("SELECT GET_LOCK(?, 60)").bind(key).fetch_one(connection).await?;
+    if lock.get::<Option<i64>, _>(0) == Some(1) { Ok(()) } else { Err("GET_LOCK timed out".into()) }
+}
+
 fn get_lock(setup: &mut Setup) {
     let url = setup.plain_url().to_owned();
     let peer = subject(move || {
@@ -74,10 +81,7 @@ fn get_lock(setup: &mut Setup) {
                 let pool = pool.clone();
                 async move {
                     let mut connection = pool.acquire().await?;
-                    let lock = sqlx::query("SELECT GET_LOCK(?, 60)").bind(&key).fetch_one(&mut *connection).await?;
-                    if lock.get::<Option<i64>, _>(0) != Some(1) {
-                        return Err("GET_LOCK timed out".into());
-                    }
+                    wait_for_lock(&mut connection, &key).await?;
                     Ok(async move {
                         sqlx::query("DO RELEASE_LOCK(?)").bind(&key).execute(&mut *connection).await?;
                         Ok(())
@@ -88,6 +92,33 @@ fn get_lock(setup: &mut Setup) {
     });
     let note = "blocks a connection for each waiting task; writes nothing to disk; has no TTL and no fencing token; does not work behind a pooler";
     setup.add("GET_LOCK, blocking", Role::Peer, note, peer);
+}
+
+pub(crate) const USUAL_LOCK: UsualLock = UsualLock {
+    store: "MariaDB",
+    name: "GET_LOCK",
+    subject: |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())),
+};
+
+/// The client has no pool, which would add a ping to each use and a second connection.
+fn lock_on_one_connection(url: String) -> impl Subject {
+    subject(move || {
+        let url = url.clone();
+        async move {
+            let connection = Arc::new(Mutex::new(MySqlConnection::connect(&url).await?));
+            Ok(move |key: String| {
+                let connection = connection.clone();
+                async move {
+                    let mut connection = connection.lock_owned().await;
+                    wait_for_lock(&mut connection, &key).await?;
+                    Ok(async move {
+                        sqlx::query("DO RELEASE_LOCK(?)").bind(&key).execute(&mut *connection).await?;
+                        Ok(())
+                    })
+                }
+            })
+        }
+    })
 }
 
 /// Counts statements with the status variable `Questions`.

@@ -20,3 +20,17 @@ pub(crate) mod postgres;
 pub(crate) mod redis;
 #[cfg(feature = "zk")]
 pub(crate) mod zookeeper;
+
+use crate::network::UsualLock;
+
+pub(crate) fn usual_lock(store: &str) -> Result<UsualLock, String> {
+    match store {
+        #[cfg(feature = "sql")]
+        "postgres" => Ok(postgres::USUAL_LOCK),
+        #[cfg(feature = "sql")]
+        "mariadb" => Ok(mariadb::USUAL_LOCK),
+        #[cfg(feature = "redis")]
+        "redis" => Ok(redis::USUAL_LOCK),
+        _ => Err(format!("{store:?} has no usual lock, or this program was built without its feature")),
+    }
+}

@@ -1,13 +1,15 @@
 //! On PostgreSQL, the benchmark compares dlock with raw statements and with the advisory lock of sqlx.
 
 use crate::closures::subject;
-use crate::setup::Setup;
+use crate::network::UsualLock;
+use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
 use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
 use sqlx::postgres::{PgAdvisoryLock, PgPoolOptions};
-use sqlx::{PgPool, Row};
+use sqlx::{Connection, PgConnection, PgPool, Row};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Mutex;
 
 /// The number of connections in dlock's pool, excluding the connection that listens for notifications.
 const POOL: u32 = 4;
@@ -79,6 +81,36 @@ fn sqlx_lock(setup: &mut Setup) {
     });
     let note = "blocks a connection for each waiting task; writes nothing to disk; has no TTL and no fencing token; does not work behind a pooler";
     setup.add("sqlx PgAdvisoryLock", Role::Peer, note, peer);
+}
+
+pub(crate) const USUAL_LOCK: UsualLock = UsualLock {
+    store: "PostgreSQL",
+    name: "advisory lock",
+    subject: |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())),
+};
+
+/// The client has no pool, which would add a ping to each use and a second connection.
+fn lock_on_one_connection(url: String) -> impl Subject {
+    subject(move || {
+        let url = url.clone();
+        async move {
+            let connection = Arc::new(Mutex::new(PgConnection::connect(&url).await?));
+            Ok(move |key: String| {
+                let connection = connection.clone();
+                async move {
+                    let mut connection = connection.lock_owned().await;
+                    sqlx::query("SELECT pg_advisory_lock(hashtext($1))").bind(&key).execute(&mut *connection).await?;
+                    Ok(async move {
+                        sqlx::query("SELECT pg_advisory_unlock(hashtext($1))")
+                            .bind(&key)
+                            .execute(&mut *connection)
+                            .await?;
+                        Ok(())
+                    })
+                }
+            })
+        }
+    })
 }
 
 /// Counts statements with the `pg_stat_statements` extension.

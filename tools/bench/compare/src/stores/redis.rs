@@ -1,9 +1,10 @@
 //! On Redis, the benchmark compares dlock with the raw client, rslock and distributed-lock.
 
 use crate::closures::subject;
-use crate::setup::Setup;
+use crate::network::UsualLock;
+use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
-use dlock_bench::{RequestCounter, Result, Role, RunningCount};
+use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
 use futures_util::StreamExt;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncCommands, Client, Script};
@@ -20,7 +21,9 @@ pub(crate) fn add_subjects(setup: &mut Setup) -> Result<()> {
     let client = Client::open(setup.plain_url())?;
     pairs(setup, client.clone());
     baton(setup, client.clone());
-    rslock(setup);
+    let note = "polls after up to 200 ms (its default); has no queue and no fencing token, and does not renew locks";
+    setup.add("rslock", Role::Peer, note, rslock(setup.plain_url().to_owned()));
+    #[cfg(feature = "distributed-lock")]
     distributed_lock(setup);
     setup.request_counter = Some(Arc::new(Monitor(client)));
     Ok(())
@@ -109,9 +112,11 @@ async fn connect_and_create_baton(client: &Client, key: &str) -> Result<Multiple
     Ok(connection)
 }
 
-fn rslock(setup: &mut Setup) {
-    let url = setup.plain_url().to_owned();
-    let peer = subject(move || {
+pub(crate) const USUAL_LOCK: UsualLock =
+    UsualLock { store: "Redis", name: "rslock", subject: |url| Box::new(rslock(plain_url(url).to_owned())) };
+
+fn rslock(url: String) -> impl Subject {
+    subject(move || {
         let url = url.clone();
         async move {
             let manager = rslock::LockManager::new(vec![url.as_str()]);
@@ -126,11 +131,10 @@ fn rslock(setup: &mut Setup) {
                 }
             })
         }
-    });
-    let note = "polls after up to 200 ms (its default); has no queue and no fencing token, and does not renew locks";
-    setup.add("rslock", Role::Peer, note, peer);
+    })
 }
 
+#[cfg(feature = "distributed-lock")]
 fn distributed_lock(setup: &mut Setup) {
     use distributed_lock_core::{DistributedLock, LockHandle, LockProvider};
     /// The maximum time that a task waits for the lock.
