@@ -11,7 +11,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-/// What the relay adds to a round trip. Its threads wake up a little late, so the result is about 1.5 ms.
+/// What the relay adds to a round trip. Its threads wake up a little late, so [`Probe`] measures the result.
 const DELAY: Duration = Duration::from_micros(1_250);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
