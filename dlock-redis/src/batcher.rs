@@ -61,7 +61,7 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
 }
 
 async fn send_alone(link: &Link, call: &Call, form: Form) -> RedisResult<Value> {
-    let command = command(&link.context, link.route(form), std::iter::once(call));
+    let command = command(&link.context, link.is_cluster(), form, std::iter::once(call));
     let reply = link.connection().send_packed_command(&command).await?;
     publish_unsent(link, reply).await.extract_error()
 }
@@ -163,7 +163,8 @@ async fn exchange(link: &Link, batches: &[Batch]) -> RedisResult<(Vec<Value>, Re
         if batch[0].form == Form::Asking {
             pipeline.cmd("ASKING");
         }
-        pipeline.add_command(command(&link.context, link.route(batch[0].form), batch.iter().map(|one| &*one.call)));
+        let calls = batch.iter().map(|one| &*one.call);
+        pipeline.add_command(command(context, link.is_cluster(), batch[0].form, calls));
     }
     // `WAIT` confirms only the earlier writes of its own connection (rule D5).
     let waits = context.wait_replicas > 0

@@ -87,14 +87,6 @@ impl Form {
     }
 }
 
-/// What a request depends on, apart from its calls.
-#[derive(Clone, Copy)]
-pub(crate) struct Route {
-    pub(crate) form: Form,
-    pub(crate) is_cluster: bool,
-    pub(crate) uses_bells: bool,
-}
-
 impl Call {
     pub(crate) fn without_id(key: &LockKey, operation: Operation) -> Self {
         Self { key: key.clone(), id: HolderId::from_store(""), operation }
@@ -134,7 +126,8 @@ impl Call {
 /// Builds the command that runs the script for these calls.
 pub(crate) fn command<'a>(
     context: &Context,
-    Route { form, is_cluster, uses_bells }: Route,
+    is_cluster: bool,
+    form: Form,
     calls: impl ExactSizeIterator<Item = &'a Call> + Clone,
 ) -> Cmd {
     const KEYS_PER_CALL: usize = 1 + keys::HELPERS.len();
@@ -147,17 +140,13 @@ pub(crate) fn command<'a>(
     command.arg("EVALSHA").arg(context.script.get_hash());
     match calls.clone().next() {
         Some(first) if first.declares_all_keys(is_cluster, form) => {
-            let rings = uses_bells && calls.len() == 1 && matches!(first.operation, Operation::Remove { .. });
-            command.arg(KEYS_PER_CALL * calls.len() + usize::from(is_cluster) + usize::from(rings));
+            command.arg(KEYS_PER_CALL * calls.len() + usize::from(is_cluster));
             for call in calls.clone() {
                 command.arg(call.key.as_str());
                 keys::write_helpers(&mut command, call.key.as_str(), &keys::HELPERS, form == Form::Sharded);
             }
             if is_cluster {
                 keys::write_helpers(&mut command, first.key.as_str(), &[keys::ABSENT], form == Form::Sharded);
-            }
-            if rings {
-                keys::write_helpers(&mut command, first.key.as_str(), &[keys::BELL], form == Form::Sharded);
             }
         }
         first => {

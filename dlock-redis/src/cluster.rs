@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// The primary of a slot. If the slot has none, any server can say so.
-    pub(crate) fn primary_of(&self, slot: u16) -> Arc<Node> {
+    fn primary_of(&self, slot: u16) -> Arc<Node> {
         let map = self.map();
         self.node(map.primary_of(slot).or(map.primaries.first()).unwrap_or(&self.seeds[0]))
     }
@@ -151,7 +151,7 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn usual_form(&self) -> Form {
+    fn usual_form(&self) -> Form {
         if self.map().primaries.len() > 1 { Form::Sharded } else { Form::Usual }
     }
 

@@ -1,7 +1,7 @@
 //! [`Connection`]: the connections that all calls of a client share.
 
 use crate::address::Address;
-use crate::call::{Call, Form, Operation};
+use crate::call::{Call, Operation};
 use crate::cluster::Cluster;
 use crate::context::Context;
 use crate::error::{Failure, from_redis, is_unreplicated, lacks_command, most_telling};
@@ -10,7 +10,6 @@ use crate::node::{Node, Target};
 use crate::releases::Released;
 use crate::sentinel::{Sentinels, Watch};
 use crate::slot_map::SlotMap;
-use crate::task::Task;
 use dlock_core::backend::first_success;
 use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result, backoff};
 use futures_util::future::{join_all, try_join_all};
@@ -18,6 +17,7 @@ use redis::Value;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio_util::task::AbortOnDropHandle;
 
 /// What a client does if its user may not read a cluster's slot map.
 pub(crate) const NO_SLOT_MAP: &str =
@@ -46,7 +46,7 @@ pub(crate) struct Connection {
     pub(crate) context: Arc<Context>,
     servers: Servers,
     /// Repeats the recent releases after each failover.
-    _repeater: Task,
+    _repeater: AbortOnDropHandle<()>,
 }
 
 #[derive(Clone)]
@@ -101,7 +101,7 @@ impl Connection {
         let context = Arc::new(context);
         let servers = context.within(context.answer_by(), Box::pin(find_servers(&context, entry))).await?;
         context.has_connected.store(true, Ordering::Relaxed);
-        let _repeater = Task::spawn(servers.clone().keep_repeating_releases(context.clone()));
+        let _repeater = AbortOnDropHandle::new(tokio::spawn(servers.clone().keep_repeating_releases(context.clone())));
         Ok(Self { context, servers, _repeater })
     }
 
@@ -163,16 +163,6 @@ impl Connection {
             Servers::One(_) => None,
             Servers::Cluster(cluster) => Some(cluster),
         }
-    }
-
-    /// The open connection that a call for this lock would use now.
-    pub(crate) fn current_link(&self, key: &LockKey) -> Option<(Arc<Link>, Form)> {
-        Some(match &self.servers {
-            Servers::One(node) => (node.current_link()?, Form::Usual),
-            Servers::Cluster(cluster) => {
-                (cluster.primary_of(crate::keys::slot(key.as_str())).current_link()?, cluster.usual_form())
-            }
-        })
     }
 
     /// Returns a connection to each primary. For a cluster, also returns its current slot map.

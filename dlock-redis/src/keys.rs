@@ -9,8 +9,6 @@ pub(crate) const HELPERS: [&str; 4] = ["fence", "queue", "waiters", "withdrawn"]
 /// A key that never exists. A cluster runs no request with a missing key while the slot moves. Without this key, the script could
 /// begin in a moving slot, delete a key, and fail halfway.
 pub(crate) const ABSENT: &str = "absent";
-/// The list on which the first waiter blocks.
-pub(crate) const BELL: &str = "bell";
 /// Follows the name of a note. The name of a lock has no tab.
 pub(crate) const NOTE: &str = "\tnote";
 

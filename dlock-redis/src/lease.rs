@@ -38,17 +38,6 @@ impl RedisLease {
         token: FencingToken,
         last_token: FencingToken,
     ) -> Arc<Self> {
-        Self::lasting(connection, request, sent, request.ttl().get(), (token, last_token))
-    }
-
-    /// Creates a lease that lasts only for `time` from `sent`, until it is renewed.
-    pub(crate) fn lasting(
-        connection: Arc<Connection>,
-        request: &Request,
-        sent: Moment,
-        time: Duration,
-        (token, last_token): (FencingToken, FencingToken),
-    ) -> Arc<Self> {
         let ttl = request.ttl().get();
         Arc::new(Self {
             connection,
@@ -59,7 +48,7 @@ impl RedisLease {
             granted: sent,
             token,
             last_token,
-            deadline: Deadline::new(valid_until(sent, time)),
+            deadline: Deadline::new(valid_until(sent, ttl)),
             release: ReleaseState::default(),
         })
     }

@@ -3,7 +3,6 @@
 mod address;
 mod backend;
 mod batcher;
-mod bell;
 mod builder;
 mod call;
 mod catalog;
@@ -32,10 +31,8 @@ mod server_info;
 mod slot_map;
 mod snapshot;
 mod socket;
-mod spares;
 mod survey;
 mod table;
-mod task;
 mod tls;
 mod unsent;
 

@@ -1,24 +1,19 @@
 //! [`Link`]: one connection to a server.
 
 use crate::address::Address;
-use crate::call::{Form, Route};
 use crate::context::Context;
 use crate::error::{from_redis, lacks_command, needs_reconnect};
 use crate::heartbeat::Heartbeat;
 use crate::outbox::Outbox;
 use crate::server_info::{Hello, Info, ServerMode};
 use crate::socket::Socket;
-use crate::spares::Spares;
-use crate::task::Task;
 use dlock_core::{Error, HolderId, Moment, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{PushInfo, PushKind, Script, Value};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-/// Below this round trip, saving one per hand-over is not worth a further connection.
-const DISTANT: Duration = Duration::from_millis(2);
+use tokio_util::task::AbortOnDropHandle;
 
 /// Why a connection could not be opened.
 pub(crate) struct Unfit {
@@ -44,12 +39,9 @@ pub(crate) struct Link {
     pub(crate) opened_at: Moment,
     /// How long it took to open this connection.
     pub(crate) setup: Duration,
-    /// The shortest round trip so far, in nanoseconds.
-    round_trip: AtomicU64,
-    pub(crate) spares: Arc<Spares>,
     socket: Socket,
     pub(crate) heartbeat: Arc<Heartbeat>,
-    _checks: Option<Task>,
+    _checks: Option<AbortOnDropHandle<()>>,
 }
 
 impl Link {
@@ -103,11 +95,9 @@ impl Link {
             outbox: Outbox::default(),
             opened_at,
             setup: opened_at.since(begun),
-            round_trip: AtomicU64::new(opened_at.as_nanos().saturating_sub(begun.as_nanos())),
-            spares: Spares::new(),
             socket,
             heartbeat,
-            _checks: (!context.is_read_only).then(|| Task::spawn(checks)),
+            _checks: (!context.is_read_only).then(|| AbortOnDropHandle::new(tokio::spawn(checks))),
         })
     }
 
@@ -117,24 +107,6 @@ impl Link {
 
     pub(crate) fn is_cluster(&self) -> bool {
         self.server.mode == ServerMode::Cluster
-    }
-
-    pub(crate) fn record_reply(&self, sent: Moment, now: Moment) {
-        self.heartbeat.record_reply(now);
-        self.round_trip.fetch_min(now.as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
-    }
-
-    pub(crate) fn round_trip(&self) -> Duration {
-        Duration::from_nanos(self.round_trip.load(Ordering::Relaxed))
-    }
-
-    /// With `wait_replicas`, a plain read can't confirm a grant (rule D5).
-    pub(crate) fn uses_bells(&self) -> bool {
-        self.context.wait_replicas == 0 && self.round_trip() >= DISTANT
-    }
-
-    pub(crate) fn route(&self, form: Form) -> Route {
-        Route { form, is_cluster: self.is_cluster(), uses_bells: self.uses_bells() }
     }
 
     /// See [`Heartbeat::check`].

@@ -112,14 +112,9 @@ impl Node {
         match &reply {
             Err(error) if error.is_timeout() => self.report_overdue(sent),
             Err(error) if error.is_unrecoverable_error() => self.drop_link(link.number),
-            _ => link.record_reply(sent, clock.now()),
+            _ => link.heartbeat.record_reply(clock.now()),
         }
         Ok((link, reply))
-    }
-
-    pub(crate) fn current_link(&self) -> Option<Arc<Link>> {
-        let link = locked(&self.state).link.clone();
-        link.filter(|link| !self.is_former_primary(link))
     }
 
     /// Returns a connection that has worked recently. If there is none, waits for a new one until `answer_by`.

@@ -13,7 +13,6 @@ use crate::error::from_redis;
 use crate::link::{Link, Unfit};
 use crate::server_info::{Hello, ServerMode};
 use crate::socket::Socket;
-use crate::task::Task;
 use dlock_core::{Error, ErrorKind, Moment, Result};
 use redis::{FromRedisValue, PushInfo, PushKind, RedisResult};
 use reports::{Report, Reports};
@@ -22,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio_util::task::AbortOnDropHandle;
 
 /// How often the client asks for the primary. A Sentinel also announces a failover, but its user may lack the right to subscribe.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ pub(crate) struct Sentinels {
 /// Keeps asking the Sentinels for the primary, until it is dropped.
 pub(crate) struct Watch {
     shared: Arc<Shared>,
-    _task: Task,
+    _task: AbortOnDropHandle<()>,
 }
 
 struct Shared {
@@ -65,7 +65,7 @@ impl Sentinels {
         let reports = watch::Sender::new(Reports::new(self.servers.iter().map(|(_, address)| address.clone())));
         let polls = watch::Sender::new(());
         let shared = Arc::new(Shared { service: self.service, context: context.clone(), reports, polls });
-        Watch { _task: Task::spawn(shared.clone().follow_all(self.servers)), shared }
+        Watch { _task: AbortOnDropHandle::new(tokio::spawn(shared.clone().follow_all(self.servers))), shared }
     }
 }
 
@@ -157,9 +157,9 @@ impl Shared {
                 followed.entry(address.clone()).or_insert_with(|| {
                     let this = self.clone();
                     let dialer = named[login].0.clone();
-                    Task::spawn(async move {
+                    AbortOnDropHandle::new(tokio::spawn(async move {
                         tokio::join!(this.resolve(&address), this.follow(&dialer, &address));
-                    })
+                    }))
                 });
             }
             // `self` owns the sender.

@@ -111,7 +111,7 @@ pub(crate) fn is_lock(start: &[u8]) -> bool {
 }
 
 /// Splits `id|token|last token|label`.
-pub(crate) fn split_exclusive(value: &str) -> Option<[&str; 4]> {
+fn split_exclusive(value: &str) -> Option<[&str; 4]> {
     let mut parts = value.splitn(4, '|');
     let mut number = |radix| parts.next().filter(|part| !part.is_empty() && part.chars().all(|c| c.is_digit(radix)));
     Some([number(16)?, number(10)?, number(10)?, parts.next()?])

@@ -8,7 +8,6 @@ pub(crate) use present::{Tls, choose_provider};
 #[cfg(feature = "tls-no-provider")]
 mod present {
     use crate::socket::Socket;
-    use crate::task::Task;
     use dlock_core::backend::first_success;
     use dlock_core::backend::input::{TlsOptions, crypto_provider};
     use dlock_core::{Clock, Result, StoreUrl};
@@ -21,6 +20,7 @@ mod present {
     use tokio::net::{TcpStream, lookup_host};
     use tokio_rustls::TlsConnector;
     use tokio_rustls::client::TlsStream;
+    use tokio_util::task::AbortOnDropHandle;
 
     /// The `redis` crate does not accept a rustls configuration, so this type opens the stream.
     #[derive(Clone)]
@@ -61,7 +61,7 @@ mod present {
             };
             let (connection, driver) =
                 MultiplexedConnection::new_with_config(settings.redis_settings(), stream, config.clone()).await?;
-            Ok(Socket { connection, _driver: Some(Task::spawn(driver)) })
+            Ok(Socket { connection, _driver: Some(AbortOnDropHandle::new(tokio::spawn(driver))) })
         }
 
         /// Connects to `host`, and checks that the server's certificate is valid for `name`.

@@ -51,13 +51,6 @@ impl Redis {
         Self::new(server.url(), vec![server], 1, &[DIRECT, PROXIED, SINGLE])
     }
 
-    /// Over a slow link, waiters use bells.
-    fn distant() -> Self {
-        let server = RedisServer::start();
-        let url = dlock_fixtures::Relay::slow(server.port(), Duration::from_millis(2)).url(&server.url());
-        Self::new(url, vec![server], 1, &[DIRECT, PROXIED, &[Fault::Restart]])
-    }
-
     fn cluster(shards: usize, replicas: usize, faults: &[&[Fault]]) -> Self {
         let cluster = RedisCluster::start(shards, replicas, NEVER, &RedisOptions::default());
         Self::new(cluster.servers[0].url(), cluster.servers, shards, faults)
@@ -187,7 +180,6 @@ fn main() -> ExitCode {
     };
     test("cluster", true, &|| Ok(if is_full() { Redis::cluster(3, 1, &[DIRECT]) } else { Redis::cluster(3, 0, &[]) }));
     test("one-shard", false, &|| Ok(Redis::cluster(1, 0, &[DIRECT, PROXIED])));
-    test("distant", false, &|| Ok(Redis::distant()));
     test("sentinel", false, &|| Ok(Redis::sentinel("")));
     test("wait-replicas", false, &|| Ok(Redis::sentinel("?wait_replicas=2")));
     test("valkey", false, &|| {

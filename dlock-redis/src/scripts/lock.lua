@@ -2,7 +2,7 @@
 -- because a MULTI transaction can't first check for waiters or for a cancelled request (rule R3).
 --
 -- KEYS contains the five keys of each call's lock, in the order of the list below, and may end with a key that no call uses. A request
--- with a single call may instead contain only the lock's own key, or end with its bell.
+-- with a single call may instead contain only the lock's own key.
 --
 -- ARGV contains two arguments for each call: an id, and one of these operations:
 --   acquire|TTL|options    Takes the lock, or enters the queue if the options contain a channel.
@@ -29,7 +29,6 @@
 --   {a}<tab>waiters     A hash that maps each waiter's id to its data as JSON.
 --   {a}<tab>withdrawn   A sorted set of the ids whose late requests must be ignored, each with its end. The end of "step:ID" is the
 --                       mark of the last step under the ticket ID.
---   {a}<tab>bell        A list that gets an element at a hand-over, for a waiter that blocks on it.
 --
 -- The script runs under Lua 5.1 (Redis, Valkey) and 5.4 (Dragonfly). In 5.4, `math.max` and `math.min` don't take text, and the numbers in
 -- JSON are floats, which `math.floor` turns into integers.
@@ -73,8 +72,8 @@ now = now[1] and now[1] .. sub('00000' .. now[2], -6)
 -- The operation that was parsed last, and its parts. Most calls of a request have the same operation, so it is parsed only once.
 local parsed, usual_ttl, usual_tail
 
--- The functions whose names end with "usual" are faster versions of `run`. In all other cases, they change nothing and return nil. This one
--- acquires and releases an exclusive lock without waiters. Its second result says whether `hand_over_usual` may finish a release.
+-- A faster version of `run` that acquires and releases an exclusive lock without waiters. In all other cases, it changes nothing and
+-- returns nil.
 local function run_usual(key, fence_key, id, operation)
   if not now then return nil end
   if operation == 'remove|0' then
@@ -82,11 +81,7 @@ local function run_usual(key, fence_key, id, operation)
     local last = type(value) == 'string' and find(value, id, 1, true) == 1 and match(value, '^|%d+|(%d+)|', #id + 1)
     if not last or #last ~= #now then return nil end
     local fence = try('GET', fence_key)
-    if fence and #fence ~= #last then
-      local marked = #fence == #last + 1 and match(fence, '^(%d+)|$')
-      return nil, marked and marked <= last and last < now
-    end
-    if fence and fence > last or try('DEL', key) ~= 1 then return nil end
+    if fence and (#fence ~= #last or fence > last) or try('DEL', key) ~= 1 then return nil end
     try('SET', fence_key, last, 'PX', last > now and math.ceil((last - now) / 1000) + KEEP_TOKEN or KEEP_TOKEN)
     return true
   end
@@ -107,16 +102,13 @@ local function run_usual(key, fence_key, id, operation)
 end
 
 -- Lua creates the functions below for each request, which would add a quarter to the cost of a single usual call.
-local reply, may_hand_over = run_usual(keys[1], keys[2], args[1], args[2])
+local reply = run_usual(keys[1], keys[2], args[1], args[2])
 if reply and #args == 2 then return reply end
 
 -- The channels and waiters whose notifications the server has refused. Nil if there are none.
 local unsent
 
 local function notify(channel, waiter)
-  local bell = KEYS[#KEYS]
-  -- The ring lasts for a slow round trip, because the waiter's `BLPOP` may still be in flight.
-  if find(bell, '\tbell$') and try('EXISTS', bell) == 0 and try('RPUSH', bell, '') == 1 then try('PEXPIRE', bell, '250') end
   if type(try('PUBLISH', channel, waiter)) ~= 'table' then return end
   unsent = unsent or {}
   unsent[#unsent + 1] = channel
@@ -397,42 +389,9 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
   return reply
 end
 
--- Gives the lock to the first waiter, if it is alive and exclusive. All earlier tokens must be in the past.
-local function hand_over_usual(key, fence_key, queue, waiters, withdrawn)
-  local first = try('LINDEX', queue, '0')
-  local is_json, waiter = pcall(cjson.decode, type(first) == 'string' and try('HGET', waiters, first))
-  if not is_json or type(waiter) ~= 'table' or waiter.mode ~= 'exclusive' then return nil end
-  local expiry, ttl, tokens = tonumber(waiter.expiry), tonumber(waiter.ttl), tonumber(waiter.tokens)
-  if not (expiry and ttl and tokens and type(waiter.label) == 'string' and type(waiter.channel) == 'string') then return nil end
-  local left = math.min(expiry - sub(now, 1, -4), ttl)
-  if left <= 0 then return nil end
-  local last = tokens == 1 and now or string.format('%.0f', now + math.min(tokens, MOST_TOKENS) - 1)
-  -- Begin with a deletion, which lets the script go on without free memory.
-  if try('LPOP', queue) ~= first then return nil end
-  try('HDEL', waiters, first)
-  try('SET', key, first .. '|' .. now .. '|' .. last .. '|' .. waiter.label, 'PX', string.format('%d', left))
-  local duration = math.max(try('PTTL', fence_key), KEEP_TOKEN + USUAL_LEAD + (left < KEEP_TOKEN + USUAL_LEAD and left or 0))
-  try('SET', fence_key, try('EXISTS', queue, withdrawn) > 0 and last .. '|' or last, 'PX', string.format('%d', duration))
-  notify(waiter.channel, first)
-  return true
-end
-
-local function renew_usual(key, fence_key, id, ttl)
-  local value = try('GET', key)
-  if type(value) ~= 'string' or find(value, id, 1, true) ~= 1 then return nil end
-  local tokens, last = match(value, '^|(%d+|(%d+))|', #id + 1)
-  if not (tokens and now) then return nil end
-  if last - now > USUAL_LEAD * 1000 or try('PEXPIRE', key, ttl) ~= 1 then return nil end
-  try('PEXPIRE', fence_key, ttl + KEEP_TOKEN, 'GT')
-  return tokens
-end
-
 local function run_other(at, id, operation)
   local key, fence_key, queue, waiters, withdrawn = keys[at], keys[at + 1], keys[at + 2], keys[at + 3], keys[at + 4]
-  if may_hand_over and hand_over_usual(key, fence_key, queue, waiters, withdrawn) then return true end
   local name, ttl, options = match(operation, '^(%a+)|(%d+)|?(.*)$')
-  local tokens = (name == 'renew' and options == '' or name == 'stay') and renew_usual(key, fence_key, id, ttl)
-  if tokens then return tokens end
   local is_done, result = pcall(run, key, fence_key, queue, waiters, withdrawn, id, name, tonumber(ttl), options)
   if is_done then return result end
   -- Redis errors begin with a code, such as WRONGTYPE. Lua errors have no such code, so add one.
@@ -443,7 +402,7 @@ end
 local replies = {}
 for i = 1, #args / 2 do
   local at, id, operation = 5 * i - 4, args[2 * i - 1], args[2 * i]
-  if i > 1 then reply, may_hand_over = run_usual(keys[at], keys[at + 1], id, operation) end
+  if i > 1 then reply = run_usual(keys[at], keys[at + 1], id, operation) end
   replies[i] = reply or run_other(at, id, operation)
 end
 -- For a single call, return the reply itself, because this is faster than returning a table.

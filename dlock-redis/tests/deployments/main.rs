@@ -3,7 +3,6 @@
 
 mod cluster;
 mod connections;
-mod distance;
 mod format;
 mod neighbours;
 mod notes;
