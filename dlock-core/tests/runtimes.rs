@@ -283,21 +283,31 @@ fn dropped_waiter_leaves_the_queue_while_its_task_blocks_the_worker() {
         !info.waiters.unwrap().is_empty()
     }
 
-    // A young request belongs to its task, and an older one to the runtime.
-    for waited in [SECOND / 1_000, SECOND / 5] {
-        let job = async move {
-            let memory = Memory::new();
-            let [one, two] = [(); 2].map(|()| builder(&memory).build().unwrap());
-            let guard = one.lock("a").acquire().await.unwrap();
-            let mut waiter = Box::pin(two.lock("a").acquire());
-            while !has_waiter(&memory) {
-                assert!(tokio::time::timeout(waited, waiter.as_mut()).await.is_err());
-            }
-            drop(waiter);
-            (memory, guard, two)
-        };
-        assert!(happens_while_the_worker_is_blocked(job, |(memory, ..)| !has_waiter(memory)), "after {waited:?}");
-    }
+    let job = async {
+        let memory = Memory::new();
+        let [one, two] = [(); 2].map(|()| builder(&memory).build().unwrap());
+        let guard = one.lock("a").acquire().await.unwrap();
+        let mut waiter = Box::pin(two.lock("a").acquire());
+        while !has_waiter(&memory) {
+            assert!(tokio::time::timeout(SECOND / 100, waiter.as_mut()).await.is_err());
+        }
+        drop(waiter);
+        (memory, guard, two)
+    };
+    assert!(happens_while_the_worker_is_blocked(job, |(memory, ..)| !has_waiter(memory)));
+}
+
+#[test]
+fn request_goes_on_while_the_task_that_caused_it_blocks_the_worker() {
+    let job = async {
+        let backend = Hooked::new(|_, _| Box::pin(tokio::time::sleep(SECOND / 100).map(Ok)));
+        let memory = backend.memory.clone();
+        let locks = Locks::new(backend).unwrap();
+        let mut waiter = locks.lock("a").acquire();
+        assert!((&mut waiter).now_or_never().is_none());
+        (memory, waiter)
+    };
+    assert!(happens_while_the_worker_is_blocked(job, |(memory, _)| !memory.is_empty()));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! [`Call`]: a call to the store that is completed even if its caller drops it.
 
-use super::runtime::{ClientRuntime, runtime_is_stalled, sleep_in_real_time};
-use crate::{BoxFuture, Effect, Result};
+use super::runtime::{ClientRuntime, runtime_is_stalled};
+use crate::{BoxFuture, Clock, Effect, Result};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -15,6 +15,8 @@ pub(crate) struct Calls {
     /// Counts the calls in flight, which `close` waits for.
     pub(crate) tracker: TaskTracker,
     pub(crate) op_timeout: Duration,
+    /// See [`stall_clock`](super::runtime::stall_clock).
+    pub(super) stall_clock: Clock,
 }
 
 impl Calls {
@@ -35,12 +37,12 @@ impl Calls {
 
     /// Resolves if the runtime is found parked or blocked. A backend's own time limit may need that runtime.
     fn stalled(&self) -> BoxFuture<()> {
-        let Self { runtime, op_timeout, .. } = self.clone();
+        let Self { runtime, op_timeout, stall_clock, .. } = self.clone();
         Box::pin(async move {
             // Decide before `op_timeout`, after which the call would blame the store.
-            sleep_in_real_time(op_timeout / 2).await;
-            while runtime.is_running(op_timeout * 2 / 5).await {
-                sleep_in_real_time(op_timeout).await;
+            stall_clock.sleep(op_timeout / 2).await;
+            while runtime.is_running(&stall_clock, op_timeout * 2 / 5).await {
+                stall_clock.sleep(op_timeout).await;
             }
         })
     }

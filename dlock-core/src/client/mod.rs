@@ -1,40 +1,47 @@
 //! [`Client`]: the state that all locks of one client share.
 //!
-//! Each module uses only modules that are further down:
+//! A task's call of `acquire` passes through these modules, from top to bottom:
 //!
 //! | module | job |
 //! |---|---|
-//! | `waiting` | a task that waits for a lock |
-//! | `claim` | owns a task's hold, and ends it |
-//! | `queue` | runs the machine of one lock, and gives tasks their holds |
+//! | `waiting_task` | adds a task to a queue, and waits for its hold |
+//! | `queue` | runs the machine of one lock, and gives each task a claim |
+//! | `machine`, `hold` | the rules, without I/O |
 //! | `acquisition` | waits in the store's queue for one lease |
+//! | `store`, `admission` | send each request in its turn, and repeat it |
+//! | `lazy` | connects the backend at its first use |
+//!
+//! The other modules end a hold, or serve several steps:
+//!
+//! | module | job |
+//! |---|---|
+//! | `claim` | owns a task's hold, and gives it back to its queue |
 //! | `ending` | releases or parks a lease whose hold is over |
 //! | `parking` | takes over, prolongs and frees parked locks |
-//! | `waits` | what the scopes of a client share |
-//! | `store`, `admission`, `lazy` | requests to the backend |
-//! | `machine`, `hold` | the rules, without I/O |
-//! | `history`, `metrics` | how long locks are usually held, and what the client reports |
-//! | `call`, `young`, `watchdog`, `runtime` | where requests run |
+//! | `call`, `runtime` | where requests run |
+//! | `watchdog` | drops an attempt whose task has stopped polling it |
+//! | `scopes` | what the scopes of a client share |
+//! | `hold_times`, `metrics` | how long locks are usually held, and what the client reports |
+//! | `settings` | the client's settings |
 
 mod acquisition;
 mod admission;
 pub(crate) mod call;
 pub(crate) mod claim;
 mod ending;
-mod history;
 pub(crate) mod hold;
+mod hold_times;
 pub(crate) mod lazy;
 pub(crate) mod machine;
 pub(crate) mod metrics;
 mod parking;
 pub(crate) mod queue;
 pub(crate) mod runtime;
+pub(crate) mod scopes;
 pub(crate) mod settings;
 pub(crate) mod store;
-mod waiting;
-pub(crate) mod waits;
+mod waiting_task;
 pub(crate) mod watchdog;
-mod young;
 
 use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result};
 use call::{Call, Calls};
@@ -44,13 +51,13 @@ use futures_util::{StreamExt, TryStreamExt};
 use lazy::LazyBackend;
 use queue::{Queue, QueueSettings, Queues};
 use runtime::ClientRuntime;
+use scopes::Scopes;
 use settings::Settings;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use store::Store;
 use tokio_util::task::TaskTracker;
-use waits::Waits;
 
 /// What closing a client does to the locks that it holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,7 +68,7 @@ pub(crate) enum HeldLocks {
 
 pub(crate) struct Client {
     pub(crate) store: Arc<Store>,
-    pub(crate) waits: Waits,
+    pub(crate) scopes: Scopes,
     queues: Arc<Queues>,
     /// The backend again, if it connects at its first use.
     lazy: Option<LazyBackend>,
@@ -77,7 +84,7 @@ impl Client {
         settings: Settings,
     ) -> Self {
         let store = Arc::new(Store::new(backend, runtime, settings));
-        Self { store, waits: Waits::new(), queues: Arc::default(), lazy, capabilities: OnceLock::new() }
+        Self { store, scopes: Scopes::new(), queues: Arc::default(), lazy, capabilities: OnceLock::new() }
     }
 
     pub(crate) fn is_connected(&self) -> bool {

@@ -2,13 +2,12 @@
 
 use super::acquisition::Acquisition;
 use super::claim::Claim;
-use super::history::Kind;
 use super::hold::{Hold, LeaseId};
+use super::hold_times::Kind;
 use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, Wanted};
 use super::metrics::ClientMetrics;
 use super::runtime::runtime_is_gone;
 use super::store::{Granted, Store};
-use super::young::Runner;
 use crate::backend::{Lease, Parked, random_id};
 use crate::time::timers::Timer;
 use crate::types::FastMap;
@@ -187,7 +186,7 @@ impl Queue {
                 let Some(held) = held else { return };
                 self.metrics().released(held);
                 if cause == LostCause::Released {
-                    store.history.record(self.kind, held);
+                    store.hold_times.record(self.kind, held);
                 } else {
                     self.metrics().lost(cause);
                     tracing::warn!(key = %self.settings.key, token = %hold.token, cause = cause.as_str(), "the lock was lost");
@@ -203,7 +202,7 @@ impl Queue {
     /// Warns once if the hold lasts much longer than others of its kind.
     fn watch_for_stuck(&self, hold: Arc<Hold>, since: Moment) {
         let QueueSettings { key, group, .. } = self.settings.clone();
-        let Some((usual, limit)) = self.store.history.usual_and_limit(self.kind) else { return };
+        let Some((usual, limit)) = self.store.hold_times.usual_and_limit(self.kind) else { return };
         let clock = self.store.clock.clone();
         let metrics = self.metrics();
         self.store.runtime().spawn(async move {
@@ -226,6 +225,14 @@ impl Queue {
         let QueueSettings { key, mode, ttl, .. } = &self.settings;
         let request = Request::new(key.clone()).with_mode(*mode).with_ttl(*ttl).with_label(label);
         request.with_op_timeout(self.store.settings.op_timeout)
+    }
+
+    pub(super) fn spawn_request(self: &Arc<Self>, request: crate::BoxFuture<()>) {
+        let queue = self.clone();
+        self.store.runtime().spawn(async move {
+            queue.handle(|machine, now| machine.progress(Progress::Running, now));
+            request.await;
+        });
     }
 
     /// Returns the future that gets one lease from the store.
@@ -344,16 +351,6 @@ impl Queue {
     /// Ends all waits. Returns the holds, which the caller must end.
     pub(super) fn close(self: &Arc<Self>) -> Vec<Arc<Hold>> {
         self.handle(|machine, now| machine.close(&Error::closed(), now))
-    }
-}
-
-impl Runner for Queue {
-    fn spawn_request(self: &Arc<Self>, request: crate::BoxFuture<()>) {
-        let queue = self.clone();
-        self.store.runtime().spawn(async move {
-            queue.handle(|machine, now| machine.progress(Progress::Running, now));
-            request.await;
-        });
     }
 }
 

@@ -107,8 +107,7 @@ impl ClientRuntime {
     }
 
     /// Whether the runtime runs a new task within the time `patience`. A busy runtime may only get to older tasks, which counts too.
-    pub(crate) async fn is_running(&self, patience: Duration) -> bool {
-        let clock = Clock::system();
+    pub(crate) async fn is_running(&self, clock: &Clock, patience: Duration) -> bool {
         let metrics = self.0.handle.metrics();
         // A worker adds to its time only between two tasks, so the time of a blocked worker stands still.
         let worked =
@@ -129,14 +128,16 @@ impl Drop for Inner {
     }
 }
 
-/// Waits before a look whether a runtime is stalled. That takes real time, even if the client's clock is a manual one.
-pub(super) async fn sleep_in_real_time(duration: Duration) {
+/// The clock that decides whether a runtime is stalled. A test may advance its manual clock without letting the runtime run, so this is
+/// the system clock.
+#[cfg_attr(not(test), expect(unused_variables))]
+pub(super) fn stall_clock(of_client: &Clock) -> Clock {
     #[cfg(test)]
     if crate::simulation::is_running() {
-        // A paused process would look stalled, and the machine's load would decide what a seed does.
-        return std::future::pending().await;
+        // The simulation's runtimes run in its own time. Otherwise, the machine's load would decide what a seed does.
+        return of_client.clone();
     }
-    Clock::system().sleep(duration).await;
+    Clock::system()
 }
 
 pub(crate) fn runtime_is_gone() -> Error {

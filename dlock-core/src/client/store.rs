@@ -2,9 +2,9 @@
 
 use super::admission::{Admission, Slot};
 use super::call::Calls;
-use super::history::History;
+use super::hold_times::HoldTimes;
 use super::metrics::ClientMetrics;
-use super::runtime::ClientRuntime;
+use super::runtime::{ClientRuntime, stall_clock};
 use super::settings::Settings;
 use crate::time::backoff::backoff;
 use crate::{
@@ -23,7 +23,7 @@ pub(crate) struct Store {
     pub(crate) clock: Clock,
     pub(crate) settings: Settings,
     pub(crate) metrics: ClientMetrics,
-    pub(super) history: History,
+    pub(super) hold_times: HoldTimes,
     admission: Admission,
     /// Counts the finished jobs that the client is parking.
     pub(super) finished_jobs: TaskTracker,
@@ -59,16 +59,18 @@ const WITHDRAWAL_PAUSE: Duration = Duration::from_millis(250);
 
 impl Store {
     pub(super) fn new(backend: Arc<dyn LockBackend>, runtime: ClientRuntime, settings: Settings) -> Self {
+        let clock = backend.clock();
+        let op_timeout = settings.op_timeout;
         Self {
-            clock: backend.clock(),
             metrics: ClientMetrics::new(backend.name()),
-            history: History::new(),
+            hold_times: HoldTimes::new(),
             admission: Admission::new(),
             finished_jobs: TaskTracker::new(),
             before_close: TaskTracker::new(),
             withdrawals: Semaphore::new(MAX_WITHDRAWALS),
             is_closed: AtomicBool::new(false),
-            calls: Calls { runtime, tracker: TaskTracker::new(), op_timeout: settings.op_timeout },
+            calls: Calls { runtime, tracker: TaskTracker::new(), op_timeout, stall_clock: stall_clock(&clock) },
+            clock,
             backend,
             settings,
         }

@@ -1,7 +1,7 @@
 //! [`Deadlock`]: finds scopes that wait for each other in a cycle (rule S1).
 
 use super::announcement::{Announcement, FOLDER, ScopeId};
-use crate::client::waits::Seen;
+use crate::client::scopes::Seen;
 use crate::{Error, ErrorKind, HolderId, LockInfo, Locks, Mode, Moment, Result};
 use futures_util::TryStreamExt;
 use serde::Serialize;
@@ -168,7 +168,7 @@ impl<'a> Search<'a> {
     pub(super) async fn inspect(&mut self, key: &str) -> Result<Arc<Seen>> {
         if !self.read.contains_key(key) {
             let client = &self.locks.0;
-            let read = client.waits.read(&client.store, client.key(key)?, self.not_before);
+            let read = client.scopes.read(&client.store, client.key(key)?, self.not_before);
             let seen = client.store.calls.call(read).await?;
             self.read.insert(key.to_owned(), seen);
         }

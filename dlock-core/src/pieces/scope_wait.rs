@@ -2,7 +2,7 @@
 
 use super::announcement::{Announcement, ScopeId};
 use super::deadlock::Search;
-use crate::client::waits::OLDEST_READ;
+use crate::client::scopes::OLDEST_READ;
 use crate::types::mutex::locked;
 use crate::{Error, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
 use futures_util::future::{join_all, select_all, try_join_all};
@@ -42,7 +42,7 @@ struct Announced {
 impl Drop for Announced {
     fn drop(&mut self) {
         if self.locks.runtime().is_in_this_process() {
-            locked(&self.locks.0.waits.announced).remove(&(self.wait.key.clone(), self.wait.scope.0));
+            locked(&self.locks.0.scopes.announced).remove(&(self.wait.key.clone(), self.wait.scope.0));
         }
     }
 }
@@ -88,7 +88,7 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         let max_hold = plain.0.max_hold.take();
         let finds_cycles = !matches!(self.mode, Mode::Permit { .. });
         let has_time = |now| time_up.is_none_or(|time_up| now + PATIENCE < time_up);
-        let settled = locked(&self.locks.0.waits.settling).get(&self.lock.0.key).copied();
+        let settled = locked(&self.locks.0.scopes.settling).get(&self.lock.0.key).copied();
         if let Some(settled) = settled.filter(|settled| began < *settled && has_time(began) && !(self.holds_a_lock)()) {
             clock.sleep_until(settled).await;
             plain.0.wait_at_most = time_up.map(|time_up| time_up.since(clock.now()));
@@ -169,7 +169,7 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         let Some(Announced { wait, .. }) = announced else { return Ok(None) };
         let Some(cycle) = search.confirmed_cycle(wait).await? else { return Ok(None) };
         let now = locks.clock().now();
-        let mut settling = locked(&locks.0.waits.settling);
+        let mut settling = locked(&locks.0.scopes.settling);
         settling.retain(|_, settled| now < *settled);
         settling.extend(cycle.waits.iter().map(|wait| (wait.key.clone(), now + SETTLING)));
         Ok(Some(locks.0.store.in_context(cycle.error(), "acquire", &locks.0.key(&lock.0.key)?)))
@@ -198,7 +198,7 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
         });
         let guards: Vec<_> = try_join_all(parts).await?.into_iter().collect::<Option<_>>().unwrap_or_default();
         let Some(id) = guards.first().map(|first| first.holder()) else { return Ok(None) };
-        locked(&locks.0.waits.announced).insert((key.clone(), scope.0));
+        locked(&locks.0.scopes.announced).insert((key.clone(), scope.0));
         Ok(Some(Announced {
             locks: locks.clone(),
             wait: Announcement { scope, key, mode, id },
@@ -211,7 +211,7 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
 /// Whether an older scope holds a lock and waits for `key`. If `scope` kept the lock, it would probably form a cycle with that one
 /// (rule S3).
 async fn is_wanted_by_an_older_scope(locks: &Locks, key: &str, scope: ScopeId) -> Result<bool> {
-    if locked(&locks.0.waits.announced).range((key.to_owned(), 0)..(key.to_owned(), scope.0)).next().is_some() {
+    if locked(&locks.0.scopes.announced).range((key.to_owned(), 0)..(key.to_owned(), scope.0)).next().is_some() {
         return Ok(true);
     }
     let mut search = Search::new(locks, locks.clock().now() - FIRST_PAUSE * 9 / 10);

@@ -94,10 +94,6 @@ impl Clock {
         }
     }
 
-    pub(crate) fn is_manual(&self) -> bool {
-        matches!(self.0, Source::Manual(_))
-    }
-
     /// Advances a manual clock. Has no effect on the system clock.
     pub fn advance(&self, by: Duration) {
         if let Source::Manual(clock) = &self.0 {

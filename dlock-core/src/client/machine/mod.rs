@@ -12,7 +12,6 @@ mod evidence;
 mod leases;
 #[cfg(test)]
 mod simulation;
-mod waiters;
 
 pub(crate) use action::{Action, Grant, Progress, Rules, TaskId, Wanted};
 pub(crate) use evidence::{FIRST_ANSWER, timed_out};
@@ -23,15 +22,16 @@ use super::runtime::runtime_is_stalled;
 use crate::{Cancel, Effect, Error, LockInfo, LostCause, Mode, Moment};
 use evidence::{Evidence, Verdict};
 use leases::Leases;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use waiters::Waiters;
 
 /// `T` is a task's reply channel, and `L` a lease.
 pub(crate) struct Machine<T, L> {
     rules: Rules,
-    waiters: Waiters<Waiter<T>>,
+    waiters: BTreeMap<TaskId, Waiter<T>>,
+    /// The id that the next task will get.
+    next_task: TaskId,
     /// Waiters whose time is up, but which still wait for the store's first answer.
     overdue: BTreeSet<TaskId>,
     /// The task whose timeout cancelled the request. It gets its error when the store has removed the queue entry.
@@ -73,7 +73,8 @@ impl<T, L: Clone> Machine<T, L> {
     pub(crate) fn new(rules: Rules) -> Self {
         Self {
             rules,
-            waiters: Waiters::new(),
+            waiters: BTreeMap::new(),
+            next_task: 0,
             overdue: BTreeSet::new(),
             leaving: None,
             request: None,
@@ -110,14 +111,16 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// A task begins to wait.
     pub(crate) fn arrive(&mut self, reply: T, label: Arc<str>, has_limit: bool, now: Moment) -> TaskId {
-        let task = self.waiters.push(Waiter { reply, label, since: now, has_limit });
+        let task = self.next_task;
+        self.next_task += 1;
+        self.waiters.insert(task, Waiter { reply, label, since: now, has_limit });
         self.settle(now);
         task
     }
 
     /// A waiting task was dropped. The next task takes over the client's place in the store's queue (rule T3).
     pub(crate) fn leave(&mut self, task: TaskId, now: Moment) {
-        self.waiters.remove(task);
+        self.waiters.remove(&task);
         self.settle(now);
     }
 
@@ -263,7 +266,7 @@ impl<T, L: Clone> Machine<T, L> {
             self.cancel_request(now);
         }
         self.request_at = Moment::MAX;
-        let Some((_, first)) = self.waiters.first() else {
+        let Some((_, first)) = self.waiters.first_key_value() else {
             self.was_waiting = false;
             self.overdue.clear();
             self.evidence = Evidence::default();
@@ -281,13 +284,13 @@ impl<T, L: Clone> Machine<T, L> {
     fn send_request(&mut self, label: Arc<str>) {
         let cancel = Cancel::new();
         let wanted = Wanted { tokens: self.tokens(), label, cancel: cancel.clone(), was_waiting: self.was_waiting };
-        let serves_below = if self.rules.mode == Mode::Exclusive { TaskId::MAX } else { self.waiters.next_task() };
+        let serves_below = if self.rules.mode == Mode::Exclusive { TaskId::MAX } else { self.next_task };
         self.request = Some(PendingRequest { cancel: Some(cancel), serves_below, is_running: false });
         self.actions.push(Action::Request(wanted));
     }
 
     fn is_wanted(&self, request: &PendingRequest) -> bool {
-        self.waiters.first().is_some_and(|(task, _)| task < request.serves_below)
+        self.waiters.first_key_value().is_some_and(|(task, _)| *task < request.serves_below)
     }
 
     /// Returns `false` if the request was already cancelled.
@@ -316,23 +319,25 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// Offers a lease to the first waiter. Returns `false` if there is no waiter that may use it, or no token left.
     fn offer_to_next(&mut self, lease: LeaseId, serves_below: TaskId, now: Moment) -> bool {
-        if self.waiters.first().is_none_or(|(task, _)| task >= serves_below) {
+        if self.waiters.first_key_value().is_none_or(|(task, _)| *task >= serves_below) {
             return false;
         }
         let Some((hold, granted)) = self.leases.offer(lease, &self.rules, now) else { return false };
-        let Some(first) = self.waiters.pop_first() else { return false };
+        let Some((_, first)) = self.waiters.pop_first() else { return false };
         self.actions.push(Action::Offer(first.reply, hold, granted));
         true
     }
 
     fn refuse(&mut self, error: &Error, which: impl Fn(&Waiter<T>) -> bool) {
-        let refused = self.waiters.remove_all(which);
-        self.actions.extend(refused.into_iter().map(|waiter| Action::Refuse(waiter.reply, error.clone())));
+        let (refused, staying): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut self.waiters).into_iter().partition(|(_, waiter)| which(waiter));
+        self.waiters = staying;
+        self.actions.extend(refused.into_values().map(|waiter| Action::Refuse(waiter.reply, error.clone())));
     }
 
     /// Ends the wait of a task whose time is up, unless the store still has time to answer. Returns when to judge the task again.
     fn judge(&mut self, task: TaskId, now: Moment) -> Moment {
-        let Some(waiter) = self.waiters.get(task) else { return Moment::MAX };
+        let Some(waiter) = self.waiters.get(&task) else { return Moment::MAX };
         let verdict = self.evidence.verdict(waiter.since, self.is_own_in_the_way(), self.rules.op_timeout, now);
         let is_silent = matches!(verdict, Verdict::Silent);
         let error = match verdict {
@@ -345,7 +350,7 @@ impl<T, L: Clone> Machine<T, L> {
             Verdict::Silent if self.waits_for_runtime() => runtime_is_stalled(),
             Verdict::Silent => self.evidence.no_answer(),
         };
-        let Some(Waiter { reply, .. }) = self.waiters.remove(task) else { return Moment::MAX };
+        let Some(Waiter { reply, .. }) = self.waiters.remove(&task) else { return Moment::MAX };
         let was_last = self.request.as_ref().is_some_and(|request| !self.is_wanted(request));
         if !(was_last && self.cancel_request(now)) {
             self.actions.push(Action::Refuse(reply, error));

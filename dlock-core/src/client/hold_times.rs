@@ -1,4 +1,4 @@
-//! [`History`]: how long each kind of lock is usually held.
+//! [`HoldTimes`]: how long each kind of lock is usually held.
 
 use crate::LockKey;
 use crate::types::key::parts_of;
@@ -19,7 +19,7 @@ const FACTOR: u32 = 10;
 /// Shorter holds count as this long, so that no hold is stuck within a second.
 const SHORTEST: Duration = Duration::from_millis(100);
 
-pub(crate) struct History(Mutex<LruCache<Kind, Usual>>);
+pub(crate) struct HoldTimes(Mutex<LruCache<Kind, Usual>>);
 
 /// The hash of a group's name, or of a key without its ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -42,7 +42,7 @@ struct Usual {
     time: Duration,
 }
 
-impl History {
+impl HoldTimes {
     pub(crate) fn new() -> Self {
         Self(Mutex::new(LruCache::new(KINDS)))
     }
@@ -78,36 +78,36 @@ mod tests {
         Kind::of(&LockKey::new(key).unwrap(), None)
     }
 
-    fn limit(history: &History, key: &str) -> Option<Duration> {
-        history.usual_and_limit(kind(key)).map(|(_, limit)| limit)
+    fn limit(hold_times: &HoldTimes, key: &str) -> Option<Duration> {
+        hold_times.usual_and_limit(kind(key)).map(|(_, limit)| limit)
     }
 
     #[test]
     fn limit_is_known_after_eight_holds_and_follows_the_longer_ones() {
-        let history = History::new();
+        let hold_times = HoldTimes::new();
         for number in 0..8 {
-            assert_eq!(limit(&history, "invoices/1"), None);
-            history.record(kind(&format!("invoices/{number}")), Duration::from_millis(3));
+            assert_eq!(limit(&hold_times, "invoices/1"), None);
+            hold_times.record(kind(&format!("invoices/{number}")), Duration::from_millis(3));
         }
-        assert_eq!((limit(&history, "invoices/77"), limit(&history, "reports/77")), (Some(SECOND), None));
-        history.record(kind("invoices/1"), SECOND * 3600);
-        assert!(limit(&history, "invoices/1").unwrap() < SECOND * 4, "one stuck hold hides the next");
+        assert_eq!((limit(&hold_times, "invoices/77"), limit(&hold_times, "reports/77")), (Some(SECOND), None));
+        hold_times.record(kind("invoices/1"), SECOND * 3600);
+        assert!(limit(&hold_times, "invoices/1").unwrap() < SECOND * 4, "one stuck hold hides the next");
         for number in 0..400 {
-            history.record(kind("invoices/1"), if number % 20 == 0 { SECOND * 5 } else { Duration::ZERO });
+            hold_times.record(kind("invoices/1"), if number % 20 == 0 { SECOND * 5 } else { Duration::ZERO });
         }
-        assert!(limit(&history, "invoices/1").unwrap() > SECOND * 10, "every twentieth hold counts as stuck");
+        assert!(limit(&hold_times, "invoices/1").unwrap() > SECOND * 10, "every twentieth hold counts as stuck");
     }
 
     #[test]
     fn frequent_kind_survives_keys_that_never_repeat() {
-        let history = History::new();
+        let hold_times = HoldTimes::new();
         for number in 0..200_000_u32 {
             let name: String = number.to_string().bytes().map(|digit| char::from(digit - b'0' + b'g')).collect();
-            history.record(kind(&format!("users/{name}")), SECOND * 60);
+            hold_times.record(kind(&format!("users/{name}")), SECOND * 60);
             if number % 100 == 0 {
-                history.record(kind("report"), SECOND);
+                hold_times.record(kind("report"), SECOND);
             }
         }
-        assert_eq!(limit(&history, "report"), Some(SECOND * 10));
+        assert_eq!(limit(&hold_times, "report"), Some(SECOND * 10));
     }
 }

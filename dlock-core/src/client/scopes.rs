@@ -1,4 +1,4 @@
-//! [`Waits`]: what the scopes of one client share, so that their searches for deadlocks stay cheap in a crowd (rule S2).
+//! [`Scopes`]: what the scopes of one client share, so that their searches for deadlocks stay cheap in a crowd (rule S2).
 
 use super::store::Store;
 use crate::types::FastMap;
@@ -18,7 +18,7 @@ const MAX_REQUESTS: usize = 4;
 /// No search uses a read that is older than this.
 pub(crate) const OLDEST_READ: Duration = Duration::from_secs(1);
 
-pub(crate) struct Waits {
+pub(crate) struct Scopes {
     /// The newest read of each lock, and when it was sent. A read that still waits for its turn is newer than every moment.
     reads: Mutex<FastMap<LockKey, Read>>,
     requests: Arc<Semaphore>,
@@ -52,7 +52,7 @@ impl Seen {
     }
 }
 
-impl Waits {
+impl Scopes {
     pub(super) fn new() -> Self {
         Self {
             reads: Mutex::default(),

@@ -1,0 +1,101 @@
+//! [`WaitingTask`]: a task that waits in a [`Queue`].
+
+use super::call::Calls;
+use super::claim::Claim;
+use super::machine::{Action, TaskId, Wanted};
+use super::queue::Queue;
+use super::runtime::{runtime_is_gone, runtime_is_stalled};
+use crate::{Error, Moment, Result};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use tokio::sync::oneshot;
+
+impl Queue {
+    /// Adds a task to the queue. A task with a time limit must call [`WaitingTask::time_up`].
+    pub(crate) fn enter(self: &Arc<Self>, label: Arc<str>, has_limit: bool) -> Result<WaitingTask<'_>> {
+        let (sender, reply) = oneshot::channel();
+        // Check the client while the state is locked, so that `close` finds every waiter.
+        let (entered, actions, _in_flight) = self.step(|machine, now| {
+            self.store.check_open()?;
+            Ok::<_, Error>((machine.arrive(sender, label, has_limit, now), now, machine.waits_for_runtime()))
+        });
+        for action in actions {
+            match action {
+                Action::Request(wanted) if entered.is_ok() => self.send_at_once(wanted),
+                action => self.carry_out(action),
+            }
+        }
+        let (task, since, waits_for_runtime) = entered?;
+        let stalled = (waits_for_runtime && reply.is_empty()).then(|| self.stalled());
+        Ok(WaitingTask { queue: self, since, task: Some(task), reply, stalled })
+    }
+
+    /// Begins a request in the calling task. The client's runtime waits for the answer, because the program may stop polling this task,
+    /// or block its thread (rule T4).
+    fn send_at_once(self: &Arc<Self>, wanted: Wanted) {
+        let runtime = self.store.runtime();
+        let mut request = self.run_request(wanted);
+        let _runtime = runtime.enter();
+        if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            self.spawn_request(request);
+            runtime.share_newest_task();
+        }
+    }
+
+    /// Resolves if the request has not begun after `op_timeout`, because the client's runtime is parked or blocked. The waiting task polls
+    /// this future, so a task that was blocked together with the runtime just goes on waiting.
+    fn stalled(self: &Arc<Self>) -> crate::BoxFuture<()> {
+        let queue = self.clone();
+        Box::pin(async move {
+            let Calls { runtime, stall_clock, op_timeout, .. } = &queue.store.calls;
+            stall_clock.sleep(*op_timeout).await;
+            if !queue.waits_for_runtime() || runtime.is_running(stall_clock, *op_timeout / 10).await {
+                std::future::pending::<()>().await;
+            }
+        })
+    }
+}
+
+/// The future of a waiting task. Dropping it removes the task from the queue.
+pub(crate) struct WaitingTask<'a> {
+    queue: &'a Arc<Queue>,
+    pub(crate) since: Moment,
+    /// `None` once the task has its answer.
+    task: Option<TaskId>,
+    reply: oneshot::Receiver<Result<Claim>>,
+    /// See [`Queue::stalled`].
+    stalled: Option<crate::BoxFuture<()>>,
+}
+
+impl WaitingTask<'_> {
+    /// Reports that the task has reached its time limit. Returns when to report it again, if the task has no answer by then.
+    pub(crate) fn time_up(&self) -> Moment {
+        self.task.map_or(Moment::MAX, |task| self.queue.handle(|machine, now| machine.time_up(task, now)))
+    }
+}
+
+impl Future for WaitingTask<'_> {
+    type Output = Result<Claim>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let Poll::Ready(reply) = Pin::new(&mut self.reply).poll(context) else {
+            let stalled = self.stalled.as_mut().map_or(Poll::Pending, |stalled| stalled.as_mut().poll(context));
+            return stalled.map(|()| Err(runtime_is_stalled()));
+        };
+        self.task = None;
+        Poll::Ready(reply.unwrap_or_else(|_| Err(runtime_is_gone())))
+    }
+}
+
+impl Drop for WaitingTask<'_> {
+    fn drop(&mut self) {
+        if !self.queue.store.runtime().is_in_this_process() {
+            return std::mem::forget(self.stalled.take());
+        }
+        if let Some(task) = self.task {
+            self.queue.handle(|machine, now| machine.leave(task, now));
+            self.queue.store.runtime().share_newest_task();
+        }
+    }
+}
