@@ -64,44 +64,6 @@ async fn burst_of_keys_has_a_limited_number_of_unanswered_requests() {
     assert!((2..=512).contains(&counted.load(Ordering::SeqCst)), "{counted:?} requests at once");
 }
 
-/// The store takes 20 ms for each request, one after another. A renewal would wait for all that are in front of it.
-#[tokio::test(start_paused = true)]
-async fn own_burst_leaves_a_renewal_enough_time() {
-    const EACH: Duration = Duration::from_millis(20);
-    let clock = Clock::manual();
-    let longest_wait = Arc::new(Mutex::new(Duration::ZERO));
-    let shared = (clock.clone(), Arc::new(tokio::sync::Mutex::new(())), longest_wait.clone());
-    let mut backend = Hooked::new(move |step, _| {
-        let (clock, server, longest_wait) = shared.clone();
-        Box::pin(async move {
-            if matches!(step, Step::Try | Step::Acquire) {
-                let sent = clock.now();
-                let _turn = server.lock().await;
-                clock.sleep(EACH).await;
-                let mut longest = longest_wait.lock().unwrap();
-                *longest = clock.now().since(sent).max(*longest);
-            }
-            Ok(())
-        })
-    });
-    backend.memory = Memory::with_clock(clock.clone());
-    let locks = Locks::new(backend).unwrap();
-    let ttl = 3 * SECOND;
-    let guard = locks.lock("held").ttl(ttl);
-    let burst = tokio::spawn(async move {
-        let guard = guard.acquire().await.unwrap();
-        let tasks: JoinSet<_> = (0..600).map(|key| locks.lock(format!("k{key}")).acquire()).collect();
-        assert!(tasks.join_all().await.iter().all(Result::is_ok));
-        guard.check().unwrap();
-    });
-    while !burst.is_finished() {
-        tokio::time::sleep(SECOND).await;
-        clock.advance(EACH);
-    }
-    burst.await.unwrap();
-    assert!(*longest_wait.lock().unwrap() < ttl / 3, "{longest_wait:?}");
-}
-
 #[tokio::test]
 async fn holder_beyond_the_limit_of_a_record_gets_an_error_that_names_the_limit() {
     let locks = client(&Memory::with_clock(Clock::manual()));

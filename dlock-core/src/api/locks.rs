@@ -189,7 +189,7 @@ impl Locks {
         BreakLock(self.0.store.calls.call(async move {
             store.check_open()?;
             let key = key?;
-            let broken = store.backend.break_lock(&key, &holder).await;
+            let broken = store.break_lock(&key, &holder).await;
             broken.map_err(|error| store.in_context(error, "break", &key))
         }))
     }

@@ -6,7 +6,7 @@ use super::metrics::ClientMetrics;
 use super::store::{Granted, Store};
 use crate::record::queue_ttl;
 use crate::time::backoff::backoff;
-use crate::{Attempt, Error, ErrorKind, Lease, Lifetime, Moment, Request, Result};
+use crate::{Attempt, Effect, Error, ErrorKind, Lease, Lifetime, Moment, Request, Result};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -45,15 +45,17 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
     async fn wait_in_store(&self, slot: &mut Option<Slot<'_>>) -> Option<Arc<dyn Lease>> {
         let Self { store, request, .. } = *self;
         let outage = store.settings.outage.unwrap_or(request.ttl().get());
-        let start = store.clock.now();
+        let silent_slot = slot.as_ref().filter(|slot| slot.has_met_silence);
+        let queued_by = silent_slot.map_or(store.clock.now() + request.op_timeout(), |slot| slot.answer_by);
+        // The first attempt has a whole `op_timeout`, although the store has been silent for a part of it.
+        let mut last_error = silent_slot.filter(|_| !self.was_waiting).map(|_| Error::no_answer(Effect::Unknown));
         let mut pauses = backoff();
         let mut failing_since = None;
-        let mut last_error = None;
         let may_be_queued = loop {
             let (answer, was_confirmed) = tokio::select! {
                 biased;
                 answer = self.ask_backend(slot) => answer,
-                never = self.fail_at(start + request.op_timeout(), last_error.take()) => match never {},
+                never = self.fail_at(queued_by, last_error.take()) => match never {},
             };
             let is_cancelled = request.cancel().is_fired();
             let error = match answer {
@@ -82,7 +84,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             let since = *failing_since.get_or_insert(now);
             let next_try = now + pauses.next().unwrap_or_default();
             let was_waiting = self.was_waiting || request.was_queued();
-            let limit = if was_waiting { since + outage } else { start + request.op_timeout() };
+            let limit = if was_waiting { since + outage } else { queued_by };
             last_error = (!was_waiting).then(|| error.clone());
             tracing::debug!(key = %request.key(), error = %error.chain(), "could not wait for the lock in the store; trying again");
             (self.report)(match (error.may_pass(), next_try >= limit) {

@@ -9,10 +9,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// The maximum number of requests that wait for the store's first answer.
+/// The maximum number of requests of a lane that wait for the store's first answer.
 const MAX_UNANSWERED: usize = 512;
 
-/// This many requests may always be in front of a renewal. Quick answers widen the window.
+/// This many requests of a lane may always be in front of a renewal. Quick answers widen the window.
 const NARROWEST: usize = 16;
 
 /// An answer is quick if it takes no more than this share of the shortest TTL that the client has used.
@@ -21,16 +21,38 @@ const TTL_SHARE: u32 = 10;
 /// A store that answers nothing for this share of `op_timeout` is not busy with the client's requests, but has failed.
 const SILENCE_SHARE: u32 = 5;
 
+/// A request waits only for those of its own lane.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Lane {
+    Usual,
+    /// Parks or adopts a lock. Its time runs out while it waits, so it must not wait for a burst of other requests.
+    Expiring,
+}
+
 #[derive(Debug)]
 pub(super) struct Admission {
+    clock: Clock,
+    op_timeout: Duration,
+    lanes: [Permits; 2],
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct Permits {
     slots: Semaphore,
     /// One permit for each request that fits into the window. A request uses up its permit.
     turns: Semaphore,
-    line: Mutex<Line>,
 }
 
-/// The requests in the order in which they were sent.
 #[derive(Debug)]
+struct State {
+    lanes: [Line; 2],
+    last_answer: Moment,
+    shortest_ttl: Duration,
+}
+
+/// The requests of a lane in the order in which they were sent.
+#[derive(Clone, Copy, Debug)]
 struct Line {
     sent: u64,
     /// The store is past this many requests. An earlier one may still be unanswered, but is in nobody's way.
@@ -38,15 +60,17 @@ struct Line {
     /// How many requests have got a turn, or can get one at once.
     allowed: u64,
     window: usize,
-    answers: u64,
-    shortest_ttl: Duration,
 }
 
 /// Dropping the slot admits the next request.
 pub(super) struct Slot<'a> {
     admission: &'a Admission,
-    clock: &'a Clock,
+    lane: Lane,
     number: u64,
+    /// The request's time limit. A wait for a turn counts towards it only since the store's last answer.
+    pub(super) answer_by: Moment,
+    /// Whether the request has waited for a store that was silent.
+    pub(super) has_met_silence: bool,
     /// A later answer narrows the window.
     quick_by: Moment,
     has_waited: bool,
@@ -55,55 +79,98 @@ pub(super) struct Slot<'a> {
 }
 
 impl Admission {
-    pub(super) fn new() -> Self {
-        let window = NARROWEST;
-        let line = Line { sent: 0, passed: 0, allowed: window as u64, window, answers: 0, shortest_ttl: Duration::MAX };
-        Self { slots: Semaphore::new(MAX_UNANSWERED), turns: Semaphore::new(window), line: Mutex::new(line) }
+    pub(super) fn new(clock: Clock, op_timeout: Duration) -> Self {
+        let line = Line { sent: 0, passed: 0, allowed: NARROWEST as u64, window: NARROWEST };
+        let permits = || Permits { slots: Semaphore::new(MAX_UNANSWERED), turns: Semaphore::new(NARROWEST) };
+        let state = State { lanes: [line; 2], last_answer: Moment::MIN, shortest_ttl: Duration::MAX };
+        Self { clock, op_timeout, lanes: [permits(), permits()], state: Mutex::new(state) }
     }
 
-    /// Call this with the TTL of each request for a lock.
-    pub(super) fn protect(&self, ttl: Duration) -> &Self {
-        let mut line = locked(&self.line);
-        line.shortest_ttl = line.shortest_ttl.min(ttl);
-        self
+    /// Call this with the TTL of each request for a lease.
+    pub(super) fn protect(&self, ttl: Duration) {
+        let mut state = locked(&self.state);
+        state.shortest_ttl = state.shortest_ttl.min(ttl);
     }
 
-    /// Waits for a slot as long as the store answers other requests. The request's own time limit starts afterwards.
+    /// Waits for a turn as long as the store answers other requests.
     ///
-    /// If the store is silent, the request goes ahead without a slot, and so reports the outage in time.
-    pub(super) async fn admit<'a>(&'a self, clock: &'a Clock, op_timeout: Duration) -> Slot<'a> {
-        let permit = match self.slots.try_acquire() {
-            Ok(permit) => Some(permit),
+    /// If the store is silent, the request goes ahead without a turn, and so reports the outage in time.
+    pub(super) async fn admit(&self, lane: Lane) -> Slot<'_> {
+        let Permits { slots, turns } = &self.lanes[lane as usize];
+        let arrived = self.clock.now();
+        let silent_since = || arrived.max(locked(&self.state).last_answer);
+        let mut permit = slots.try_acquire().ok();
+        let has_waited_for_slot = permit.is_none();
+        if has_waited_for_slot {
             // Boxed to keep the futures of all requests small.
-            Err(_) => Box::pin(self.wait(&self.slots, clock, op_timeout)).await,
-        };
-        let patience = op_timeout / SILENCE_SHARE;
-        let mut turn = self.turns.try_acquire().ok();
-        let has_waited = turn.is_none();
-        if has_waited && permit.is_some() {
-            turn = Box::pin(self.wait(&self.turns, clock, patience)).await;
+            permit = Box::pin(self.wait(slots, SILENCE_SHARE - 1)).await;
         }
-        let mut line = locked(&self.line);
+        let mut turn = turns.try_acquire().ok();
+        let has_waited = turn.is_none();
+        if has_waited && self.clock.now() < silent_since() + self.patience() {
+            turn = Box::pin(self.wait(turns, 1)).await;
+        }
+        let has_met_silence =
+            turn.is_none() || (has_waited || has_waited_for_slot) && locked(&self.state).last_answer < arrived;
+        let answer_by = (silent_since() + self.op_timeout).max(self.clock.now() + self.patience());
+        let mut slot = self.enter(lane, turn, permit);
+        slot.answer_by = answer_by;
+        slot.has_met_silence = has_met_silence;
+        slot.has_waited = has_waited;
+        slot
+    }
+
+    /// Counts a request that is already in flight.
+    pub(super) fn count(&self, lane: Lane) -> Slot<'_> {
+        let Permits { slots, turns } = &self.lanes[lane as usize];
+        self.enter(lane, turns.try_acquire().ok(), slots.try_acquire().ok())
+    }
+
+    fn enter<'a>(
+        &'a self,
+        lane: Lane,
+        turn: Option<SemaphorePermit<'_>>,
+        permit: Option<SemaphorePermit<'a>>,
+    ) -> Slot<'a> {
+        let now = self.clock.now();
+        let mut state = locked(&self.state);
+        let quick_by = now + self.patience().min(state.shortest_ttl / TTL_SHARE);
+        let line = &mut state.lanes[lane as usize];
         match turn {
             Some(turn) => turn.forget(),
             None => line.allowed += 1,
         }
         line.sent += 1;
-        let quick_by = clock.now() + patience.min(line.shortest_ttl / TTL_SHARE);
-        Slot { admission: self, clock, number: line.sent, quick_by, has_waited, is_answered: false, _permit: permit }
+        Slot {
+            admission: self,
+            lane,
+            number: line.sent,
+            answer_by: now + self.op_timeout,
+            has_met_silence: false,
+            quick_by,
+            has_waited: false,
+            is_answered: false,
+            _permit: permit,
+        }
     }
 
-    /// Returns `None` after the store has answered nothing for `silence`.
-    async fn wait<'a>(&self, permits: &'a Semaphore, clock: &Clock, silence: Duration) -> Option<SemaphorePermit<'a>> {
+    fn patience(&self) -> Duration {
+        self.op_timeout / SILENCE_SHARE
+    }
+
+    /// Returns `None` after the store has answered nothing during this many sleeps in a row. A pause of the process is only one sleep.
+    async fn wait<'a>(&self, permits: &'a Semaphore, sleeps: u32) -> Option<SemaphorePermit<'a>> {
         let mut permit = pin!(permits.acquire());
-        loop {
-            let before = locked(&self.line).answers;
-            match clock.timeout_at(clock.now() + silence, permit.as_mut()).await {
+        let mut silent_sleeps = 0;
+        while silent_sleeps < sleeps {
+            let before = locked(&self.state).last_answer;
+            match self.clock.timeout_at(self.clock.now() + self.patience(), permit.as_mut()).await {
                 Some(permit) => return permit.ok(),
-                None if locked(&self.line).answers == before => return None,
-                None => {}
+                None if locked(&self.state).last_answer == before => silent_sleeps += 1,
+                None => silent_sleeps = 0,
             }
         }
+        None
     }
 }
 
@@ -115,23 +182,25 @@ impl Slot<'_> {
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let is_late = self.clock.now() > self.quick_by;
-        let mut line = locked(&self.admission.line);
+        let now = self.admission.clock.now();
+        let mut state = locked(&self.admission.state);
+        let State { lanes, last_answer, .. } = &mut *state;
+        let line = &mut lanes[self.lane as usize];
         if self.is_answered {
-            line.answers += 1;
+            *last_answer = now.max(*last_answer);
             line.passed = line.passed.max(self.number);
         } else if self.number > line.passed {
             line.passed += 1;
         }
         // A window that is not used goes back to its narrowest, because the store may be slower at the next burst.
-        if is_late || (line.passed == line.sent && !self.has_waited) {
+        if now > self.quick_by || (line.passed == line.sent && !self.has_waited) {
             line.window = NARROWEST.max(line.window - 1);
         } else if self.has_waited && self.is_answered {
             line.window = MAX_UNANSWERED.min(line.window + 1);
         }
         let more = (line.passed + line.window as u64).saturating_sub(line.allowed);
         line.allowed += more;
-        drop(line);
-        self.admission.turns.add_permits(usize::try_from(more).unwrap_or_default());
+        drop(state);
+        self.admission.lanes[self.lane as usize].turns.add_permits(usize::try_from(more).unwrap_or_default());
     }
 }

@@ -1,8 +1,10 @@
 //! [`Ending`]: releases or parks a lease whose hold is over, and decides what the holder is told (rules K4 and P3).
 
+use super::admission::Lane;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
 use crate::{Effect, Error, ErrorKind, FencingToken, LostCause, Moment, Release, Request, Result};
+use std::convert::identity;
 use std::sync::Arc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
@@ -102,12 +104,12 @@ impl Ending {
     async fn keep_for_job(&self, store: &Arc<Store>, job: &FinishedJob) -> Result<()> {
         let FinishedJob { request, until, .. } = job;
         let left = || until.since(store.clock.now());
-        let last = self.deadline.max(store.clock.now() + request.op_timeout()).min(*until);
-        let park = || async {
-            let parked = self.granted.lease.park(&request.clone().with_ttl(store.parking_time(left()))).await;
+        let last = |answer_by| self.deadline.max(answer_by).min(*until);
+        let park = |attempt: Request| async move {
+            let parked = self.granted.lease.park(&attempt.with_ttl(store.parking_time(left()))).await;
             parked.inspect_err(|error| request.record_effect(error))
         };
-        let parked = store.retry_until(last, park).await;
+        let parked = store.send(Lane::Expiring, request, last, park).await;
         if matches!(parked, Ok(Some(_))) {
             return Ok(());
         }
@@ -127,8 +129,8 @@ impl Ending {
     async fn keep_for_ticket(&self, store: &Arc<Store>, request: Request) -> Result<Parked> {
         store.runtime().check()?;
         let lease = &self.granted.lease;
-        let park = || store.retry_until(store.clock.now() + request.op_timeout(), || lease.park(&request));
-        match store.in_turn(park).await {
+        let park = |attempt: Request| async move { lease.park(&attempt).await };
+        match store.send(Lane::Expiring, &request, identity, park).await {
             Ok(Some(parked)) => Ok(parked),
             Err(error) if error.effect() == Effect::Unknown => {
                 store.undo_parking(self.granted.clone(), request);

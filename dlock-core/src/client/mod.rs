@@ -162,13 +162,14 @@ impl Client {
             "" => prefix.to_owned(),
             own => format!("{own}/{prefix}"),
         };
-        let start = (self.store.clone(), Some(list(&prefix)));
-        let locks = futures_util::stream::unfold(start, |(store, locks)| async move {
+        let start = (self.store.clone(), Some(list(&prefix)), true);
+        let locks = futures_util::stream::unfold(start, |(store, locks, is_first)| async move {
             let this = store.clone();
             let mut locks = locks?;
             let next = store.calls.call(async move {
                 this.check_open()?;
-                let next = this.read("list", None, async { locks.next().await.transpose() }).await;
+                let item = async { locks.next().await.transpose() };
+                let next = if is_first { this.read("list", None, item).await } else { this.read_on(item).await };
                 Ok((next.transpose(), locks))
             });
             match next.await {
@@ -176,9 +177,9 @@ impl Client {
                     let next = next?;
                     // If the error concerns only this lock, continue with the other locks.
                     let goes_on = next.as_ref().err().is_none_or(Error::concerns_one_lock);
-                    Some((next, (store, goes_on.then_some(locks))))
+                    Some((next, (store, goes_on.then_some(locks), false)))
                 }
-                Err(closed) => Some((Err(closed), (store, None))),
+                Err(closed) => Some((Err(closed), (store, None, false))),
             }
         });
         locks.boxed()

@@ -1,8 +1,10 @@
 //! The requests for parked locks, including retries. The store keeps a parked lock although no process renews it.
 
+use super::admission::Lane;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
 use crate::{Effect, Error, ErrorKind, Lease, LockKey, Moment, Request, Result, Ttl, backoff};
+use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,15 +22,16 @@ impl Store {
         parked: &Parked,
         latest: Moment,
     ) -> Result<Option<Arc<dyn Lease>>> {
-        let adopt = || async {
-            let limit = request.op_timeout().min(latest.since(self.clock.now()));
+        self.admission.protect(request.ttl().get());
+        let adopt = |attempt: Request| async move {
+            let limit = attempt.op_timeout().min(latest.since(self.clock.now()));
             if limit.is_zero() {
                 return Err(Error::no_answer(Effect::NotApplied));
             }
-            let adopted = self.backend.adopt(&request.clone().with_op_timeout(limit), parked).await;
+            let adopted = self.backend.adopt(&attempt.with_op_timeout(limit), parked).await;
             adopted.inspect_err(|error| request.record_effect(error))
         };
-        let adopted = self.retry_until(latest.min(self.clock.now() + request.op_timeout()), adopt).await;
+        let adopted = self.send(Lane::Expiring, request, |answer_by| answer_by.min(latest), adopt).await;
         if request.is_in_doubt() && !matches!(adopted, Ok(Some(_))) {
             self.withdraw(request);
         }
@@ -45,7 +48,15 @@ impl Store {
 
     pub(crate) async fn prolong(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
         let request = self.request_to_keep(key, time);
-        self.retry_until(self.clock.now() + request.op_timeout(), || self.backend.prolong(&request, parked)).await
+        let prolong = |attempt: Request| async move { self.backend.prolong(&attempt, parked).await };
+        self.send(Lane::Usual, &request, identity, prolong).await
+    }
+
+    /// Like [`prolong`](Self::prolong), but never shortens the time, and tries only once.
+    pub(crate) async fn prolong_at_least(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
+        let request = self.request_to_keep(key, time);
+        let prolong = |attempt: Request| async move { self.backend.prolong_at_least(&attempt, parked).await };
+        self.send(Lane::Usual, &request, |_| Moment::MIN, prolong).await
     }
 
     /// Frees a lock that `request` may have parked, although its caller has got an error.
@@ -57,8 +68,8 @@ impl Store {
         self.runtime().spawn(self.calls.tracker.track_future(async move {
             let _ = store.release(&granted).await;
             let undo = || async {
-                match granted.lease.park(&request).await? {
-                    Some(parked) => store.backend.break_lock(request.key(), &parked.holder).await.map(drop),
+                match store.in_turn(|_| granted.lease.park(&request)).await? {
+                    Some(parked) => store.break_lock(request.key(), &parked.holder).await.map(drop),
                     None => Ok(()),
                 }
             };
@@ -70,7 +81,7 @@ impl Store {
     pub(crate) fn free(self: &Arc<Self>, key: LockKey, parked: Parked, time: Duration) {
         let store = self.clone();
         self.runtime().spawn(self.calls.tracker.track_future(async move {
-            store.persist(&key, time, || store.backend.break_lock(&key, &parked.holder)).await;
+            store.persist(&key, time, || store.break_lock(&key, &parked.holder)).await;
         }));
     }
 

@@ -1,6 +1,6 @@
 //! [`Store`]: the requests that a client sends to its backend, including retries.
 
-use super::admission::{Admission, Slot};
+use super::admission::{Admission, Lane, Slot};
 use super::call::Calls;
 use super::hold_times::HoldTimes;
 use super::metrics::ClientMetrics;
@@ -11,6 +11,8 @@ use crate::{
     Attempt, Clock, Effect, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo, LockKey, LostCause, Moment,
     Release, Request, Result,
 };
+use futures_util::FutureExt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,7 +26,7 @@ pub(crate) struct Store {
     pub(crate) settings: Settings,
     pub(crate) metrics: ClientMetrics,
     pub(super) hold_times: HoldTimes,
-    admission: Admission,
+    pub(super) admission: Admission,
     /// Counts the finished jobs that the client is parking.
     pub(super) finished_jobs: TaskTracker,
     /// Counts the calls whose locks `close` must not release yet.
@@ -64,7 +66,7 @@ impl Store {
         Self {
             metrics: ClientMetrics::new(backend.name()),
             hold_times: HoldTimes::new(),
-            admission: Admission::new(),
+            admission: Admission::new(clock.clone(), op_timeout),
             finished_jobs: TaskTracker::new(),
             before_close: TaskTracker::new(),
             withdrawals: Semaphore::new(MAX_WITHDRAWALS),
@@ -117,13 +119,41 @@ impl Store {
 
     /// Waits until the store has room for this request for a lock.
     pub(super) async fn admit(&self, request: &Request) -> Slot<'_> {
-        self.admission.protect(request.ttl().get()).admit(&self.clock, request.op_timeout()).await
+        self.admission.protect(request.ttl().get());
+        self.admission.admit(Lane::Usual).await
     }
 
-    /// Starts a request when the store has room for it. Every request that a program can send in a burst must take this way.
-    pub(crate) async fn in_turn<T, F: Future<Output = Result<T>>>(&self, request: impl FnOnce() -> F) -> Result<T> {
-        let slot = self.admission.admit(&self.clock, self.settings.op_timeout).await;
-        request().await.inspect(|_| slot.answered())
+    /// Starts a request when the store has room for it, and gives the request its time limit (rule K5).
+    pub(crate) async fn in_turn<T, F: Future<Output = Result<T>>>(
+        &self,
+        request: impl FnOnce(Moment) -> F,
+    ) -> Result<T> {
+        self.in_lane(Lane::Usual, request).await
+    }
+
+    async fn in_lane<T, F: Future<Output = Result<T>>>(
+        &self,
+        lane: Lane,
+        request: impl FnOnce(Moment) -> F,
+    ) -> Result<T> {
+        let slot = self.admission.admit(lane).await;
+        request(slot.answer_by).await.inspect(|_| slot.answered())
+    }
+
+    /// Sends a request in its turn, and repeats it. `until` gets the end of the request's `op_timeout`, and returns the end of the
+    /// retries. Each attempt gets a copy of the request with its time limit.
+    pub(super) async fn send<T, F: Future<Output = Result<T>>>(
+        &self,
+        lane: Lane,
+        request: &Request,
+        until: impl FnOnce(Moment) -> Moment,
+        attempt: impl Fn(Request) -> F,
+    ) -> Result<T> {
+        self.in_lane(lane, |answer_by| {
+            let limit = answer_by.since(self.clock.now());
+            self.retry_until(until(answer_by), move || attempt(request.clone().with_op_timeout(limit)))
+        })
+        .await
     }
 
     /// Sends a read-only request. Fails after `op_timeout`.
@@ -133,17 +163,37 @@ impl Store {
         key: Option<&LockKey>,
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let limit = self.settings.op_timeout;
-        let limited = || async {
-            self.clock.timeout_at(self.clock.now() + limit, request).await.unwrap_or_else(|| {
-                let message = format!("the store did not answer within {}", humantime::format_duration(limit));
-                Err(Error::new(ErrorKind::Unavailable, message))
-            })
-        };
-        self.in_turn(limited).await.map_err(|error| error.with_backend(self.backend.name()).during(operation, key))
+        let answer = self.in_turn(|answer_by| self.read_by(answer_by, request)).await;
+        answer.map_err(|error| error.with_backend(self.backend.name()).during(operation, key))
     }
 
-    /// Repeats a request until it succeeds, its error is final, or `until` has passed.
+    /// Reads a further item of a listing. Most items have come with an earlier one. Only a poll tells, and it also sends the request for
+    /// the next page. So that request waits for no turn, but takes one from the requests after it.
+    pub(super) async fn read_on<T>(&self, item: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut item = pin!(item);
+        let answer = match item.as_mut().now_or_never() {
+            Some(answer) => answer,
+            None => {
+                let slot = self.admission.count(Lane::Usual);
+                self.read_by(slot.answer_by, item).await.inspect(|_| slot.answered())
+            }
+        };
+        answer.map_err(|error| error.with_backend(self.backend.name()).during("list", None))
+    }
+
+    async fn read_by<T>(&self, answer_by: Moment, request: impl Future<Output = Result<T>>) -> Result<T> {
+        self.clock.timeout_at(answer_by, request).await.unwrap_or_else(|| {
+            let limit = humantime::format_duration(self.settings.op_timeout);
+            Err(Error::new(ErrorKind::Unavailable, format!("the store did not answer within {limit}")))
+        })
+    }
+
+    pub(crate) async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
+        self.in_turn(|answer_by| self.clock.reply_by(answer_by, Effect::Unknown, self.backend.break_lock(key, holder)))
+            .await
+    }
+
+    /// Repeats a step until it succeeds, its error is final, or `until` has passed. This takes no turn: the step or the caller does.
     pub(crate) async fn retry_until<T, F: Future<Output = Result<T>>>(
         &self,
         until: Moment,
@@ -171,7 +221,7 @@ impl Store {
     /// Repeats the request with the same holder id until the store replies.
     pub(super) async fn try_acquire(self: &Arc<Self>, request: &Request) -> Result<Attempt> {
         let slot = self.admit(request).await;
-        let until = self.clock.now() + request.op_timeout();
+        let until = slot.answer_by;
         // A last-moment retry would time out, and the timeout would hide the original, more helpful error.
         let last_retry = until - request.op_timeout() / 2;
         let answer = self
@@ -204,20 +254,14 @@ impl Store {
             Some(LostCause::Revoked | LostCause::SessionEnded) if !lease.deadline().is_joint() => {
                 Ok(Release::AlreadyLost)
             }
-            _ => {
-                self.in_turn(|| {
-                    let until = self.clock.now() + op_timeout;
-                    self.retry_until(until, move || lease.release(until))
-                })
-                .await
-            }
+            _ => self.in_turn(|until| self.retry_until(until, move || lease.release(until))).await,
         };
         if released.as_ref().is_err_and(Error::may_pass) {
             let store = self.clone();
             let lease = lease.clone();
             self.calls.in_background(async move {
                 let last = store.clock.now() + lease.ttl() + op_timeout;
-                store.retry_until(last, || lease.release(store.clock.now() + op_timeout)).await
+                store.retry_until(last, || store.in_turn(|answer_by| lease.release(answer_by))).await
             });
         }
         if let Some(request) = &granted.in_doubt {

@@ -30,7 +30,7 @@ impl Book {
     }
 
     async fn ask<T>(&self, effect: Effect, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.store.in_turn(|| self.store.clock.reply_by(self.in_op_timeout(), effect, request)).await
+        self.store.in_turn(|answer_by| self.store.clock.reply_by(answer_by, effect, request)).await
     }
 
     async fn note(&self) -> Result<Option<Note>> {

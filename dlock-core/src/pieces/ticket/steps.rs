@@ -53,7 +53,8 @@ impl Locks {
             let steps = step.key().clone();
             let step = step.into_claim();
             let lease = Borrowed::new(store.clone(), own, steps, lock.ttl());
-            let lease = lease.begin(step.deadline(), asked + store.settings.op_timeout).await?.ok_or_else(used_up)?;
+            let lease =
+                store.in_turn(|answer_by| lease.begin(step.deadline(), answer_by)).await?.ok_or_else(used_up)?;
             let guard = lock.guard_apart(Arc::new(lease), asked)?;
             Ok([guard, LockGuard::new(step)])
         };
@@ -145,9 +146,8 @@ impl Locks {
             self.clock().sleep(pause).await;
             pause = (pause * 2).min(Ticket::STEP_TTL / 6);
             let store = self.0.store.clone();
-            let request = store.request_to_keep(&ticket.key, Ticket::STEP_TTL);
-            let parked = ticket.parked.clone();
-            let keep = async move { store.backend.prolong_at_least(&request, &parked).await };
+            let Ticket { key, parked } = ticket.clone();
+            let keep = async move { store.prolong_at_least(&key, &parked, Ticket::STEP_TTL).await };
             if self.0.store.calls.call(keep).await.is_ok_and(|is_kept| !is_kept) {
                 return;
             }
