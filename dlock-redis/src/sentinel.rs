@@ -51,6 +51,13 @@ struct Shared {
     polls: watch::Sender<()>,
 }
 
+/// A connection to one Sentinel.
+struct OpenSentinel {
+    socket: Socket,
+    /// The Sentinel's id, which can't change while the connection lasts. `None` if the user may not ask for it.
+    id: Option<String>,
+}
+
 impl Sentinels {
     pub(crate) fn new(service: String, servers: Vec<(Dialer, Address)>) -> Self {
         Self { service, servers }
@@ -182,13 +189,13 @@ impl Shared {
         let context = &self.context;
         let news = Arc::new(Notify::new());
         let mut polls = self.polls.subscribe();
-        let mut socket = None;
+        let mut sentinel: Option<OpenSentinel> = None;
         while !context.is_closed.load(Ordering::Relaxed) {
             let asked = context.clock.now();
             polls.mark_unchanged();
-            let answer = match socket.take() {
+            let answer = match sentinel.take() {
                 Some(open) => {
-                    let report = context.within(asked + ASK_AGAIN, self.ask(&open, address)).await;
+                    let report = context.within(asked + ASK_AGAIN, self.ask(&open.socket, address)).await;
                     // A gateway may have dropped the connection, so only a new one shows that the Sentinel is silent.
                     let Ok(report) = report else { continue };
                     Ok((open, report))
@@ -197,7 +204,8 @@ impl Shared {
             };
             match answer {
                 Ok((open, report)) => {
-                    socket = Some(open);
+                    let report = Report { id: open.id.clone(), ..report };
+                    sentinel = Some(open);
                     self.change(|reports| reports.answered(address, asked, report));
                 }
                 Err(error) => {
@@ -207,7 +215,7 @@ impl Shared {
             }
             let is_urgent = {
                 let reports = self.reports.borrow();
-                reports.primary().is_none() || socket.is_some() && reports.is_failing_over()
+                reports.primary().is_none() || sentinel.is_some() && reports.is_failing_over()
             };
             tokio::select! {
                 () = context.clock.sleep(if is_urgent { ASK_SOON } else { ASK_AGAIN }) => {}
@@ -231,7 +239,7 @@ impl Shared {
         });
     }
 
-    async fn open(&self, dialer: &Dialer, address: &Address, news: Arc<Notify>) -> Result<(Socket, Report)> {
+    async fn open(&self, dialer: &Dialer, address: &Address, news: Arc<Notify>) -> Result<(OpenSentinel, Report)> {
         let on_push = move |push: PushInfo| {
             if push.kind == PushKind::Message {
                 news.notify_one();
@@ -246,8 +254,9 @@ impl Shared {
         })?;
         let mut first = socket.connection.clone();
         let mut second = socket.connection.clone();
-        let (server, _, _, report) = tokio::join!(
+        let (server, id, _, _, report) = tokio::join!(
             Hello::ask(socket.connection.clone()),
+            async { redis::cmd("SENTINEL").arg("MYID").query_async(&mut socket.connection.clone()).await },
             first.subscribe("+switch-master"),
             // The Sentinel that runs a failover announces the switch only after it has turned all replicas around.
             second.subscribe("+promoted-slave"),
@@ -258,19 +267,19 @@ impl Shared {
                 "the server is not a Sentinel; use the Sentinels' addresses (usually port 26379), or write redis://";
             return Err(Error::invalid_config(message));
         }
-        Ok((socket, report?))
+        let report = report?;
+        Ok((OpenSentinel { socket, id: if_allowed(id)? }, report))
     }
 
+    /// Returns a report without the Sentinel's id.
     async fn ask(&self, socket: &Socket, address: &Address) -> Result<Report> {
-        let id = async { redis::cmd("SENTINEL").arg("MYID").query_async(&mut socket.connection.clone()).await };
         // The epoch comes first, so that a new epoch never gets an old address. During a failover, the address in the reply to `MASTER`
         // is still the old one.
-        let (state, primary, peers, id) = tokio::join!(
+        let (state, primary, peers) = tokio::join!(
             biased;
             self.query::<HashMap<String, String>>(socket, "MASTER"),
             self.query::<Option<(String, u16)>>(socket, "GET-MASTER-ADDR-BY-NAME"),
             self.query::<Vec<HashMap<String, String>>>(socket, "SENTINELS"),
-            id,
         );
         let (host, port) = primary.map_err(from_redis)?.ok_or_else(|| {
             Error::invalid_config(
@@ -286,7 +295,7 @@ impl Shared {
             Some((fields.get("runid")?.clone(), address))
         };
         Ok(Report {
-            id: if_allowed(id)?,
+            id: None,
             peers: if_allowed(peers)?.map(|peers| peers.iter().filter_map(peer).collect()),
             primary: Address::Tcp { host, port },
             epoch: field("config-epoch").parse().ok(),

@@ -150,6 +150,21 @@ fn url_of(ports: &[u16]) -> String {
     dlock_fixtures::ClusterKind::Sentinel.url_at(ports)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn client_asks_a_sentinel_for_its_id_once_per_connection() {
+    let options = RedisOptions::default();
+    let deployment = RedisSentinels::start(0, NEVER, &options, &options);
+    let relay = dlock_fixtures::Relay::recording(deployment.sentinels[0].port());
+    let _locks = connect(&url_of(&[relay.port()])).await;
+    let sent = |command| String::from_utf8_lossy(&relay.sent()).matches(command).count();
+    eventually("the client has asked again on one connection", async || {
+        sent("GET-MASTER-ADDR-BY-NAME") >= relay.connections() + 2
+    })
+    .await;
+    let ids = sent("MYID");
+    assert!((1..=relay.connections()).contains(&ids), "{ids} requests for the id");
+}
+
 /// The address of a Sentinel is given to one of another deployment, which has the same name and a newer epoch.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_does_not_believe_a_stranger_at_a_reused_address() {
