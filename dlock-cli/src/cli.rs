@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::help;
+use clap::parser::ValueSource;
 use clap::{ArgAction, ArgGroup, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use dlocks::{Period, Registry, Ticket};
@@ -39,7 +40,10 @@ impl Cli {
             };
             command = command.mut_subcommands(|subcommand| subcommand.mut_args(one_key));
         }
-        Self::from_arg_matches(&command.try_get_matches()?)
+        let matches = command.try_get_matches()?;
+        let mut cli = Self::from_arg_matches(&matches)?;
+        cli.store.is_url_on_command_line = matches.value_source("url") == Some(ValueSource::CommandLine);
+        Ok(cli)
     }
 }
 
@@ -56,6 +60,8 @@ pub(crate) struct StoreArgs {
     /// The prefix of all keys: with `billing`, the key `x` is `billing/x` in the store
     #[arg(long, global = true, value_name = "PREFIX")]
     pub(crate) prefix: Option<String>,
+    #[arg(skip)]
+    pub(crate) is_url_on_command_line: bool,
     #[arg(skip)]
     pub(crate) context: Context,
 }

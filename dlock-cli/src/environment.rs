@@ -123,8 +123,8 @@ fn url_variables() -> u16 {
 pub(crate) fn warn_about_outer_options(store: &StoreArgs, keys: &[String]) {
     let outer_option = std::env::var(URL_OPTION).unwrap_or_default();
     if let Some(option) = outer_option.strip_suffix(&format!(" {}", url_variables()))
-        && url_option(store).is_none()
-        && !std::env::args_os().any(|word| word == "--url" || word.as_encoded_bytes().starts_with(b"--url="))
+        && store.url_file.is_none()
+        && !store.is_url_on_command_line
     {
         print_message(&format!(
             "warning: the outer `dlock run` has {option}, which this command does not inherit; repeat it, or set DLOCK_URL"

@@ -96,6 +96,9 @@ fn inner_command_warns_if_it_lacks_an_option_of_its_job() {
         ("--prefix shop a -- dlock run shop/b -- echo ran", None),
         ("--url local:$PWD/other.db a -- dlock run b -- echo ran", Some("has --url,")),
         ("--url local:$PWD/other.db a -- dlock run --url $DLOCK_URL b -- echo ran", None),
+        ("--url local:$PWD/other.db a -- dlock --url=$DLOCK_URL run b -- echo ran", None),
+        ("--url local:$PWD/other.db a -- dlock run b -- echo ran --url x", Some("has --url,")),
+        ("--url local:$PWD/other.db a -- dlock run b -- echo ran --url=x", Some("has --url,")),
         ("--url local:$PWD/other.db a -- env DLOCK_URL=local:$PWD/other.db dlock run b -- echo ran", None),
     ] {
         let text = expect(&store, &format!("dlock run {line}"), 0, "ran");
