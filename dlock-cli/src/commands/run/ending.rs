@@ -10,8 +10,8 @@ use dlocks::{ErrorKind, HolderId, HolderInfo, LockGuard, LostCause, Moment};
 use futures_util::future::join_all;
 use std::time::Duration;
 
-/// Without `--exit-early`, `dlock` simply holds the lock for a shorter rest of `--at-least`.
-const WORTH_PARKING: Duration = Duration::from_secs(2);
+/// A finished job that is gone this close to the end of `--at-least` has expired by the store's clock, and is not lost.
+const NEAR_THE_END: Duration = Duration::from_secs(2);
 
 pub(super) struct Ending<'a> {
     pub(super) store: &'a StoreArgs,
@@ -34,31 +34,42 @@ impl Ending<'_> {
         let keeps =
             outcome.has_started && !outcome.was_told_to_end && (outcome.status == 0 || !args.release_on_failure);
         let Some(until) = until.filter(|_| keeps) else { return self.release(None, signals).await.map(drop) };
-        let left = until.since(clock.now());
-        if options::parked_for(&self.taken.locks, args).is_some() && (args.exit_early || left >= WORTH_PARKING) {
+        if options::parked_for(&self.taken.locks, args).is_some() {
             let pause = self.taken.guards[0].ttl() / 3;
             if self.release(Some(until), signals).await? && !args.exit_early {
                 self.stay_with_finished_job(until, pause, signals).await;
             }
             return Ok(());
         }
-        self.report_stay(until);
-        tokio::select! {
-            () = clock.sleep_until(until) => {}
-            _ = signals.terminated() => {}
-            (key, cause) = self.taken.lost() => {
-                messages::queue(&format!("the lock {key:?} was lost after the command had ended: {cause}"));
-                let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, store::close(self.store)).await;
-                return Ok(());
-            }
+        // The store can't keep these locks, so `dlock` holds them.
+        let lost = async {
+            let (key, cause) = self.taken.lost().await;
+            format!("the lock {key:?} was lost after the command had ended: {cause}")
+        };
+        if self.stay(until, lost, signals).await {
+            return self.release(None, signals).await.map(drop);
         }
-        self.release(None, signals).await.map(drop)
+        let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, store::close(self.store)).await;
+        Ok(())
     }
 
-    fn report_stay(&self, until: Moment) {
+    /// Waits until the time is over or a signal ends it. If `lost` resolves first, prints its message and returns `false`.
+    async fn stay(&self, until: Moment, lost: impl Future<Output = String> + Send, signals: &mut Signals) -> bool {
+        let clock = self.taken.locks.clock();
         if self.args.verbose {
-            let left = text::duration(until.since(self.taken.locks.clock().now()));
+            let left = text::duration(until.since(clock.now()));
             messages::queue(&format!("keeping the lock for another {left} because of --at-least"));
+        }
+        if signals.was_told_to_end() {
+            return true;
+        }
+        tokio::select! {
+            () = clock.sleep_until(until) => true,
+            _ = signals.terminated() => true,
+            message = lost => {
+                messages::queue(&message);
+                false
+            }
         }
     }
 
@@ -106,7 +117,7 @@ impl Ending<'_> {
         Ok(is_confirmed)
     }
 
-    /// Waits until the time is over or a signal ends it, and then frees the locks, which the store may keep a little longer.
+    /// Stays, and then frees the locks, which the store may keep a little longer.
     async fn stay_with_finished_job(&self, until: Moment, pause: Duration, signals: &mut Signals) {
         let locks = &self.taken.locks;
         let clock = locks.clock();
@@ -115,23 +126,16 @@ impl Ending<'_> {
         if clock.now() >= until {
             return;
         }
-        self.report_stay(until);
         let broken = async {
             loop {
                 clock.sleep(pause).await;
                 let seen = self.finished_jobs().await;
-                if own.is_some() && seen.is_some() && seen != own && clock.now() + WORTH_PARKING < until {
-                    break;
+                if own.is_some() && seen.is_some() && seen != own && clock.now() + NEAR_THE_END < until {
+                    break format!("{} was lost after the command had ended", self.taken.name());
                 }
             }
         };
-        if !signals.was_told_to_end() {
-            tokio::select! {
-                () = clock.sleep_until(until) => {}
-                _ = signals.terminated() => {}
-                () = broken => messages::queue(&format!("{} was lost after the command had ended", self.taken.name())),
-            }
-        }
+        self.stay(until, broken, signals).await;
         let free = join_all(own.iter().flatten().map(|(key, holder)| locks.break_lock(key, holder)));
         let is_free = signals.finish(free).await.is_some_and(|each| own.is_some() && each.iter().all(Result::is_ok));
         if !is_free && clock.now() < until {
