@@ -285,7 +285,7 @@ impl World {
                 }
                 let Client { machine, request, .. } = &self.clients[client];
                 let is_served = request.is_some() || machine.leases.defers_request(&machine.rules, self.now).is_some();
-                assert!(is_served || machine.waiters.first().is_none(), "tasks wait, but the store does not know it");
+                assert!(is_served || machine.waiters.is_empty(), "tasks wait, but the store does not know it");
             }
             for task in 0..self.tasks.len() {
                 let Task { client, id, time_up, answer_by, stage: Stage::Waiting, .. } = self.tasks[task] else {
