@@ -13,7 +13,6 @@ use crate::error::from_redis;
 use crate::link::{Link, Unfit};
 use crate::server_info::{Hello, ServerMode};
 use crate::socket::Socket;
-use crate::task::Task;
 use dlock_core::{Error, ErrorKind, Moment, Result};
 use redis::{FromRedisValue, PushInfo, PushKind, RedisResult};
 use reports::{Report, Reports};
@@ -22,6 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio_util::task::AbortOnDropHandle;
 
 /// How often the client asks for the primary. A Sentinel also announces a failover, but its user may lack the right to subscribe.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ pub(crate) struct Sentinels {
 /// Keeps asking the Sentinels for the primary, until it is dropped.
 pub(crate) struct Watch {
     shared: Arc<Shared>,
-    _task: Task,
+    _task: AbortOnDropHandle<()>,
 }
 
 struct Shared {
@@ -49,6 +49,13 @@ struct Shared {
     reports: watch::Sender<Reports>,
     /// Each change makes the client ask all Sentinels at once.
     polls: watch::Sender<()>,
+}
+
+/// A connection to one Sentinel.
+struct OpenSentinel {
+    socket: Socket,
+    /// The Sentinel's id, which can't change while the connection lasts. `None` if the user may not ask for it.
+    id: Option<String>,
 }
 
 impl Sentinels {
@@ -65,7 +72,7 @@ impl Sentinels {
         let reports = watch::Sender::new(Reports::new(self.servers.iter().map(|(_, address)| address.clone())));
         let polls = watch::Sender::new(());
         let shared = Arc::new(Shared { service: self.service, context: context.clone(), reports, polls });
-        Watch { _task: Task::spawn(shared.clone().follow_all(self.servers)), shared }
+        Watch { _task: AbortOnDropHandle::new(tokio::spawn(shared.clone().follow_all(self.servers))), shared }
     }
 }
 
@@ -157,9 +164,9 @@ impl Shared {
                 followed.entry(address.clone()).or_insert_with(|| {
                     let this = self.clone();
                     let dialer = named[login].0.clone();
-                    Task::spawn(async move {
+                    AbortOnDropHandle::new(tokio::spawn(async move {
                         tokio::join!(this.resolve(&address), this.follow(&dialer, &address));
-                    })
+                    }))
                 });
             }
             // `self` owns the sender.
@@ -182,13 +189,13 @@ impl Shared {
         let context = &self.context;
         let news = Arc::new(Notify::new());
         let mut polls = self.polls.subscribe();
-        let mut socket = None;
+        let mut sentinel: Option<OpenSentinel> = None;
         while !context.is_closed.load(Ordering::Relaxed) {
             let asked = context.clock.now();
             polls.mark_unchanged();
-            let answer = match socket.take() {
+            let answer = match sentinel.take() {
                 Some(open) => {
-                    let report = context.within(asked + ASK_AGAIN, self.ask(&open, address)).await;
+                    let report = context.within(asked + ASK_AGAIN, self.ask(&open.socket, address)).await;
                     // A gateway may have dropped the connection, so only a new one shows that the Sentinel is silent.
                     let Ok(report) = report else { continue };
                     Ok((open, report))
@@ -197,7 +204,8 @@ impl Shared {
             };
             match answer {
                 Ok((open, report)) => {
-                    socket = Some(open);
+                    let report = Report { id: open.id.clone(), ..report };
+                    sentinel = Some(open);
                     self.change(|reports| reports.answered(address, asked, report));
                 }
                 Err(error) => {
@@ -207,7 +215,7 @@ impl Shared {
             }
             let is_urgent = {
                 let reports = self.reports.borrow();
-                reports.primary().is_none() || socket.is_some() && reports.is_failing_over()
+                reports.primary().is_none() || sentinel.is_some() && reports.is_failing_over()
             };
             tokio::select! {
                 () = context.clock.sleep(if is_urgent { ASK_SOON } else { ASK_AGAIN }) => {}
@@ -231,7 +239,7 @@ impl Shared {
         });
     }
 
-    async fn open(&self, dialer: &Dialer, address: &Address, news: Arc<Notify>) -> Result<(Socket, Report)> {
+    async fn open(&self, dialer: &Dialer, address: &Address, news: Arc<Notify>) -> Result<(OpenSentinel, Report)> {
         let on_push = move |push: PushInfo| {
             if push.kind == PushKind::Message {
                 news.notify_one();
@@ -246,8 +254,9 @@ impl Shared {
         })?;
         let mut first = socket.connection.clone();
         let mut second = socket.connection.clone();
-        let (server, _, _, report) = tokio::join!(
+        let (server, id, _, _, report) = tokio::join!(
             Hello::ask(socket.connection.clone()),
+            async { redis::cmd("SENTINEL").arg("MYID").query_async(&mut socket.connection.clone()).await },
             first.subscribe("+switch-master"),
             // The Sentinel that runs a failover announces the switch only after it has turned all replicas around.
             second.subscribe("+promoted-slave"),
@@ -258,19 +267,19 @@ impl Shared {
                 "the server is not a Sentinel; use the Sentinels' addresses (usually port 26379), or write redis://";
             return Err(Error::invalid_config(message));
         }
-        Ok((socket, report?))
+        let report = report?;
+        Ok((OpenSentinel { socket, id: if_allowed(id)? }, report))
     }
 
+    /// Returns a report without the Sentinel's id.
     async fn ask(&self, socket: &Socket, address: &Address) -> Result<Report> {
-        let id = async { redis::cmd("SENTINEL").arg("MYID").query_async(&mut socket.connection.clone()).await };
         // The epoch comes first, so that a new epoch never gets an old address. During a failover, the address in the reply to `MASTER`
         // is still the old one.
-        let (state, primary, peers, id) = tokio::join!(
+        let (state, primary, peers) = tokio::join!(
             biased;
             self.query::<HashMap<String, String>>(socket, "MASTER"),
             self.query::<Option<(String, u16)>>(socket, "GET-MASTER-ADDR-BY-NAME"),
             self.query::<Vec<HashMap<String, String>>>(socket, "SENTINELS"),
-            id,
         );
         let (host, port) = primary.map_err(from_redis)?.ok_or_else(|| {
             Error::invalid_config(
@@ -286,7 +295,7 @@ impl Shared {
             Some((fields.get("runid")?.clone(), address))
         };
         Ok(Report {
-            id: if_allowed(id)?,
+            id: None,
             peers: if_allowed(peers)?.map(|peers| peers.iter().filter_map(peer).collect()),
             primary: Address::Tcp { host, port },
             epoch: field("config-epoch").parse().ok(),
