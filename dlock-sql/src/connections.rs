@@ -5,6 +5,7 @@ use crate::error::{Problem, classify, has_state, is_cut_off, pool_exhausted};
 use crate::idle::{Borrowed, Idle, PING, SILENT};
 use crate::login::Login;
 use crate::options::SqlOptions;
+use crate::prepared::{OTHER_SESSION, Prepared};
 use crate::reply::Reply;
 use crate::statements::{Arg, Query};
 use crate::target::Target;
@@ -34,6 +35,8 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) runtime: Handle,
     /// The default time limit for statements.
     pub(crate) op_timeout: Duration,
+    /// Whether the client may leave gates and prepared statements in its sessions.
+    pub(crate) has_sessions: AtomicBool,
     /// Whether statements first try to do without a setting. At the mere sight of one, RDS Proxy stops sharing the connection.
     avoids_settings: AtomicBool,
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
@@ -41,6 +44,9 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) closed: CancellationToken,
     read_only_warning: Once,
 }
+
+/// A statement as text, and in its prepared form if it has one.
+pub(crate) struct Statement(Query, Option<Prepared>);
 
 /// A connection whose session has state. It is closed unless it is [given back](Self::give_back).
 #[derive(Debug)]
@@ -54,7 +60,7 @@ pub(crate) struct Session<DB: Dialect> {
 pub(crate) type SharedSession<DB> = Arc<tokio::sync::Mutex<Option<Session<DB>>>>;
 
 impl<DB: Dialect> Session<DB> {
-    pub(crate) async fn send(&mut self, query: Query, answer_by: Moment) -> sqlx::Result<Reply> {
+    pub(crate) async fn send(&mut self, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
         self.connections.exchange(self.borrowed.as_mut().ok_or(sqlx::Error::PoolClosed)?, query, answer_by).await
     }
 
@@ -106,6 +112,7 @@ impl<DB: Dialect> Connections<DB> {
             shared: Mutex::default(),
             answers: AtomicU64::new(0),
             runtime: Handle::current(),
+            has_sessions: AtomicBool::new(false),
             avoids_settings: AtomicBool::new(options.pooler),
             demoted: Notify::new(),
             closed: CancellationToken::new(),
@@ -121,6 +128,17 @@ impl<DB: Dialect> Connections<DB> {
         if answer_by == Moment::MAX { Clock::system().now() + self.op_timeout } else { answer_by }
     }
 
+    pub(crate) fn statement(&self, sql: &str, args: &[Arg<'_>]) -> Statement {
+        let prepared = self.has_sessions.load(Ordering::Relaxed).then(|| DB::prepared(sql, args));
+        Statement(DB::query(sql, args), prepared.flatten())
+    }
+
+    pub(crate) fn do_without_sessions(&self, cause: &dyn std::fmt::Display) {
+        if self.has_sessions.swap(false, Ordering::Relaxed) {
+            tracing::warn!(%cause, "the server can't order this client's waiters; behind a pooler, add pooler=true to the URL");
+        }
+    }
+
     /// Runs a statement. Returns by `answer_by`. If that is [`Moment::MAX`], `op_timeout` applies instead.
     ///
     /// The statement runs in its own task. Otherwise, an unpolled future could tie up a connection that is needed for renewals.
@@ -130,21 +148,21 @@ impl<DB: Dialect> Connections<DB> {
     pub(crate) async fn run(self: &Arc<Self>, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
         let answer_by = self.limit(answer_by);
         if let Some(plain) = self.avoids_settings.load(Ordering::Relaxed).then(|| DB::without_settings(sql)).flatten() {
-            match self.spawn(DB::query(&plain, args), answer_by).await {
+            match self.spawn(self.statement(&plain, args), answer_by).await {
                 Err(error) if DB::needs_settings(&error) => self.avoids_settings.store(false, Ordering::Relaxed),
                 reply => return reply,
             }
         }
-        self.spawn(DB::query(sql, args), answer_by).await
+        self.spawn(self.statement(sql, args), answer_by).await
     }
 
-    async fn spawn(self: &Arc<Self>, query: Query, answer_by: Moment) -> sqlx::Result<Reply> {
+    async fn spawn(self: &Arc<Self>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
         let this = self.clone();
         let task = self.runtime.spawn(async move { this.send(query, answer_by).await });
         task.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
     }
 
-    async fn send(self: &Arc<Self>, query: Query, answer_by: Moment) -> sqlx::Result<Reply> {
+    async fn send(self: &Arc<Self>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
         let clock = Clock::system();
         if let Some((mut shared, mut session)) = self.borrow_shared() {
             let reply = session.send(query, answer_by).await;
@@ -179,9 +197,18 @@ impl<DB: Dialect> Connections<DB> {
     }
 
     /// Sends a statement on this connection, and applies what its failure says about the other connections.
-    async fn exchange(&self, borrowed: &mut Borrowed<DB>, query: Query, answer_by: Moment) -> sqlx::Result<Reply> {
-        let reply = Clock::system().timeout_at(answer_by, DB::send(&mut borrowed.connection, query)).await;
-        let reply = reply.unwrap_or_else(|| Err(timed_out()));
+    async fn exchange(&self, borrowed: &mut Borrowed<DB>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
+        let Statement(text, prepared) = query;
+        let send = async {
+            if let Some(prepared) = prepared {
+                match DB::send(&mut borrowed.connection, prepared.query(&mut borrowed.prepared)).await {
+                    Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(&error),
+                    reply => return reply.inspect_err(|_| borrowed.prepared.clear()),
+                }
+            }
+            DB::send(&mut borrowed.connection, text).await
+        };
+        let reply = Clock::system().timeout_at(answer_by, send).await.unwrap_or_else(|| Err(timed_out()));
         match &reply {
             Ok(_) => drop(self.answers.fetch_add(1, Ordering::Relaxed)),
             Err(error) if is_wrong_server(error) => {

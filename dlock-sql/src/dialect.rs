@@ -1,5 +1,6 @@
 //! [`Dialect`]: how to connect and send statements to one kind of database.
 
+use crate::prepared::Prepared;
 use crate::reply::Reply;
 use crate::statements::{Arg, Query, Statements};
 use crate::target::{Endpoint, Target};
@@ -37,6 +38,11 @@ pub trait Dialect: Database {
     fn create_fences(table: &str) -> String;
 
     fn query(sql: &str, args: &[Arg<'_>]) -> Query;
+
+    /// A cheaper form of the query for a connection that keeps its session.
+    fn prepared(_sql: &str, _args: &[Arg<'_>]) -> Option<Prepared> {
+        None
+    }
 
     async fn send(connection: &mut Self::Connection, query: Query) -> sqlx::Result<Reply>;
 }

@@ -36,7 +36,7 @@ impl<DB: Dialect> SqlGates<DB> {
     }
 
     pub(crate) fn are_usable(&self) -> bool {
-        self.table.has_gates.load(Ordering::Relaxed)
+        self.table.connections.has_sessions.load(Ordering::Relaxed)
     }
 
     /// Sends the statement in a task of its own. If the caller has gone by the reply, the gate opens at once.
@@ -64,7 +64,7 @@ impl<DB: Dialect> SqlGates<DB> {
             number(take.sent.0),
             number(u64::try_from(visit.wait.as_micros().div_ceil(1_000)).unwrap_or(0)),
         ];
-        let query = DB::query(if waiting.is_some() { &sql.gate.wait } else { &sql.gate.look }, &args);
+        let query = connections.statement(if waiting.is_some() { &sql.gate.wait } else { &sql.gate.look }, &args);
         let table = self.table.clone();
         let answer_by = visit.answer_by;
         let request = connections.runtime.spawn(async move {
@@ -102,7 +102,7 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
         if error.as_database_error().is_some()
             && matches!(problem, Problem::Right | Problem::Unsupported | Problem::Other)
         {
-            self.table.do_without_gates(&error);
+            self.table.connections.do_without_sessions(&error);
         }
         match (problem, effect) {
             // If the cause lies elsewhere, the record's own statement reports it.
@@ -151,7 +151,7 @@ impl<DB: Dialect> Passed<DB> {
 /// Opens the session's gate. If that fails, the connection is closed, which opens the gate too.
 async fn open<DB: Dialect>(table: &LockTable<DB>, mut session: Session<DB>, id: Option<i64>) {
     let answer_by = table.connections.limit(Moment::MAX);
-    if let Ok(reply) = session.send(DB::query(&table.sql.gate.open, &[]), answer_by).await {
+    if let Ok(reply) = session.send(table.connections.statement(&table.sql.gate.open, &[]), answer_by).await {
         check_session(table, id, &reply);
         session.give_back();
     }
@@ -160,7 +160,7 @@ async fn open<DB: Dialect>(table: &LockTable<DB>, mut session: Session<DB>, id: 
 /// Behind a transaction pooler, the gate stays with another session, until the server ends that for being idle.
 fn check_session<DB: Dialect>(table: &LockTable<DB>, id: Option<i64>, reply: &Reply) {
     if id.zip(reply.rows.first().and_then(|row| row.token)).is_some_and(|(before, now)| before != now) {
-        table.do_without_gates(&"the connection goes through a pooler; add pooler=true to the URL");
+        table.connections.do_without_sessions(&"a connection has changed its session");
     }
 }
 
@@ -182,7 +182,7 @@ impl<DB: Dialect> Gate<i64> for Passed<DB> {
             Then::OpenUnflushed => &sql.gate.update_and_open_unflushed,
             _ => &sql.gate.update_and_open,
         };
-        let query = DB::query(statement, &swap.args());
+        let query = connections.statement(statement, &swap.args());
         let (table, id, answer_by) = (self.table.clone(), self.id, connections.limit(change.answer_by));
         let write = connections.runtime.spawn(async move {
             let reply = match session.send(query, answer_by).await {

@@ -32,6 +32,8 @@ pub(crate) const PING: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Borrowed<DB: Dialect> {
     pub(crate) connection: PoolConnection<DB>,
+    /// The names of the statements that its session is known to have.
+    pub(crate) prepared: Vec<u64>,
     /// The time at which the connection goes back to the pool.
     until: Moment,
 }
@@ -73,7 +75,11 @@ impl<DB: Dialect> Idle<DB> {
     }
 
     pub(crate) fn borrowed(&self, connection: PoolConnection<DB>) -> Borrowed<DB> {
-        Borrowed { connection, until: if self.is_own_pool { Clock::system().now() + KEEP } else { Moment::MIN } }
+        Borrowed {
+            connection,
+            prepared: Vec::new(),
+            until: if self.is_own_pool { Clock::system().now() + KEEP } else { Moment::MIN },
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -23,6 +23,7 @@ mod options;
 mod parameters;
 mod pgpass;
 mod postgres;
+mod prepared;
 mod reply;
 mod schema;
 mod statements;

@@ -27,8 +27,6 @@ pub struct LockTable<DB: Dialect> {
     pub(crate) origin: String,
     /// Whether the server supports `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
-    /// Whether exclusive requests go through gates.
-    pub(crate) has_gates: AtomicBool,
 }
 
 impl<DB: Dialect> LockTable<DB> {
@@ -40,7 +38,6 @@ impl<DB: Dialect> LockTable<DB> {
             notifier: WaiterNotifier::default(),
             origin: format!("{:012x}", dlock_core::backend::random_id() >> 16),
             updates_many: AtomicBool::new(true),
-            has_gates: AtomicBool::new(false),
         })
     }
 
@@ -68,7 +65,7 @@ impl<DB: Dialect> LockTable<DB> {
         let is_usual_session = session.number == Some(1);
         // The sessions of a pooler or of the application's pool are not dlock's to keep.
         let has_sessions = self.connections.login.is_some() && !options.pooler;
-        self.has_gates.store(has_sessions && session.version == Some(1), Ordering::Relaxed);
+        self.connections.has_sessions.store(has_sessions && session.version == Some(1), Ordering::Relaxed);
         let found = Found::of(reply.rows.drain(..).nth(2), options.names_schema);
         schema::check(&options.table, found.version)?;
         if let Some(error) = found.second_table() {
@@ -133,12 +130,6 @@ impl<DB: Dialect> LockTable<DB> {
         let sent = Clock::system().now();
         let reply = self.run(&self.sql.read, &[Arg::key(key)], answer_by).await?;
         snapshot(reply.rows.first().ok_or_else(no_row)?, sent)
-    }
-
-    pub(crate) fn do_without_gates(&self, cause: &dyn std::fmt::Display) {
-        if self.has_gates.swap(false, Ordering::Relaxed) {
-            tracing::warn!(%cause, "the server can't order this client's waiters, so a busy lock may be slower and less fair");
-        }
     }
 
     /// Runs a statement that may be repeated.

@@ -5,6 +5,7 @@ use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
 use crate::listen::Listener;
 use crate::lock_table::LockTable;
+use crate::prepared::{FREQUENT, Prepared};
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
 use crate::statements::{Arg, GateStatements, PAGE, Query, Statements, in_text};
@@ -83,7 +84,7 @@ fn update(table: &str, changed: &str, then: &str) -> String {
     // If the row changed while the statement waited for it, the second SELECT still sees the expected version, and returns nothing. The
     // condition `number > 0` makes the server notify once for the changed row, and not before it.
     format!(
-        "WITH changed AS (UPDATE {table} l SET version = $1, record = $2, holders = $3, expires = {EXPIRES}, last_token = $5, \
+        "{FREQUENT}WITH changed AS (UPDATE {table} l SET version = $1, record = $2, holders = $3, expires = {EXPIRES}, last_token = $5, \
          changed = {changed} WHERE key = $6 AND version = $7 RETURNING {MICROS}, {COMMIT}) \
          SELECT number, NULL::bigint AS version, NULL::text AS record, pg_backend_pid()::bigint AS token, {then}, \
          (SELECT count(pg_notify(n ->> 0, n ->> 1)) FROM json_array_elements($8::json) n WHERE number > 0) FROM changed \
@@ -96,7 +97,7 @@ fn gate_statements(table: &str) -> GateStatements {
     // One statement, so that the server has planned it before the wait. It sees the table as it was then, except where it locks a row.
     let take = |settings: &str, is_passed: String| {
         format!(
-            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {settings}\
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {settings}{FREQUENT}\
              WITH gate AS MATERIALIZED (SELECT {MICROS}, set_config('idle_session_timeout', '1s', false) WHERE {is_passed}), \
              taken AS (INSERT INTO {table} AS l (version, record, holders, expires, last_token, key, changed) \
              SELECT $1, concat('{{\"v\":1,\"last_token\":', number + $5, ',\"last_exclusive\":', number + $5, ',\"holders\":[', \
@@ -208,14 +209,14 @@ impl Dialect for Postgres {
                  UNION ALL SELECT 'logged', relpersistence::text FROM pg_class WHERE oid = to_regclass('{table}')) settings"
             ),
             read: format!(
-                "SELECT {MICROS}, version, record, {READ_ONLY} FROM (VALUES (1)) one LEFT JOIN {table} ON key = $1"
+                "{FREQUENT}SELECT {MICROS}, version, record, {READ_ONLY} FROM (VALUES (1)) one LEFT JOIN {table} ON key = $1"
             ),
             // The driver sends both settings when it logs in. A pooler has logged in before, and applies them with `SET`.
             session: "SELECT count(*) FILTER (WHERE name IN ('DateStyle', 'TimeZone') AND source = 'client') / 2 AS number, \
                       count(*) FILTER (WHERE name = 'idle_session_timeout') AS version FROM pg_settings",
             // The second SELECT does not see the row that this statement inserts.
             insert: format!(
-                "WITH inserted AS (INSERT INTO {table} (version, record, holders, expires, last_token, key, changed) \
+                "{FREQUENT}WITH inserted AS (INSERT INTO {table} (version, record, holders, expires, last_token, key, changed) \
                  VALUES ($1, $2, $3, {EXPIRES}, $5, $6, clock_timestamp()) ON CONFLICT (key) DO NOTHING \
                  RETURNING {MICROS}, {COMMIT}) SELECT number, NULL::bigint AS version, NULL::text AS record FROM inserted \
                  UNION ALL SELECT {MICROS}, version, record FROM {table} WHERE key = $6"
@@ -273,6 +274,10 @@ impl Dialect for Postgres {
         AssertSqlSafe(in_text(sql, args, literal))
     }
 
+    fn prepared(sql: &str, args: &[Arg<'_>]) -> Option<Prepared> {
+        Prepared::new(sql, args, literal)
+    }
+
     async fn send(connection: &mut PgConnection, query: Query) -> sqlx::Result<Reply> {
         let (rows, results) = fetch::<Self>(connection, query).await?;
         let returned = rows.iter().filter(|row| row.version.is_some()).count() as u64;
@@ -286,7 +291,7 @@ impl SqlDatabase for Postgres {
     async fn start(table: &Arc<LockTable<Self>>, seems_direct: bool) -> Result<Option<Listener>> {
         let listener = if table.options.pooler { None } else { Listener::start(table, seems_direct).await };
         if listener.is_none() {
-            table.has_gates.store(false, Ordering::Relaxed);
+            table.connections.has_sessions.store(false, Ordering::Relaxed);
             tracing::info!(
                 table = table.options.table,
                 "waiters poll every {POLL_INTERVAL:?}, because notifications don't arrive through a transaction pooler; with \

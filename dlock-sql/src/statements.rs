@@ -88,7 +88,7 @@ impl<'a> Arg<'a> {
     }
 }
 
-/// A statement with its arguments in its text. Preparing it would cost a round trip per connection, and fail behind a pooler.
+/// A statement with its arguments in its text.
 pub(crate) type Query = AssertSqlSafe<String>;
 
 /// Replaces `$1` to `$9` with the arguments. A `$2` within an argument is left unchanged.
