@@ -122,10 +122,11 @@ fn gate_statements(table: &str) -> GateStatements {
         wait: take(limits, format!("pg_advisory_lock({gate})::text IS NOT NULL")),
         update: update(table, SELDOM_CHANGED, "NULL::text"),
         update_and_open: update(table, SELDOM_CHANGED, OPEN),
-        update_and_open_unflushed: update(
-            table,
-            SELDOM_CHANGED,
-            &format!("{OPEN} || set_config('synchronous_commit', 'off', true)"),
+        // The next waiter stands still during this statement. The record becomes idle, so there is nobody to notify.
+        update_and_open_unflushed: format!(
+            "{FREQUENT}UPDATE {table} l SET version = $1, record = $2, holders = $3, expires = NULL, last_token = $5, \
+             changed = {SELDOM_CHANGED} WHERE key = $6 AND version = $7 \
+             RETURNING {MICROS}, pg_backend_pid()::bigint AS token, {OPEN}, set_config('synchronous_commit', 'off', true)"
         ),
         open: format!("SELECT pg_backend_pid()::bigint AS token, {OPEN}"),
     }

@@ -68,7 +68,7 @@ pub struct GateStatements {
     pub update: String,
     /// Like `update`, and opens the gate if it has written the row.
     pub update_and_open: String,
-    /// The same, without a flush where the database allows that.
+    /// The same for a record that becomes idle, without a flush where the database allows that.
     pub update_and_open_unflushed: String,
     /// Opens the session's gate. On PostgreSQL, each statement that does so returns the session's id as the token.
     pub open: String,
