@@ -251,9 +251,9 @@ fn store_keeps_the_lock_also_for_a_short_rest_of_at_least() {
     let store = TestStore::local();
     let mut message = String::new();
     // On a busy machine, the time may be over before `dlock` can stay.
-    dlock_fixtures::wait_until("dlock stays for --at-least", 4 * SOON, || {
+    wait_until("dlock stays for --at-least", 4 * SOON, || {
         let output = store.output(&["run", "--verbose", "--wait", "30s", "--at-least", "1900ms", "k", "--", "true"]);
-        message = String::from_utf8_lossy(&output.stderr).into_owned();
+        message = stderr(&output);
         message.contains("because of --at-least")
     });
     assert!(message.contains("the store keeps the lock"), "{message}");
