@@ -5,7 +5,7 @@ use dlocks::{Clock, FencingToken, Locks, memory::Memory};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// A bank account that remembers the largest fencing token that it has seen. `docs/FENCING.md` shows how a database can do the
+/// A bank account that remembers the largest fencing token that it has seen. `docs/guides/protect-data.md` shows how a database can do the
 /// same.
 #[derive(Default)]
 struct Account {

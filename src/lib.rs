@@ -16,7 +16,7 @@
 //! [`LockGuard::lost`](Held::lost) tells a holder that it has lost the lock. But a holder that was paused may send a request
 //! before it notices the loss. With a [fencing token](FencingToken), your database can refuse such requests: see [`fence`].
 //!
-//! Start at [`Locks`] and [`Lock`]. The manual is the folder `docs` of the repository, and begins with `GETTING-STARTED.md`. Programs
+//! Start at [`Locks`] and [`Lock`]. The manual is the folder `docs` of the repository, and begins with `CONCEPTS.md`. Programs
 //! without an async runtime use [`blocking`]. To add a store, see [`backend`].
 //!
 //! | to … | use |
@@ -57,7 +57,7 @@
 //! federation and managed identities. The feature `full` enables these and all stores. `etcd` and `full` need `protoc`.
 //!
 //! The stores use ring for TLS. If your service has another crypto provider, use `sql-no-provider`, `redis-tls-no-provider`,
-//! `etcd-no-provider`, `zk-tls-no-provider` or `dynamo-no-provider` instead: `docs/GETTING-STARTED.md` explains them.
+//! `etcd-no-provider`, `zk-tls-no-provider` or `dynamo-no-provider` instead: `docs/reference/stores.md` explains them.
 //!
 //! Most programs call [`connect`]. To use your own pool, client or credentials, add the store's `driver_with(…)` to the [`registry`], and
 //! connect through that. A backend's own `connect(&url)` does not apply the client's parameters, such as `prefix` and `ttl`.
@@ -86,7 +86,7 @@
 //!
 //! With the `metrics` feature, clients report to the [`metrics`](https://docs.rs/metrics) facade. Install a recorder before you
 //! create the first client. Clients also log through [`tracing`](https://docs.rs/tracing). For example, they log a warning for each
-//! lost lock. `docs/MONITORING.md` lists the metrics and the warnings.
+//! lost lock. `docs/reference/metrics.md` lists the metrics and the warnings.
 
 pub mod blocking;
 
@@ -145,7 +145,7 @@ pub use dlock_zk as zk;
 /// ```
 ///
 /// Every store accepts the parameters `ttl`, `op_timeout`, `outage`, `local_window`, `prefix` and `label`, which [`LocksBuilder`]
-/// explains. `docs/URLS.md` lists all parameters of all stores, such as `lazy` and `own_thread`.
+/// explains. `docs/reference/urls.md` lists all parameters of all stores, such as `lazy` and `own_thread`.
 ///
 /// # Cancel safety
 /// Cancel-safe, because the client holds no lock yet.

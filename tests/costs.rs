@@ -1,4 +1,4 @@
-//! Counts the requests that holders and waiters send to Firestore and Cosmos DB. The results are used in docs/COSTS.md.
+//! Counts the requests that holders and waiters send to Firestore and Cosmos DB. The results are used in docs/reference/costs.md.
 #![allow(clippy::unwrap_used)]
 
 use dlock_fixtures::{CosmosServer, FirestoreServer, HttpProxy};

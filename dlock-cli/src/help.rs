@@ -16,7 +16,7 @@ Examples:
 
 const MORE: &str = "\
 See also:
-  `dlock help run`, `man dlock-run`, and JOBS.md and COMMAND.md in dlock's docs";
+  `dlock help run`, `man dlock-run`, and the guides in dlock's docs";
 
 pub(crate) const RUN_USAGE: &str = "dlock run [OPTIONS] <KEY> -- <CMD>...
        dlock run [OPTIONS] <KEY> -c <LINE>

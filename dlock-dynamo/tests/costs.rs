@@ -1,4 +1,4 @@
-//! Measures the figures in docs/COSTS.md: the sizes of items, and the number of requests.
+//! Measures the figures in docs/reference/costs.md: the sizes of items, and the number of requests.
 #![allow(clippy::unwrap_used)]
 
 mod support;

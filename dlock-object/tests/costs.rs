@@ -1,4 +1,4 @@
-//! Checks the request counts in docs/COSTS.md.
+//! Checks the request counts in docs/reference/costs.md.
 #![allow(clippy::unwrap_used)]
 
 mod support;

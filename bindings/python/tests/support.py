@@ -18,7 +18,7 @@ def eventually(condition):
     return value
 
 
-def examples(page="docs/PYTHON.md"):
+def examples(page="docs/reference/python.md"):
     return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 
 

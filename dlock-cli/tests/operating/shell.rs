@@ -37,9 +37,9 @@ pub(crate) fn program(store: &TestStore, name: &str, body: &str) {
     expect(store, &format!("cat >{name} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {name}"), 0, "");
 }
 
-/// The blocks of code in one section of JOBS.md.
+/// The blocks of code in one section of the guide to jobs.
 pub(crate) fn recipes(heading: &str) -> Vec<String> {
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/JOBS.md")).unwrap();
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/run-a-job.md")).unwrap();
     let section = manual.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
     section.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap().1.to_owned()).collect()
 }

@@ -106,9 +106,9 @@ fn scripts_behave_as_under_flock() {
 
 #[test]
 fn manual_states_every_difference() {
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/COMMAND.md")).unwrap();
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/command.md")).unwrap();
     let manual = manual.split_whitespace().collect::<Vec<_>>().join(" ");
     for (_, statement) in CASES.iter().filter_map(|case| case.difference) {
-        assert!(manual.contains(statement), "docs/COMMAND.md does not say {statement:?}");
+        assert!(manual.contains(statement), "docs/reference/command.md does not say {statement:?}");
     }
 }

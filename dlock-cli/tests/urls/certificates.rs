@@ -38,7 +38,14 @@ fn start(user: &User, command: &str) -> (Server, u16) {
     let port = free_port();
     let command = command.replace("{home}", user.home.path().to_str().unwrap()).replace("{port}", &port.to_string());
     let is_up = move || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok();
-    (Server::start(command.split_whitespace().map(String::from).collect(), "see docs/CONTRIBUTING.md", is_up), port)
+    (
+        Server::start(
+            command.split_whitespace().map(String::from).collect(),
+            "see docs/internals/CONTRIBUTING.md",
+            is_up,
+        ),
+        port,
+    )
 }
 
 /// The ways in which a PEM text gets saved.

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, SetOnce};
 
 /// The store's grant of a lock to one holder. A lease ends after its TTL unless it is renewed.
 ///
-/// The conformance suite tests every requirement of this trait. `docs/RULES.md` explains the numbered rules, such as rule K1.
+/// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules, such as rule K1.
 #[async_trait]
 pub trait Lease: fmt::Debug + Send + Sync + 'static {
     /// The holder id. A waiter can receive a new id: see [`Request::restart_with_new_id`](crate::Request::restart_with_new_id).

@@ -7,7 +7,7 @@
 //! | neither | [`LockBackend`] and [`Lease`] | |
 //!
 //! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The `dlock-conformance`
-//! crate tests the backend. `docs/BACKENDS.md` in the repository is the guide.
+//! crate tests the backend. `docs/internals/BACKENDS.md` in the repository is the guide.
 
 pub(crate) mod cancel;
 pub(crate) mod capabilities;
@@ -59,7 +59,7 @@ use std::time::Duration;
 /// If your store has no built-in locks but supports compare-and-swap, implement [`RecordStore`](crate::record::RecordStore)
 /// instead.
 ///
-/// The conformance suite tests every requirement of this trait. `docs/RULES.md` explains the numbered rules, such as rule E6.
+/// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules, such as rule E6.
 ///
 /// **These rules apply to calls that may change the store** (`try_acquire`, `acquire`, `withdraw`, `break_lock`, `adopt`, `prolong`,
 /// `prolong_at_least`, and a lease's `renew`, `release` and `park`):

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// A waiter gets a free lock within this time, plus `op_timeout`.
 const LONGEST_IDLE_LOCK: Duration = Duration::from_secs(3);
 
-/// Nothing wakes a client that was already waiting when a job's lock got its shorter time. PATTERNS.md allows this delay.
+/// Nothing wakes a client that was already waiting when a job's lock got its shorter time. `Lock::at_least` documents this delay.
 const AFTER_A_SHORT_JOB: Duration = Duration::from_secs(5);
 
 /// A call that wants one of some locks.

@@ -119,7 +119,7 @@ fn commands_of_the_readme_and_the_guide_work_when_pasted() {
     let printed = Reader::new().follow("README.md");
     assert_in_order(&printed, &["only one of us runs this", "test result: ok", "charging the card"]);
 
-    let printed = Reader::new().follow("docs/GETTING-STARTED.md");
+    let printed = Reader::new().follow("docs/guides/take-a-lock.md");
     let sent = "sending the report, with the fencing token";
     let lines = [sent, "1 passed", sent, "the job is already done", "daily-report: succeeded", "booking an order"];
     assert_in_order(&printed, &lines);

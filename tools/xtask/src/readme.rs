@@ -1,11 +1,11 @@
-//! `cargo xtask readme`: generates the table of stores in README.md, and the tables of parameters in docs/URLS.md.
+//! `cargo xtask readme`: generates the table of stores in README.md, and the tables of parameters in docs/reference/urls.md.
 
 use crate::install::{build_programs, built_program};
 use crate::shell::{TaskResult, at, output, root};
 
 pub(crate) fn readme(check: bool) -> TaskResult {
     build_programs()?;
-    for (tables, file) in [("stores", "README.md"), ("parameters", "docs/URLS.md")] {
+    for (tables, file) in [("stores", "README.md"), ("parameters", "docs/reference/urls.md")] {
         let path = root().join(file);
         let text = std::fs::read_to_string(&path).map_err(at(&path))?;
         let new_text = output(built_program("store-table")?.arg(tables).arg(&path))?;

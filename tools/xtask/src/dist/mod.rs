@@ -119,7 +119,7 @@ fn install(binary: &Path, prefix: &Path) -> TaskResult {
     }
     let read = |path: &str| fs::read_to_string(root().join(path)).map_err(at(Path::new(path)));
     let documents = prefix.join("share/doc/dlock");
-    for page in ["COMMAND.md", "JOBS.md", "MONITORING.md"] {
+    for page in ["reference/command.md", "guides/run-a-job.md", "guides/run-a-pipeline.md", "guides/monitor.md"] {
         write(&documents.join(page), &read(&format!("docs/{page}"))?)?;
     }
     let licenses = format!("{}\n{}", read("LICENSE-MIT")?, read("LICENSE-APACHE")?);
