@@ -89,6 +89,7 @@
 //! lost lock. `docs/reference/metrics.md` lists the metrics and the warnings.
 
 pub mod blocking;
+pub mod manual;
 
 // The front page shows only what applications use. All other names of `dlock-core` work too, and `backend` documents them.
 #[doc(hidden)]

@@ -19,22 +19,33 @@ fn pages(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Marks the programs that need the feature `sql` as ignored.
-fn without_sql(page: &str) -> String {
+/// The text by which a program shows that it needs a cargo feature, and whether that feature is on.
+const FEATURES: [(&str, bool); 2] =
+    [("sqlx::", cfg!(feature = "sql")), ("metrics_exporter_prometheus::", cfg!(feature = "metrics"))];
+
+/// Marks the programs whose feature is off as ignored.
+fn with_ignored_programs(page: &str) -> String {
     let mut parts = page.split(RUST);
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let program = part.split("```").next().unwrap_or_default();
-        let needs_sql = ["sqlx::", "dlocks::sql::"].iter().any(|path| program.contains(path));
-        text.extend([RUST, if needs_sql { ",ignore" } else { "" }, part]);
+        let is_ignored = FEATURES.iter().any(|(path, is_on)| !is_on && program.contains(path));
+        text.extend([RUST, if is_ignored { ",ignore" } else { "" }, part]);
     }
     text
+}
+
+fn first_program(page: &str) -> &str {
+    page.split(RUST).nth(1).and_then(|rest| rest.split("```").next()).expect("the page has a program")
 }
 
 fn main() -> io::Result<()> {
     let docs = Path::new("../../docs");
     println!("cargo::rerun-if-changed={}", docs.display());
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
+    // The guides read this variable. Cargo also sets it when it runs the tests.
+    println!("cargo::rustc-env=DLOCK_URL=memory:");
+    fs::write(out.join("fence.rs"), first_program(&fs::read_to_string(docs.join("guides/protect-data.md"))?))?;
     let mut structs = Vec::new();
     for path in pages(docs)? {
         let page = fs::read_to_string(&path)?;
@@ -42,7 +53,7 @@ fn main() -> io::Result<()> {
             let relative = path.strip_prefix(docs).unwrap_or(&path).with_extension("");
             let name = relative.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             let copy = out.join(format!("{name}.md"));
-            fs::write(&copy, if cfg!(feature = "sql") { page } else { without_sql(&page) })?;
+            fs::write(&copy, with_ignored_programs(&page))?;
             structs.push(format!("#[doc = include_str!({copy:?})]\n#[allow(non_camel_case_types)]\nstruct {name};\n"));
         }
     }

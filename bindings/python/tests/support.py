@@ -8,6 +8,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 PROGRAMS = ROOT / "target/debug"
 PATIENCE = 120
+DOCUMENTS = [ROOT / "README.md", ROOT / "bindings/python/README.md", *sorted(ROOT.glob("docs/**/*.md"))]
+PAGES = [str(page.relative_to(ROOT)) for page in DOCUMENTS if "```python" in page.read_text()]
 
 
 def eventually(condition):
@@ -18,13 +20,13 @@ def eventually(condition):
     return value
 
 
-def examples(page="docs/reference/python.md"):
+def examples(page):
     return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
 
 
 def example(text):
     """Returns the manual's only example that contains `text`."""
-    (found,) = [one for one in examples() if text in one]
+    (found,) = [one for page in PAGES for one in examples(page) if text in one]
     return found
 
 

@@ -1,22 +1,46 @@
 import doctest
 import sys
 
+import pytest
+
 import dlocks
-from support import example, examples, finish
+from support import PAGES, example, examples, finish
 
 
-def test_examples_of_the_manual_run_and_have_the_right_types(start, tmp_path):
-    # The examples for Celery and Django have tests of their own.
-    plain = [one for one in examples() if "celery" not in one and "django" not in one]
-    (tmp_path / "manual.py").write_text("\n".join(plain + examples("bindings/python/README.md")))
-    assert finish(start(sys.executable, "manual.py")).count("cleaning up") == 1
+# The examples in the reference, for Celery and Django, have tests of their own.
+@pytest.mark.parametrize("page", [page for page in PAGES if page != "docs/reference/python.md"])
+def test_examples_of_the_manual_run_and_have_the_right_types(start, tmp_path, page):
+    (tmp_path / "manual.py").write_text("\n".join(examples(page)))
+    finish(start(sys.executable, "manual.py"))
     types = start(sys.executable, "-m", "mypy", "--strict", "manual.py")
     assert types.communicate()[0].startswith("Success")
 
 
 def test_unit_tests_of_the_manual_pass(start, tmp_path):
-    (tmp_path / "test_manual.py").write_text("import dlocks\n" + example("@pytest.fixture"))
+    (tmp_path / "test_manual.py").write_text(example("@pytest.fixture"))
     assert "2 passed" in finish(start(sys.executable, "-m", "pytest", "--quiet", "test_manual.py"))
+
+
+def test_leader_of_the_manual_leads(python):
+    process = python(example('.spawn("10.0.0.7:8080", lead)').replace("time.sleep(3)", "sys.stdin.read()"))
+    assert process.stdout.readline() == "processing a batch\n"
+    assert "10.0.0.7:8080" in finish(process)
+
+
+def test_fence_of_the_manual_refuses_an_older_token(python):
+    process = python(f"""
+        import pytest
+        exec({example("def add_interest")!r})
+        db = sqlite3.connect(":memory:")
+        db.executescript("CREATE TABLE account (id, balance, fence); INSERT INTO account VALUES (7, 1000, 0)")
+        add_interest(db)
+        db.executescript("UPDATE account SET fence = fence * 2")
+        with pytest.raises(RuntimeError, match="a later holder"):
+            add_interest(db)
+        print(*db.execute("SELECT balance FROM account").fetchone())
+        db.close()
+    """)
+    assert finish(process) == "1010"
 
 
 def test_django_view_of_the_manual_commits_before_it_releases(python):

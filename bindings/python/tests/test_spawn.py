@@ -265,7 +265,7 @@ def test_leader_whose_work_returns_leaves_with_a_warning(memory, caplog):
 
 
 def test_job_of_the_manual_runs(python):
-    recipe = example(".spawn(send_report)").replace("report.stop()", "sys.stdin.read(); report.stop()")
+    recipe = example(".spawn(send_report)").replace("time.sleep(3)", "sys.stdin.read()")
     process = python(recipe)
-    assert " 22:00:00+0" in process.stdout.readline()
+    assert " 03:00:00+0" in process.stdout.readline()
     assert finish(process) == ""

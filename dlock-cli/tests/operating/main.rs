@@ -6,6 +6,7 @@
 mod common;
 #[cfg(feature = "exporter")]
 mod exporter;
+mod guides;
 mod jobs;
 mod manners;
 mod mixes;

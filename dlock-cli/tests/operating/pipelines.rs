@@ -1,7 +1,7 @@
 //! Steps under a ticket, and the manual's recipes with tickets.
 
 use crate::common::{SOON, TestStore, on_every};
-use crate::shell::{expect, finish, program, recipes, start};
+use crate::shell::{expect, finish, program, recipes, script_with, start};
 use dlock_fixtures::{RedisOptions, RedisServer, wait_until};
 use std::time::Duration;
 
@@ -129,7 +129,7 @@ fn run_pipeline(outages: &[usize]) {
         program(&store, step, "dlock show -q deploy && echo $0");
     }
     let gate = r#"dlock() { echo next >>$J; until rm go 2>/dev/null; do sleep 0.05; done; command dlock "$@"; }"#;
-    let pipeline = start(&store, &format!("{gate}\n{}", recipes("Pipelines")[0]));
+    let pipeline = start(&store, &format!("{gate}\n{}", script_with("./build")));
     for command in 1..=5 {
         wait_until("the next command", 2 * SOON, || store.journal().lines().count() == command);
         if outages.contains(&command) {
@@ -192,9 +192,12 @@ fn reboots_of_the_manual_take_two_machines_out_at_a_time(store: TestStore) {
 fn any_tells_the_command_which_lock_it_has() {
     let store = TestStore::local();
     program(&store, "train", "echo $1");
-    program(&store, "deploy", "echo $1");
+    program(&store, "encode", "true");
+    program(&store, "search", "true");
     expect(&store, "dlock acquire gpu/0 --for 10m && dlock acquire staging/b --for 10m", 0, "");
-    expect(&store, &recipes("Any free one")[0], 0, "1\nstaging/a\n");
+    expect(&store, &script_with("./train"), 0, "gpu/1\n");
+    let step = "dlock run $(dlock acquire --any staging/b staging/a --for 2h) -c 'echo got $DLOCK_KEY'";
+    expect(&store, step, 0, "got staging/a\n");
     for limit in ["--try", "--wait 1s"] {
         expect(&store, &format!("dlock run {limit} --any gpu/0 staging/b -- true"), 75, "\"staging/b\" is held by");
     }

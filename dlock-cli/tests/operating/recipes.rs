@@ -2,7 +2,7 @@
 
 use crate::common::{SOON, TestStore};
 use crate::schedules::at;
-use crate::shell::{expect, finish, program, recipes, start};
+use crate::shell::{blocks, expect, finish, program, recipes, script_with, start};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// The command line of a recipe for a scheduler.
@@ -47,13 +47,17 @@ fn first_command_of_the_readme_prints_once_for_three_callers() {
     let ended = callers.map(finish);
     let ran = ended.iter().filter(|(_, text)| text.contains("only one of us runs this")).count();
     assert!(ran == 1 && ended.iter().all(|(code, _)| *code == Some(0)), "{ended:?}");
+
+    let printed = expect(&store, &format!("unset DLOCK_URL; XDG_STATE_HOME=$PWD dlock {arguments}"), 0, "");
+    let (_, shown) = blocks(&readme).find(|(language, _)| *language == "text").unwrap();
+    assert!(shown.lines().all(|line| printed.contains(line.trim_end_matches('…'))), "{printed}");
 }
 
 #[test]
 fn daily_and_weekly_backup_both_run_on_sunday() {
     let store = TestStore::local();
     program(&store, "backup", "echo $1 $DLOCK_KEY $DLOCK_SCHEDULED_AT");
-    let printed = expect(&store, &format!("{}\n{}", at("2027-03-07 03:00:00"), recipes("Two schedules")[0]), 0, "");
+    let printed = expect(&store, &format!("{}\n{}", at("2027-03-07 03:00:00"), script_with("backup/weekly")), 0, "");
     assert_eq!(printed, "--changes backup 2027-03-07T03:00:00Z\n--full backup 2027-03-07T03:00:00Z\n");
 }
 
@@ -62,7 +66,7 @@ fn pipeline_that_is_interrupted_frees_its_lock() {
     for signal in [Signal::INT, Signal::TERM, Signal::HUP] {
         let store = TestStore::local();
         program(&store, "build", "echo works >>$J; exec sleep 200");
-        let pipeline = start(&store, &recipes("Pipelines")[0]);
+        let pipeline = start(&store, &script_with("./build"));
         store.wait_for("works", SOON);
         kill_process_group(Pid::from_child(&pipeline), signal).unwrap();
         let (code, text) = finish(pipeline);

@@ -37,9 +37,32 @@ pub(crate) fn program(store: &TestStore, name: &str, body: &str) {
     expect(store, &format!("cat >{name} <<'END'\n#!/bin/sh\n{body}\nEND\nchmod +x {name}"), 0, "");
 }
 
-/// The blocks of code in one section of the guide to jobs.
+/// The text of each guide and each page of the reference.
+pub(crate) fn pages() -> Vec<String> {
+    let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
+    let files = ["guides", "reference"].into_iter().flat_map(|folder| docs.join(folder).read_dir().unwrap());
+    files.map(|file| std::fs::read_to_string(file.unwrap().path()).unwrap()).collect()
+}
+
+/// The language and the code of each block in a text.
+pub(crate) fn blocks(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap())
+}
+
+/// The blocks of code from a heading of the manual to the next section, except programs in Rust and Python.
 pub(crate) fn recipes(heading: &str) -> Vec<String> {
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/run-a-job.md")).unwrap();
-    let section = manual.split("\n## ").find(|section| section.starts_with(heading)).unwrap();
-    section.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap().1.to_owned()).collect()
+    let heading = format!("# {heading}\n");
+    let pages = pages();
+    let sections = pages.iter().filter_map(|page| page.split_once(&heading)?.1.split("\n## ").next());
+    let scripts = sections.flat_map(blocks).filter(|(language, _)| !["rust", "python"].contains(language));
+    scripts.map(|(_, code)| code.to_owned()).collect()
+}
+
+/// The only shell script of the manual that contains `text`.
+pub(crate) fn script_with(text: &str) -> String {
+    let pages = pages();
+    let all = pages.iter().flat_map(|page| blocks(page));
+    let found: Vec<_> = all.filter(|(language, code)| *language == "sh" && code.contains(text)).collect();
+    assert_eq!(found.len(), 1, "{text}: {found:?}");
+    found[0].1.to_owned()
 }

@@ -106,7 +106,8 @@ impl Lock {
     /// Like [`run`](Self::run), for a body that can fail. The call returns one `Result` with the program's own error type, which must
     /// convert from dlock's. If the body fails or panics, the store does not keep the lock for [`at_least`](Self::at_least).
     ///
-    /// The compiler takes the error type from the body's last call, or from the function that returns this call's result.
+    /// The compiler takes the error type from the body's last call, or from the function that returns this call's result. If the body
+    /// ends in `Ok(…)` and you apply `?` to the call, write `Ok::<_, AppError>(…)`.
     ///
     /// ```
     /// # type AppError = Box<dyn std::error::Error + Send + Sync>;

@@ -245,7 +245,7 @@ impl Held {
     }
 
     /// Moves the end of [`max_hold`](crate::Lock::max_hold) to `limit` from now, but never to an earlier time. Call it whenever the
-    /// work makes progress, and the lock is lost only if the work gets stuck.
+    /// work makes progress, and the lock is lost only if the work gets stuck. A lock without `max_hold` stays without a limit.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

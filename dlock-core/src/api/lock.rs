@@ -97,7 +97,8 @@ impl Lock {
     /// series stays small.
     ///
     /// The client also learns how long each kind of lock is usually held, and warns once about a hold that lasts ten times longer.
-    /// Without a group, locks are of one kind if their keys have the same [pattern](crate::LockKey::pattern).
+    /// Without a group, locks are of one kind if their keys have the same [pattern](crate::LockKey::pattern). The warning needs eight
+    /// earlier releases and a hold of at least a second, and never concerns a leader. A client remembers up to 1,024 kinds.
     ///
     /// Tasks pass a lock to each other only within a group, so give each key one group.
     ///
@@ -169,6 +170,10 @@ impl Lock {
     /// The store keeps the lock, so the process may exit after the release, or after [`close`](crate::Locks::close). If the process dies
     /// before, the lock ends after its TTL. A job that is dropped halfway also counts as finished. A job that has failed can call
     /// [`Held::cancel_at_least`]. A [`Job`](crate::Job) records its outcome instead, and needs no guessed time.
+    ///
+    /// The next holder may follow late: by the store's usual delay after a TTL, and by up to five seconds if it was already waiting during
+    /// a short job. On etcd and Consul, the clients' wall clocks decide when the time is over, so a clock that is ahead ends it early.
+    /// Consul with `consul_lock=true` does not support this setting.
     ///
     /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning, and `release`
     /// fails. [`run`](Lock::run) still returns the job's output.

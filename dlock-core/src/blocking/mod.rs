@@ -1,7 +1,7 @@
 //! Locks for programs without an async runtime.
 //!
 //! A blocking client runs on a thread of its own, which renews its locks whatever the program's threads do. The types have the same
-//! methods as the async ones.
+//! methods as the async ones, except for a candidate in the background. For that, use [`Locks::as_async`].
 //!
 //! ```
 //! use dlock_core::blocking::Locks;

@@ -53,6 +53,9 @@ impl Locks {
 }
 
 /// Work whose runs the store records: see [`Locks::job`]. Without a period or an id, each call runs it.
+///
+/// The history has the last 20 runs, or fewer if long labels and ids fill its 8 kB. The attempts of up to 32 further ids stay while they
+/// fit. Even a [forgotten](Self::forget) job leaves up to 1 kB in the store, so don't create a job per request.
 #[derive(Clone, Debug)]
 #[must_use = "a `Job` does nothing until you run it"]
 #[non_exhaustive]
@@ -111,12 +114,22 @@ impl Job {
 
     /// Runs the work unless it has succeeded in the present [`Period`] or in a later one. The caller's wall clock selects the period.
     /// The work finds the period's beginning in [`Held::scheduled_at`].
+    ///
+    /// A success from a clock that is far ahead makes all callers skip the job. They log a warning, and the job becomes overdue until you
+    /// [forget](Self::forget) it.
+    ///
+    /// Give all callers of a key the same period. A caller warns if it skips the work because of a period of another length. After a change
+    /// to a longer period, the job looks overdue until its next run. After a change to a shorter period, it may run again at once. You can
+    /// change from `day` to the job's schedule one machine at a time.
     pub fn once_per(mut self, period: impl Into<Period>) -> Self {
         self.period = Some(period.into());
         self
     }
 
     /// Runs the work unless it has succeeded for this id, such as the version of a schema. White space and quotes around it are ignored.
+    ///
+    /// A job runs one id at a time, so calls for other ids wait. It remembers only the last 32 ids. For the ids of requests,
+    /// use an idempotency key in your database instead.
     pub fn once_for(mut self, id: impl AsRef<str>) -> Self {
         self.id = Some(bare(id.as_ref()).to_owned());
         self
@@ -143,7 +156,7 @@ impl Job {
 
     /// Limits how often the work may start for one period or id, on all machines together. Further calls fail with
     /// [`OutOfAttempts`](ErrorKind::OutOfAttempts). A run that has crashed or was cancelled counts, so one attempt suits work that must
-    /// not be repeated.
+    /// not be repeated. A run does not count if its client knows that the work never started.
     ///
     /// The default is three for [`spawn`](Self::spawn), and no limit for other calls. `u32::MAX` means no limit.
     pub fn attempts(mut self, limit: u32) -> Self {

@@ -102,8 +102,8 @@ impl Election {
     /// Cancel-safe: a dropped future is no longer a candidate.
     ///
     /// # Errors
-    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. Once the store has queued or elected this candidate,
-    /// only [`Closed`](ErrorKind::Closed) ends the call, and each other error is logged as a warning. An address of more than
+    /// The same errors as [`Lock::acquire`], except `TimedOut` and `Unavailable`. So a wrong password fails at once. But once the
+    /// store has queued or elected this candidate, it logs each error and retries, until the client is closed. An address of more than
     /// [`Request::MAX_LABEL_BYTES`] bytes is [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub fn campaign<A: Into<String>>(&self, address: A) -> impl Future<Output = Result<Leadership>> + Send + use<A> {
         let clock = self.locks.clock().clone();

@@ -1,4 +1,4 @@
-//! Runs the Rust programs in `docs/` as doctests. A published crate can't, because the pages are not in its package.
+//! Runs the Rust programs in `docs/` as doctests. They need more dependencies than `dlocks` has.
 
 #[cfg(doctest)]
 include!(concat!(env!("OUT_DIR"), "/pages.rs"));

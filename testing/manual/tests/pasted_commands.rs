@@ -1,11 +1,11 @@
-//! Follows the README and the guide in a fresh clone of the last commit, as a reader would: pastes each `sh` block into the terminal
-//! that the text names, and saves the programs that the text says to save.
+//! Follows the README and a guide in a fresh clone of the last commit, as a reader would: pastes each `sh` block into a terminal, and
+//! saves the programs that the text says to save.
 #![cfg(unix)]
 
 use std::env::{join_paths, split_paths, var_os};
-use std::fs::{create_dir, read_to_string, write};
+use std::fs::{read_to_string, write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use tempfile::TempDir;
 
 /// A block of code, and the text between it and the previous block.
@@ -29,30 +29,27 @@ fn blocks(page: &str) -> Vec<Block<'_>> {
 /// A reader with an empty home folder and a fresh clone.
 struct Reader {
     home: TempDir,
-    /// The command that is still running in the second terminal.
-    background: Option<Child>,
 }
 
 impl Reader {
     fn new() -> Self {
         let home = tempfile::tempdir().expect("a temporary folder");
-        create_dir(home.path().join("terminals")).expect("a new folder");
         let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let mut clone = Command::new("git");
         clone.args(["clone", "--quiet"]).arg(repository).arg(home.path().join("dlock"));
         assert!(clone.status().expect("git runs").success(), "this test needs a git checkout");
-        Self { home, background: None }
+        Self { home }
     }
 
-    /// Returns a shell that runs `code` with the folder and the variables that the terminal's previous block left behind.
-    fn shell(&self, terminal: &str, code: &str) -> Command {
+    /// Returns a shell that runs `code` with the folder and the variables that the previous block left behind.
+    fn shell(&self, code: &str) -> Command {
         let home = self.home.path();
         let real_home = PathBuf::from(var_os("HOME").expect("HOME is set"));
         let tool_folder = |name, default| var_os(name).map_or_else(|| real_home.join(default), PathBuf::from);
         let path = var_os("PATH").expect("PATH is set");
         let path = join_paths([home.join("bin")].into_iter().chain(split_paths(&path))).expect("a valid PATH");
         let script = format!(
-            "state=~/terminals/{terminal}\n[ ! -e $state ] || . $state\n{code}\n\
+            "state=~/terminal\n[ ! -e $state ] || . $state\n{code}\n\
              {{ export -p; printf 'cd %q\\n' \"$PWD\"; }} > $state"
         );
         let mut shell = Command::new("bash");
@@ -70,38 +67,34 @@ impl Reader {
         shell
     }
 
-    /// Runs `code` in the first terminal, and returns its output.
+    /// Runs `code` in the terminal, and returns its output.
     fn paste(&self, code: &str) -> String {
-        let output = self.shell("first", code).output().expect("bash runs");
+        let output = self.shell(code).output().expect("bash runs");
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success(), "failed:\n{code}\n{printed}\n{}", String::from_utf8_lossy(&output.stderr));
         printed
     }
 
-    /// Follows a page, and returns all that the first terminal printed.
-    fn follow(&mut self, page: &str) -> String {
-        let page = read_to_string(self.home.path().join("dlock").join(page)).expect("the page exists");
+    fn read(&self, page: &str) -> String {
+        read_to_string(self.home.path().join("dlock").join(page)).expect("the page exists")
+    }
+
+    fn save_program(&self, code: &str) {
+        write(Path::new(self.paste("pwd").trim()).join("src/main.rs"), code).expect("the project exists");
+    }
+
+    /// Follows a page, and returns all that the terminal printed.
+    fn follow(&self, page: &str) -> String {
+        let page = self.read(page);
         let mut printed = String::new();
         for Block { introduction, language, code } in blocks(&page) {
             if introduction.contains("Put this into `src/main.rs`") {
-                write(Path::new(self.paste("pwd").trim()).join("src/main.rs"), code).expect("the project exists");
-            } else if language == "sh" && introduction.contains("In a second terminal") {
-                self.background = Some(self.shell("second", code).spawn().expect("bash runs"));
-                self.paste("for _ in $(seq 300); do dlock show --quiet orders && exit; sleep 0.1; done; exit 1");
+                self.save_program(code);
             } else if language == "sh" {
                 printed += &self.paste(code);
             }
         }
         printed
-    }
-}
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        // The command ends by itself, and needs the home folder until then.
-        if let Some(mut background) = self.background.take() {
-            let _ = background.wait();
-        }
     }
 }
 
@@ -112,15 +105,16 @@ fn assert_in_order(printed: &str, lines: &[&str]) {
     }
 }
 
-// One test, because both pages build in the same target folder.
 #[test]
-#[ignore = "full: builds dlock in two fresh clones"]
+#[ignore = "full: builds dlock in a fresh clone"]
 fn commands_of_the_readme_and_the_guide_work_when_pasted() {
-    let printed = Reader::new().follow("README.md");
-    assert_in_order(&printed, &["only one of us runs this", "test result: ok", "charging the card"]);
+    let reader = Reader::new();
+    let printed = reader.follow("README.md");
+    assert_in_order(&printed, &["only one of us runs this", "test result: ok", "deploying", "charging the card"]);
 
-    let printed = Reader::new().follow("docs/guides/take-a-lock.md");
-    let sent = "sending the report, with the fencing token";
-    let lines = [sent, "1 passed", sent, "the job is already done", "daily-report: succeeded", "booking an order"];
-    assert_in_order(&printed, &lines);
+    // The README's project must have all that the guide needs.
+    reader.save_program(blocks(&reader.read("docs/guides/run-a-job.md"))[0].code);
+    let printed = reader.paste("export DLOCK_URL=local:$HOME/locks.db; cargo run; cargo run; dlock jobs");
+    assert_in_order(&printed, &["sending the report", "the job is already done", "report: succeeded"]);
+    assert_eq!(printed.matches("sending the report").count(), 1, "{printed}");
 }

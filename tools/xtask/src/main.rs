@@ -72,7 +72,7 @@ enum Task {
     },
     /// Build the static `dlock` command, its manual pages and completions, a Debian package and checksums
     Dist(dist::Dist),
-    /// Write the table of stores into README.md, and their parameters into docs/reference/urls.md
+    /// Write the list of stores into README.md, and their timings and parameters into docs/reference
     Readme {
         /// Only check that the tables are up to date
         #[arg(long)]

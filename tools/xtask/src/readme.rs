@@ -1,11 +1,15 @@
-//! `cargo xtask readme`: generates the table of stores in README.md, and the tables of parameters in docs/reference/urls.md.
+//! `cargo xtask readme`: generates the list of stores in README.md, and their timings and parameters in the reference.
 
 use crate::install::{build_programs, built_program};
 use crate::shell::{TaskResult, at, output, root};
 
+/// The argument of `store-table`, and the page that it updates.
+const PAGES: [(&str, &str); 3] =
+    [("store-list", "README.md"), ("stores", "docs/reference/stores.md"), ("parameters", "docs/reference/urls.md")];
+
 pub(crate) fn readme(check: bool) -> TaskResult {
     build_programs()?;
-    for (tables, file) in [("stores", "README.md"), ("parameters", "docs/reference/urls.md")] {
+    for (tables, file) in PAGES {
         let path = root().join(file);
         let text = std::fs::read_to_string(&path).map_err(at(&path))?;
         let new_text = output(built_program("store-table")?.arg(tables).arg(&path))?;

@@ -7,6 +7,25 @@
 True
 
 A Rust thread renews the locks, so they survive a C call that holds the GIL. Warnings go to the logger `dlocks`.
+
+A wrong argument raises `TypeError` or `ValueError`. All other failures are subclasses of `Error`.
+
+Forks:
+    Held locks and candidates stay with the parent. If the parent has used the client, Python 3.12 and newer warn about
+    threads at the fork. The child then gets `Unsupported` on ZooKeeper, and on any store if it closes all descriptors,
+    as a daemon does. `connect` does not count as a use. Clients and locks can be pickled, but held locks can't.
+
+Signals:
+    Ctrl-C, or a signal handler that raises, ends a wait within about 50 ms. A `with` statement frees its lock wherever
+    it is interrupted. `ExitStack` and `acquire` can't promise that.
+
+Shutdown:
+    When the interpreter exits, spawned jobs and leaders on threads finish their present work, and clients are closed.
+    If daemon threads still run, held locks are left to expire, because those threads may rely on them. Locks also
+    expire after `os._exit`, after SIGTERM without a handler, and when uWSGI stops a worker during a request.
+
+    If an asyncio loop is closed with unfinished tasks, their locks are freed. gevent never unwinds the greenlets of a
+    thread that has ended, so kill them first, or they keep their locks.
 """
 
 from . import _native

@@ -111,7 +111,12 @@ class SpawnedJob:
 
 
 class Job:
-    """A job, from `Locks.job`. Call `spawn` or `run`, or use it as a decorator. A run that raises is not done."""
+    """A job, from `Locks.job`. Call `spawn` or `run`, or use it as a decorator. A run that raises is not done.
+
+    That includes `sys.exit(0)`. The function must finish its work before it returns. If it returns a coroutine, a
+    generator or a future without a result, the run fails with `TypeError`. The package can't detect other unfinished
+    work, such as a running thread or a lazy query.
+    """
 
     def __init__(
         self, connection: Connection, key: str, settings: JobSettings, *, time_zone: str | None, may_wait_for_ever: bool
@@ -150,6 +155,9 @@ class Job:
         `work` gets the held lock. A plain function runs on a thread, and an async one in a task of this loop. If the
         present period has no success, it runs at once. A failure is logged, and retried after a pause, up to `attempts`
         runs. The job belongs to this process, so call `spawn` after a fork.
+
+        The thread does not keep a program alive. The end of `asyncio.run` cancels the task, so await `stop_async`
+        first.
         """
         _worker.check(work)
         runs = self._connection.client().spawn_job(self._settings)
@@ -163,7 +171,11 @@ class Job:
     def __call__(self, body: Callable[P, T]) -> Callable[P, T | None]: ...
 
     def __call__(self, body: Callable[P, Any]) -> Callable[P, Any]:
-        """Makes each call of a plain or async function a run of this job. A skipped call returns `None`."""
+        """Makes each call of a plain or async function a run of this job. A skipped call returns `None`.
+
+        Without `wait`, a call is also skipped while another caller runs the job, although that run may still fail. It
+        then logs a warning. The function finds its lock with `current_job`.
+        """
         _body.check(body)
 
         def run(*args: P.args, **kwargs: P.kwargs) -> object:

@@ -78,7 +78,8 @@ class Acquirable(Context[H], Generic[H, G]):
     def __call__(self, body: F) -> F:
         """Makes each call of a plain or async function wait for the lock, and hold it until the function returns.
 
-        The key is a template for `str.format` over the function's arguments, such as `"orders/{order.id}"`.
+        The key is a template for `str.format` over the function's arguments, such as `"orders/{order.id}"`. Write
+        `{{` and `}}` for braces. A generator can't be decorated. If you need the token, use a `with` block.
         """
         _body.check(body)
         if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
@@ -139,6 +140,16 @@ class Lock(Acquirable[Held, LockGuard]):
     `with` and `async with` wait for the lock, and release it at the end. If the lock was lost in between, they raise
     `LeaseLost`. `async with` also cancels its body at the loss. In an async generator that yields inside the block,
     that cancels the consumer, so use `acquire_async` there.
+
+    If a block raises after a loss, its own exception continues, with a note about the loss. `sys.exit(0)` becomes
+    `LeaseLost`, so that the process does not report a success. If only the release fails, a warning is logged.
+
+    A thread or task gets `Deadlock` if it would wait without a limit for a lock that its own open block holds. So does
+    a blocking wait on an event loop, if another task of that loop is in such a block. A guard outside a block does not
+    count, because another thread may release it.
+
+    An `ExitStack` ends its own block, on any thread, and keeps the lock until it is closed. Calling `__exit__` by hand
+    ends the latest block of this thread or task, or else the only block. Prefer a guard for that.
 
     A lock can also decorate a function, with a key such as `"orders/{order_id}"`.
     """

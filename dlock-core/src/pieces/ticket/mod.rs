@@ -135,6 +135,9 @@ impl LockGuard {
     /// The lock must be exclusive, and the time at most a day. The store rounds the time up as it does a TTL. On etcd and Consul, a
     /// lock can be handed over 256 times in a row.
     ///
+    /// No client's clock can end a ticket early, but the lock may stay longer. On Consul, it may stay twice as long. Its whole time starts
+    /// again after a restart or an election in etcd or Consul, and after a reboot with `local:`.
+    ///
     /// # Cancel safety
     /// Cancel-safe: if the future is dropped, the lock is released in the background.
     ///
@@ -144,7 +147,7 @@ impl LockGuard {
     /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`.
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig): the lock is not exclusive, the time is out of range, or the guard's
     ///   [`at_least`](crate::Lock::at_least) is not over. A ticket can't pass that on.
-    /// - [`Unsupported`](ErrorKind::Unsupported): the store has no tickets.
+    /// - [`Unsupported`](ErrorKind::Unsupported): the store has no tickets. That is ZooKeeper, and Consul with `consul_lock=true`.
     pub async fn into_ticket(self, time: Duration) -> Result<Ticket> {
         let held = self.held();
         let store = held.store().clone();

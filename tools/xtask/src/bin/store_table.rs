@@ -5,11 +5,18 @@ use dlocks::memory::Memory;
 use dlocks::{Capabilities, Lifetime, Wake};
 use std::time::Duration;
 
+/// The parameters that the page explains once for all stores.
+const COMMON: [&str; 4] = ["create", "clock_margin", "poll", "purge_after"];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    let [kind, file] = &arguments[..] else { return Err("usage: store-table stores|parameters FILE".into()) };
+    let [kind, file] = &arguments[..] else {
+        return Err("usage: store-table store-list|stores|parameters FILE".into());
+    };
     let tables = if kind == "stores" {
-        vec![("stores", stores())]
+        vec![("stores", timings())]
+    } else if kind == "store-list" {
+        vec![("store-list", store_list())]
     } else {
         let registry = dlocks::registry();
         let tables = registry.drivers().iter().filter_map(Driver::table).filter(|table| !table.examples.is_empty());
@@ -37,6 +44,11 @@ fn parameters(table: &StoreTable) -> String {
     if !tls.is_empty() {
         text += &format!(" [TLS](#tls): {}.", list(tls.iter().map(|parameter| parameter.name).collect()));
     }
+    let (common, own): (Vec<_>, Vec<_>) = own.into_iter().partition(|parameter| COMMON.contains(&parameter.name));
+    if !common.is_empty() {
+        let names: Vec<_> = common.into_iter().map(with_default).collect();
+        text += &format!(" [Shared](#shared-parameters): {}.", names.join(", "));
+    }
     text += if own.is_empty() { "\n" } else { "\n\n| parameter | meaning | default |\n|---|---|---|\n" };
     for Parameter { name, help, default, selects_locks, .. } in own {
         text += &format!("| `{name}`{} | {help} | {default} |\n", if *selects_locks { " †" } else { "" });
@@ -44,8 +56,13 @@ fn parameters(table: &StoreTable) -> String {
     text
 }
 
-fn stores() -> String {
-    let stores: &[(&str, &str, &str, Capabilities)] = &[
+fn with_default(Parameter { name, default, .. }: &Parameter) -> String {
+    if default.is_empty() { format!("`{name}`") } else { format!("`{name}` (default {default})") }
+}
+
+/// Returns the name, the URL, the cargo features and the capabilities of each store.
+fn stores() -> Vec<(&'static str, &'static str, &'static str, Capabilities)> {
+    vec![
         ("memory", "`memory:`", "-", Memory::CAPABILITIES),
         ("one machine", "`local:/path/locks.db`", "`local`", dlocks::local::LocalStore::CAPABILITIES),
         ("Redis", "`redis://host:6379`", "`redis`", dlocks::redis::RedisBackend::CAPABILITIES),
@@ -63,13 +80,21 @@ fn stores() -> String {
         ("MySQL, MariaDB", "`mysql://host/database`", "`sql`", dlocks::sql::MYSQL_CAPABILITIES),
         ("NATS JetStream", "`nats://host:4222`", "`nats`", dlocks::nats::NATS_CAPABILITIES),
         ("Kubernetes", "`kube://namespace`", "`kube`", dlocks::kube::KUBE_CAPABILITIES),
-    ];
+    ]
+}
+
+fn store_list() -> String {
+    let link = |(name, _, feature, _)| Some(format!("[{name}]({})", readme_of(feature)?));
+    stores().into_iter().filter_map(link).collect::<Vec<_>>().join(" ·\n") + "\n"
+}
+
+fn timings() -> String {
     let mut text = String::from(
         "| store | URL | cargo feature | a waiter notices a free lock | a killed process's lock is free after | shortest TTL | `at_least` and tickets |\n",
     );
     text += "|---|---|---|---|---|---|---|\n";
-    for (name, url, feature, capabilities) in stores {
-        let name = readme_of(feature).map_or_else(|| (*name).to_owned(), |path| format!("[{name}]({path})"));
+    for (name, url, feature, capabilities) in &stores() {
+        let name = readme_of(feature).map_or_else(|| (*name).to_owned(), |path| format!("[{name}](../../{path})"));
         let parks = if *feature == "`zk`" { "no" } else { "yes" };
         text += &format!("| {name} | {url} | {feature} | {} | {parks} |\n", columns(capabilities).join(" | "));
     }
@@ -89,7 +114,7 @@ fn with_shortest_ttl(mut capabilities: Capabilities, seconds: u64) -> Capabiliti
 
 fn columns(capabilities: &Capabilities) -> [String; 3] {
     let Capabilities { shared, permits, .. } = *capabilities;
-    assert!(shared && permits, "the README says that all stores have shared locks and permits");
+    assert!(shared && permits, "the manual says that all stores have shared locks and permits");
     let noticed = match capabilities.wake {
         Wake::Event => "at once".to_owned(),
         Wake::Poll(interval) => format!("within {interval:?}"),
