@@ -110,7 +110,7 @@ fn assert_in_order(printed: &str, lines: &[&str]) {
 fn commands_of_the_readme_and_the_guide_work_when_pasted() {
     let reader = Reader::new();
     let printed = reader.follow("README.md");
-    assert_in_order(&printed, &["only one of us runs this", "test result: ok", "deploying", "charging the card"]);
+    assert_in_order(&printed, &["only one of us runs this", "test result: ok", "deploying", "adding a line"]);
 
     // The README's project must have all that the guide needs.
     reader.save_program(blocks(&reader.read("docs/guides/run-a-job.md"))[0].code);
