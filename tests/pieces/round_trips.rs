@@ -35,7 +35,7 @@ fn thousand_free_keys_take_a_few_round_trips() {
     }
 }
 
-/// Counts the runs of the script. Greetings and a standing read (rule D9) depend on how fast the link seems, and so on the machine's load.
+/// Counts only the runs of the script, because the client's other requests depend on time.
 #[test]
 fn short_wait_in_a_scope_costs_no_more_than_a_plain_one() {
     let (server, url) = Store::named("redis-volatile").unwrap().start();
