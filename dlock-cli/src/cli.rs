@@ -26,6 +26,12 @@ impl Cli {
         if !cfg!(feature = "local") {
             command = command.mut_arg("url", |url| url.help("The store; `dlock --help` lists the forms of its URL"));
         }
+        // `run` gets its own copies of the global options, so that its short help can leave some out.
+        let globals: Vec<_> = command.get_arguments().cloned().collect();
+        command = command.mut_subcommands(|subcommand| match subcommand.get_name() {
+            "run" => help::with_usual_options_first(subcommand.args(&globals)),
+            _ => subcommand,
+        });
         command.long_version(&*help::version(registry).leak()).after_help(help::overview(registry))
     }
 
@@ -63,7 +69,8 @@ pub(crate) struct StoreArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a command while holding a lock
-    #[command(after_help = help::RUN_SHORT, after_long_help = help::run(), override_usage = help::RUN_USAGE)]
+    #[command(override_usage = help::RUN_USAGE, before_help = help::RUN_EXAMPLES)]
+    #[command(after_help = help::RUN_SEE_MORE, after_long_help = help::run())]
     Run(Box<RunArgs>),
     /// Take a lock for several steps of a pipeline, and print its ticket
     #[command(after_help = help::TICKETS)]

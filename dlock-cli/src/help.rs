@@ -3,6 +3,7 @@
 //! A text consists of sections, which are separated by empty lines. Each section has a heading that ends with a colon, and lines that
 //! are indented and fit into 80 columns.
 
+use clap::{Arg, Command};
 use dlocks::Registry;
 use dlocks::backend::Driver;
 
@@ -16,16 +17,38 @@ Examples:
 
 const MORE: &str = "\
 See also:
-  `dlock help run`, `man dlock-run`, and the guides in dlock's docs";
+  `dlock run -h`, `man dlock-run`, and the guides in dlock's manual";
 
-pub(crate) const RUN_USAGE: &str = "dlock run [OPTIONS] <KEY> -- <CMD>...
-       dlock run [OPTIONS] <KEY> -c <LINE>
-       dlock run [OPTIONS] <--any|--all> <KEY>... -- <CMD>...
-       dlock run [OPTIONS] <TICKET> -- <CMD>...";
+pub(crate) const RUN_USAGE: &str = "dlock run [OPTIONS] <KEY> -- <CMD>...";
 
-pub(crate) const RUN_SHORT: &str = "\
+pub(crate) const RUN_EXAMPLES: &str = "\
 Examples:
-  dlock run migrate -- ./migrate --all
+  dlock run deploy -- ./deploy                  a second caller waits its turn
+  dlock run --try sync -- ./sync                a second caller exits with 75
+  dlock run --once-per day report -- ./report   once a day, on any machine";
+
+/// The options that `dlock run -h` shows, by their ids. Each text fits beside its option in 80 columns.
+const USUAL_RUN_OPTIONS: [(&str, &str); 9] = [
+    ("try_once", "Give up at once if another client holds the lock"),
+    ("wait", "Give up after this long, such as 30s or 5m"),
+    ("once_per", "Succeed once per hour, day or '0 3 * * *'"),
+    ("time_zone", "The time zone of --once-per [default: local]"),
+    ("once_for", "Succeed once for this id, such as a version"),
+    ("permits", "Let up to N callers run at the same time"),
+    ("max_hold", "Stop CMD so that it ends within this time"),
+    ("ttl", "How long the lock outlasts a crash [default: 30s]"),
+    ("url", "The store, such as redis://host"),
+];
+
+pub(crate) const RUN_SEE_MORE: &str = "`dlock run --help` has all options, the signals and the exit codes.";
+
+const RUN_FORMS: &str = "\
+Other forms:
+  dlock run [OPTIONS] <KEY> -c <LINE>                      a line for the shell
+  dlock run [OPTIONS] <--any|--all> <KEY>... -- <CMD>...   several locks
+  dlock run [OPTIONS] <TICKET> -- <CMD>...                 a step of a pipeline
+
+More examples:
   dlock run --wait 10m backup -c 'pg_dump shop | gzip > shop.gz'
   dlock run --once-per '0 3 * * *' --time-zone UTC nightly -- ./report
   dlock run --once-for v42 schema -- ./migrate
@@ -133,7 +156,23 @@ pub(crate) fn overview(registry: &Registry) -> String {
 }
 
 pub(crate) fn run() -> String {
-    format!("{RUN_SHORT}\n\n{RUN}\n\n{EXIT_CODES}")
+    format!("{RUN_FORMS}\n\n{RUN}\n\n{EXIT_CODES}")
+}
+
+/// Makes `dlock run -h` fit a screen: it shows the examples, and then only the usual options. `--help` begins with the same ones.
+pub(crate) fn with_usual_options_first(run: Command) -> Command {
+    run.help_template("{about}\n\n{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}")
+        .mut_args(place_option)
+}
+
+fn place_option(option: Arg) -> Arg {
+    if let Some(place) = USUAL_RUN_OPTIONS.iter().position(|(id, _)| option.get_id() == id) {
+        let long_help = option.get_help().cloned().unwrap_or_default();
+        return option.long_help(long_help).help(USUAL_RUN_OPTIONS[place].1).help_heading(None).display_order(place);
+    }
+    let needs_heading = option.get_help_heading().is_none() && !option.is_positional();
+    let option = option.hide_short_help(true);
+    if needs_heading { option.help_heading("More options") } else { option }
 }
 
 /// The text of `--version`. `-V` prints only the first line.

@@ -34,8 +34,10 @@ fn write_page(command: &Command, folder: &Path) -> io::Result<()> {
     if command.has_subcommands() {
         man.render_subcommands_section(&mut page)?;
     }
-    let text = command.get_after_long_help().or(command.get_after_help()).map(ToString::to_string).unwrap_or_default();
-    sections(&text).to_writer(&mut page)?;
+    for text in command.get_before_help().into_iter().chain(command.get_after_long_help().or(command.get_after_help()))
+    {
+        sections(&text.to_string()).to_writer(&mut page)?;
+    }
     std::fs::write(folder.join(man.get_filename()), page)
 }
 
@@ -45,7 +47,7 @@ fn sections(text: &str) -> Roff {
     for section in text.split("\n\n").filter(|section| !section.is_empty()) {
         let (heading, body) = section.split_once(':').unwrap_or(("Notes", section));
         let lines: Vec<_> = body.trim().lines().map(str::trim).collect();
-        let keeps_layout = heading == "Examples" || lines.iter().any(|line| line.contains("  "));
+        let keeps_layout = heading.to_lowercase().ends_with("examples") || lines.iter().any(|line| line.contains("  "));
         roff.control("SH", [heading.to_uppercase().as_str()]).control(if keeps_layout { "nf" } else { "fi" }, []);
         for line in lines {
             roff.text([roman(line)]);

@@ -38,6 +38,47 @@ fn help_has_examples_and_stores_and_no_internal_subcommand() {
 }
 
 #[test]
+fn short_help_of_run_fits_a_screen_and_begins_with_examples() {
+    let (code, text) = printed(&TestStore::local(), &["run", "-h"]);
+    assert_eq!(code, Some(0));
+    // The shell's prompt needs the last of the 24 lines.
+    assert!(text.lines().count() < 24 && text.lines().all(|line| line.chars().count() <= 80), "{text}");
+    let parts =
+        ["Examples:", "Options:", "-n, --try", "-w, --wait", "--once-per <", "--url <", "DLOCK_URL", "run --help"];
+    assert!(
+        parts.map(|part| text.find(part).unwrap_or_else(|| panic!("no {part:?} in: {text}"))).is_sorted(),
+        "{text}"
+    );
+}
+
+#[test]
+fn long_help_and_manual_page_of_run_have_every_option() {
+    let store = TestStore::local();
+    assert_prints(&store, &["manual", "man"], 0, "");
+    let page = std::fs::read_to_string(store.path("man/dlock-run.1")).unwrap().replace("\\-", "-");
+    let (_, help) = printed(&store, &["run", "--help"]);
+    let (_, completions) = printed(&store, &["completions", "fish"]);
+    let of_run = completions.lines().filter(|line| line.contains("using_subcommand run\""));
+    let options: Vec<_> = of_run.filter_map(|line| line.split(" -l ").nth(1)?.split(' ').next()).collect();
+    assert!(options.contains(&"linger") && options.contains(&"url-file"), "{options:?}");
+    for part in options.iter().map(|option| format!("--{option}")).chain(["<TICKET>".into(), "./deploy".into()]) {
+        assert!(help.contains(&part) && page.contains(&part), "{part}");
+    }
+}
+
+#[test]
+fn options_of_the_store_work_before_and_after_run() {
+    let store = TestStore::local();
+    let url = format!("local:{}", store.path("other.db").display());
+    let options = ["--url", &url, "--prefix", "shop"];
+    let show = ["k", "-c", r#"echo "$DLOCK_PREFIX""#];
+    for arguments in [[&options[..], &["run"], &show].concat(), [&["run"][..], &options, &show].concat()] {
+        assert_prints(&store, &arguments, 0, "shop\n");
+        std::fs::remove_file(store.path("other.db")).expect("the command has used this store");
+    }
+}
+
+#[test]
 fn manual_has_a_page_for_each_subcommand() {
     let store = TestStore::local();
     assert_prints(&store, &["manual", "man/man1"], 0, "");
