@@ -7,8 +7,9 @@
 //! [`Fence`] returns the expressions for such requests as text, so it works with every version of the AWS client:
 //!
 //! ```
-//! use dlock_core::FencingToken;
-//! use dlock_dynamo::fence::Fence;
+//! # mod dlocks { pub use dlock_core::*; pub use dlock_dynamo as dynamo; }
+//! use dlocks::FencingToken;
+//! use dlocks::dynamo::fence::Fence;
 //!
 //! let fence = Fence::exclusive("fence", FencingToken(42)); // `guard.token()`
 //! assert_eq!(fence.condition(), "attribute_not_exists(#dlock_fence) OR #dlock_fence <= :dlock_token");

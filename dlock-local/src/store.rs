@@ -65,8 +65,9 @@ impl LocalStore {
     /// Opens a lock file, and creates it if it is missing. The file's parent folder must exist.
     ///
     /// ```no_run
-    /// use dlock_core::Locks;
-    /// use dlock_local::{LocalBackend, LocalStore};
+    /// # mod dlocks { pub use dlock_core::*; pub use dlock_local as local; }
+    /// use dlocks::Locks;
+    /// use dlocks::local::{LocalBackend, LocalStore};
     /// # async fn open() -> dlock_core::Result<()> {
     /// let locks = Locks::new(LocalBackend::with_store(LocalStore::open("/var/lib/app/locks.db").await?))?;
     /// # Ok(())

@@ -18,16 +18,16 @@ use std::time::Duration;
 /// Connects a [`RedisBackend`] with settings that a URL can't hold: a program's own `redis` client, or a function that supplies passwords.
 ///
 /// ```no_run
-/// use dlock_core::Registry;
-/// use dlock_redis::{Credentials, RedisBuilder};
+/// # mod dlocks { pub use dlock_redis as redis; pub fn registry() -> dlock_core::Registry { dlock_core::Registry::new() } }
+/// use dlocks::redis::{Credentials, RedisBuilder};
 ///
 /// # async fn fetch_token() -> std::io::Result<String> { Ok(String::new()) }
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-/// let client = dlock_redis::redis::Client::open("redis://app@cache.internal")?;
+/// let client = redis::Client::open("redis://app@cache.internal")?;
 /// let driver = RedisBuilder::from_client(&client)?
 ///     .credentials(|| async { fetch_token().await.map(Credentials::new) })
 ///     .into_driver();
-/// let locks = Registry::new().with(driver).connect("redis://cache.internal?prefix=shop").await?;
+/// let locks = dlocks::registry().with(driver).connect("redis://cache.internal?prefix=shop").await?;
 /// # Ok(())
 /// # }
 /// ```

@@ -4,7 +4,8 @@
 //! read or written the data, the script fails and changes nothing. Use [`script`] for reads as well as writes:
 //!
 //! ```no_run
-//! use dlock_redis::fence;
+//! # mod dlocks { pub use dlock_redis as redis; }
+//! use dlocks::redis::fence;
 //! use redis::{RedisResult, Script};
 //!
 //! # fn work_out(balance: i64) -> i64 { balance }

@@ -64,8 +64,9 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// their own pool. [`close`](RecordStore::close) leaves the pool open.
     ///
     /// ```no_run
-    /// use dlock_core::Locks;
-    /// use dlock_sql::{PostgresBackend, PostgresStore, SqlOptions};
+    /// # mod dlocks { pub use dlock_core::*; pub use dlock_sql as sql; }
+    /// use dlocks::Locks;
+    /// use dlocks::sql::{PostgresBackend, PostgresStore, SqlOptions};
     /// # async fn connected(pool: sqlx::PgPool) -> dlock_core::Result<Locks> {
     /// let store = PostgresStore::from_pool(pool, SqlOptions::new().table("app.locks")?).await?;
     /// Locks::new(PostgresBackend::with_store(store))

@@ -109,8 +109,9 @@ impl Lock {
     /// The compiler takes the error type from the body's last call, or from the function that returns this call's result.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # type AppError = Box<dyn std::error::Error + Send + Sync>;
-    /// async fn total(locks: &dlock_core::Locks) -> Result<u32, AppError> {
+    /// async fn total(locks: &dlocks::Locks) -> Result<u32, AppError> {
     ///     locks.lock("invoices/42").run_fallible(async |_| Ok("7".parse::<u32>()? + 1)).await
     /// }
     /// # #[tokio::main(flavor = "current_thread")]

@@ -149,10 +149,11 @@ impl Held {
     /// resource with every read and write.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// let resource = dlock_core::fence::Gate::new(); // remembers the largest token
+    /// let resource = dlocks::fence::Gate::new(); // remembers the largest token
     /// let first = locks.lock("invoices/42").acquire().await?;
     /// let late = first.token();
     /// first.release().await?;
@@ -174,10 +175,11 @@ impl Held {
     /// returns the same number as [`token`](Held::token). `None` if the store can't determine this value.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// let resource = dlock_core::fence::Gate::new();
+    /// let resource = dlocks::fence::Gate::new();
     /// let writer = locks.lock("invoices/42").acquire().await?;
     /// let writer_token = writer.token();
     /// writer.release().await?;
@@ -204,11 +206,12 @@ impl Held {
     /// `is_valid` only reads the local clock. The result is correct even immediately after the machine resumes from suspend.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # use std::time::Duration;
-    /// let clock = dlock_core::Clock::manual();
-    /// let locks = dlock_core::Locks::new(dlock_core::memory::Memory::with_clock(clock.clone()))?;
+    /// let clock = dlocks::Clock::manual();
+    /// let locks = dlocks::Locks::new(dlocks::memory::Memory::with_clock(clock.clone()))?;
     /// let guard = locks.lock("invoices/42").ttl(Duration::from_secs(30)).acquire().await?;
     /// assert!(guard.is_valid());
     ///
@@ -224,16 +227,17 @@ impl Held {
     /// Fails if the lock is no longer held. Call `check` before each step that only the holder may take.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # use std::time::Duration;
-    /// let clock = dlock_core::Clock::manual();
-    /// let locks = dlock_core::Locks::new(dlock_core::memory::Memory::with_clock(clock.clone()))?;
+    /// let clock = dlocks::Clock::manual();
+    /// let locks = dlocks::Locks::new(dlocks::memory::Memory::with_clock(clock.clone()))?;
     /// let guard = locks.lock("invoices/42").ttl(Duration::from_secs(30)).acquire().await?;
     /// guard.check()?;
     ///
     /// clock.advance(Duration::from_secs(31)); // as if the process had been stopped
-    /// assert_eq!(guard.check().unwrap_err().kind(), dlock_core::ErrorKind::LeaseLost);
+    /// assert_eq!(guard.check().unwrap_err().kind(), dlocks::ErrorKind::LeaseLost);
     /// # Ok(())
     /// # }
     /// ```

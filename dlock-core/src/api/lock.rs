@@ -14,9 +14,17 @@ use std::time::Duration;
 
 /// One key and the settings for locking it.
 ///
-/// Create a `Lock` with [`Locks::lock`](crate::Locks::lock) and change its settings. Then call [`acquire`](Lock::acquire),
-/// [`try_acquire`](Lock::try_acquire) or [`run`](Lock::run) as often as you like. An invalid key or setting is reported when you
-/// acquire the lock.
+/// Create a `Lock` with [`Locks::lock`](crate::Locks::lock), change its settings, and use it as often as you like. An invalid key or
+/// setting is reported when you acquire the lock.
+///
+/// | to … | call |
+/// |---|---|
+/// | wait for the lock, and run work that can fail | [`run_fallible`](Lock::run_fallible) |
+/// | do the same with work that can't fail | [`run`](Lock::run) |
+/// | skip the work if the lock is held | [`try_run_fallible`](Lock::try_run_fallible) or [`try_run`](Lock::try_run) |
+/// | get a guard, and watch for a loss yourself | [`acquire`](Lock::acquire) or [`try_acquire`](Lock::try_acquire) |
+/// | limit the wait | [`wait_at_most`](Lock::wait_at_most) |
+/// | allow several holders | [`permits`](Lock::permits) or [`shared`](Lock::shared) |
 #[derive(Clone, Debug)]
 #[must_use = "a `Lock` does nothing until you acquire it"]
 pub struct Lock(pub(crate) LockOptions);
@@ -120,6 +128,7 @@ impl Lock {
     /// its first answer, so that a slow link is not taken for an outage.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # use std::time::Duration;
@@ -127,7 +136,7 @@ impl Lock {
     /// let _held = locks.lock("invoices/42").label("the nightly job").acquire().await?;
     /// let lock = locks.lock("invoices/42").wait_at_most(Duration::from_millis(10));
     /// let error = lock.acquire().await.unwrap_err();
-    /// assert_eq!(error.kind(), dlock_core::ErrorKind::TimedOut);
+    /// assert_eq!(error.kind(), dlocks::ErrorKind::TimedOut);
     /// assert!(error.to_string().contains("the nightly job"));
     /// # Ok(())
     /// # }
@@ -149,12 +158,13 @@ impl Lock {
     /// latest. The holder can [extend](Held::extend_max_hold) the limit.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # use std::time::Duration;
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
     /// let guard = locks.lock("invoices/42").max_hold(Duration::from_millis(10)).acquire().await?;
-    /// assert_eq!(guard.lost().await, dlock_core::LostCause::MaxHold);
+    /// assert_eq!(guard.lost().await, dlocks::LostCause::MaxHold);
     /// # Ok(())
     /// # }
     /// ```
@@ -176,11 +186,12 @@ impl Lock {
     /// The lock must be exclusive, and the time at most a day. ZooKeeper answers [`Unsupported`](ErrorKind::Unsupported).
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
     /// let nightly = locks.lock("nightly").at_least(std::time::Duration::from_secs(300));
-    /// let job = async |held: dlock_core::Held| send_report().await.inspect_err(|_| held.cancel_at_least());
+    /// let job = async |held: dlocks::Held| send_report().await.inspect_err(|_| held.cancel_at_least());
     /// assert!(nightly.try_run(job).await?.is_some());
     /// assert!(nightly.try_run(job).await?.is_none()); // a machine whose timer is late
     /// # Ok(())

@@ -23,10 +23,10 @@ use std::time::Duration;
 /// not valid. Create a new client after the fork.
 ///
 /// ```
+/// # mod dlocks { pub async fn connect(url: &str) -> dlock_core::Result<dlock_core::Locks> { dlock_core::Registry::new().connect(url).await } }
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), dlock_core::Error> {
-/// use dlock_core::{Locks, memory::Memory};
-/// let locks = Locks::new(Memory::new())?;
+/// let locks = dlocks::connect("memory:").await?;
 /// let guard = locks.lock("invoices/42").acquire().await?;
 /// assert!(locks.lock("invoices/42").try_acquire().await?.is_none());
 /// guard.release().await?;
@@ -40,9 +40,10 @@ impl Locks {
     /// Creates a client with the default settings.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
-    /// use dlock_core::{Locks, memory::Memory};
+    /// use dlocks::{Locks, memory::Memory};
     /// let locks = Locks::new(Memory::new())?;
     /// assert!(locks.lock("invoices/42").try_acquire().await?.is_some());
     /// # Ok(())
@@ -58,9 +59,10 @@ impl Locks {
     /// Returns a builder for configuring a client.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
-    /// use dlock_core::{Locks, memory::Memory};
+    /// use dlocks::{Locks, memory::Memory};
     /// use std::{sync::Arc, time::Duration};
     /// let locks = Locks::builder(Arc::new(Memory::new())).prefix("billing").ttl(Duration::from_secs(10)).build()?;
     /// let guard = locks.lock("invoices/42").acquire().await?;

@@ -4,8 +4,9 @@
 //! methods as the async ones.
 //!
 //! ```
-//! use dlock_core::blocking::Locks;
-//! use dlock_core::memory::Memory;
+//! # use dlock_core as dlocks;
+//! use dlocks::blocking::Locks;
+//! use dlocks::memory::Memory;
 //!
 //! let locks = Locks::new(Memory::new())?;
 //! let guard = locks.lock("invoices/42").acquire()?;

@@ -10,7 +10,8 @@ use std::time::Duration;
 /// parameters with the same names. Write durations as text, such as `30s`, or as a number of seconds.
 ///
 /// ```
-/// use dlock_core::Config;
+/// # use dlock_core as dlocks;
+/// use dlocks::Config;
 /// let config: Config = serde_json::from_str(r#"{ "url": "memory:", "prefix": "billing", "ttl": "10s" }"#)?;
 /// assert_eq!(config.ttl.unwrap().as_secs(), 10);
 /// assert!(serde_json::from_str::<Config>(r#"{ "url": "memory:", "tll": "10s" }"#).is_err());

@@ -10,9 +10,10 @@ const SKEW: Duration = Duration::from_secs(5);
 /// The store's version, and the settings that decide whether the store is fit for locks. `dlock doctor` prints it.
 ///
 /// ```
-/// let mut diagnosis = dlock_core::Diagnosis::new("Redis 7.2.4");
+/// # use dlock_core as dlocks;
+/// let mut diagnosis = dlocks::Diagnosis::new("Redis 7.2.4");
 /// diagnosis.warn("eviction", "the server may evict held locks; set maxmemory-policy to noeviction");
-/// assert_eq!(diagnosis.findings[0].severity, dlock_core::Severity::Warning);
+/// assert_eq!(diagnosis.findings[0].severity, dlocks::Severity::Warning);
 /// ```
 #[derive(Clone, Debug, Default, Serialize)]
 #[non_exhaustive]

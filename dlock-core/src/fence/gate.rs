@@ -64,7 +64,8 @@ impl fmt::Display for FencingToken {
 /// that call until the read or write is done, so that no later holder can use the resource in between.
 ///
 /// ```
-/// use dlock_core::fence::{FencingToken, Gate};
+/// # use dlock_core as dlocks;
+/// use dlocks::fence::{FencingToken, Gate};
 /// let gate = Gate::new();
 /// assert!(gate.admit(FencingToken(7)).is_ok()); // the holder reads
 /// assert!(gate.admit(FencingToken(7)).is_ok()); // the same holder writes

@@ -28,8 +28,9 @@ use std::time::Duration;
 /// is a twelfth of its length, or none if the period is a duration.
 ///
 /// ```
+/// # use dlock_core as dlocks;
 /// # #[cfg(feature = "calendar")] {
-/// let evenings = "0 22 * * 1-5".parse::<dlock_core::Period>()?.in_time_zone("Europe/Berlin")?;
+/// let evenings = "0 22 * * 1-5".parse::<dlocks::Period>()?.in_time_zone("Europe/Berlin")?;
 /// # }
 /// # Ok::<(), dlock_core::Error>(())
 /// ```

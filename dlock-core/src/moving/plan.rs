@@ -26,10 +26,11 @@ const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 /// 3. Give all clients the URL [`new_url`](Self::new_url).
 ///
 /// ```
+/// # mod dlocks { pub use dlock_core::*; pub fn registry() -> Registry { Registry::new() } }
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), dlock_core::Error> {
-/// use dlock_core::{Config, Registry, StoreMove};
-/// let registry = Registry::new();
+/// use dlocks::{Config, StoreMove};
+/// let registry = dlocks::registry();
 /// let plan = StoreMove::prepare(&registry, &"memory:old".parse()?, &"memory:new".parse()?).await?;
 /// let locks = registry.connect_with(&Config::new(plan.both().clone())).await?;
 /// let before = locks.lock("invoices/42").run(async |held| held.token()).await?;

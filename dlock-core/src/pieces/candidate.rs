@@ -53,10 +53,11 @@ impl Election {
     /// campaigns again. The pauses grow from half a second to 30 s.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// async fn lead(held: dlock_core::Held) -> std::io::Result<()> {
+    /// async fn lead(held: dlocks::Held) -> std::io::Result<()> {
     ///     while !held.is_resigning() {
     ///         process_batch().await?;
     ///     }

@@ -10,7 +10,8 @@ use std::sync::Arc;
 /// Keys that differ in any byte identify different locks. For example, `a`, `A`, `a/b` and `a%2Fb` identify four locks.
 ///
 /// ```
-/// use dlock_core::LockKey;
+/// # use dlock_core as dlocks;
+/// use dlocks::LockKey;
 /// assert!(LockKey::new("invoices/42").is_ok());
 /// assert!(LockKey::new("").is_err());
 /// ```

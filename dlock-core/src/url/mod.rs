@@ -32,7 +32,8 @@ const ARN: &str = "arn:aws";
 /// values of unknown parameters. Only a URL from [`Registry::parse`](crate::Registry::parse) knows its store's own parameters.
 ///
 /// ```
-/// use dlock_core::StoreUrl;
+/// # use dlock_core as dlocks;
+/// use dlocks::StoreUrl;
 /// let url: StoreUrl = "redis://app:s3cret@cache:6380/2?ttl=10s".parse()?;
 /// assert_eq!((url.scheme(), url.hosts()[0].port, url.path()), ("redis", Some(6380), "/2"));
 /// assert_eq!(url.to_string(), "redis://app:***@cache:6380/2?ttl=10s");

@@ -4,10 +4,11 @@
 //! holder's fencing token with the largest token seen for the resource. Use it for reads as well as writes:
 //!
 //! ```no_run
-//! use dlock_sql::fence::Fence;
+//! # mod dlocks { pub use dlock_core::*; pub use dlock_sql as sql; }
+//! use dlocks::sql::fence::Fence;
 //! type Failure = Box<dyn std::error::Error + Send + Sync>;
 //!
-//! async fn withdraw(fence: &Fence<sqlx::Postgres>, held: &dlock_core::Held) -> Result<i64, Failure> {
+//! async fn withdraw(fence: &Fence<sqlx::Postgres>, held: &dlocks::Held) -> Result<i64, Failure> {
 //!     fence.run("account/7", held, async |db| {
 //!         let sql = "UPDATE account SET balance = balance - 10 WHERE id = 7 RETURNING balance";
 //!         let balance: i64 = sqlx::query_scalar(sql).fetch_one(db).await?;
