@@ -1,6 +1,5 @@
-//! Checks the links and the form of the documents. `testing/manual` runs their programs and commands.
+//! Checks the form of the documents. `cargo xtask pages` checks their links, and `testing/manual` runs their programs and commands.
 
-use std::collections::HashMap;
 use std::fs::{read_dir, read_to_string};
 use std::path::{Path, PathBuf};
 
@@ -15,38 +14,6 @@ fn documents(folder: &Path, found: &mut Vec<PathBuf>) {
             found.push(path);
         }
     }
-}
-
-/// Returns the anchors of a document's headings, as GitHub generates them.
-fn anchors(text: &str) -> Vec<String> {
-    let headings = text.lines().filter(|line| line.starts_with('#'));
-    let is_kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
-    let anchor = |line: &str| line.trim_start_matches('#').trim().to_lowercase().chars().filter(is_kept).collect();
-    headings.map(anchor).map(|anchor: String| anchor.replace(' ', "-")).collect()
-}
-
-#[test]
-fn links_between_documents_lead_to_a_file_and_a_heading() {
-    let mut files = Vec::new();
-    documents(Path::new(env!("CARGO_MANIFEST_DIR")), &mut files);
-    let texts: HashMap<_, _> = files.iter().map(|file| (file, read_to_string(file).expect("text"))).collect();
-    let mut links = 0;
-    let mut broken = Vec::new();
-    for (file, text) in &texts {
-        let targets = text.split("](").skip(1).filter_map(|rest| rest.split_once(')'));
-        for (target, _) in targets.filter(|(target, _)| !target.contains("://")) {
-            links += 1;
-            let (path, heading) = target.split_once('#').unwrap_or((target, ""));
-            let path = if path.is_empty() { file.to_path_buf() } else { file.with_file_name("").join(path) };
-            let has_heading =
-                || read_to_string(&path).is_ok_and(|text| anchors(&text).iter().any(|one| one == heading));
-            if !path.exists() || !heading.is_empty() && !has_heading() {
-                broken.push(format!("{}: {target}", file.display()));
-            }
-        }
-    }
-    assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
-    assert!(links > 0, "no link was found");
 }
 
 /// Returns the path and the text of each document.
@@ -69,7 +36,7 @@ fn readme_of_each_store_has_the_same_headings_and_is_its_rustdoc() {
             stores += 1;
             let headings: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("## ")).collect();
             assert_eq!(headings, expected, "{}", file.display());
-            assert!(source.contains(r#"#![doc = include_str!("../README.md")]"#), "{}", file.display());
+            assert!(source.contains(r#"doc = include_str!("../README.md")"#), "{}", file.display());
         }
     }
     assert!(stores >= 12, "only {stores} stores were found");

@@ -40,6 +40,8 @@ jobs:
             arguments: xtask compat a3f40433
           - name: minimum Rust versions
             arguments: xtask minimum-rust
+          - name: oldest dependencies
+            arguments: xtask lower-bounds
           - name: packages
             arguments: xtask package --full
     env:

@@ -7,8 +7,10 @@ mod dist;
 mod faults;
 mod fuzz;
 mod install;
+mod lower_bounds;
 mod minimum_rust;
 mod package;
+mod pages;
 mod readme;
 mod released_api;
 mod servers;
@@ -64,7 +66,17 @@ enum Task {
     Services(services::Services),
     /// Compile each published package with the oldest Rust version that it supports
     MinimumRust,
-    /// Package every published crate, and build a program that depends on the packages
+    /// Compile each published package with the oldest versions of its dependencies that it allows
+    LowerBounds(lower_bounds::LowerBounds),
+    /// Find dead links and dead anchors in the Markdown pages, and check the manual's length
+    Pages {
+        /// Also check the pages that `cargo doc` has written
+        #[arg(long)]
+        rustdoc: bool,
+    },
+    /// Print the published packages, each after those that it depends on
+    PublishOrder,
+    /// Package every published crate, and run a service that depends on the packages
     Package {
         /// Also run the doctests of every package, with all of its features
         #[arg(long)]
@@ -100,6 +112,9 @@ fn main() -> ExitCode {
         Task::Services(options) => services::services(&options),
         Task::Dist(options) => dist::dist(&options),
         Task::MinimumRust => minimum_rust::compile(),
+        Task::LowerBounds(options) => lower_bounds::lower_bounds(&options),
+        Task::Pages { rustdoc } => pages::check().and_then(|()| if rustdoc { pages::check_rustdoc() } else { Ok(()) }),
+        Task::PublishOrder => package::print_order(),
         Task::Package { full } => package::package(full),
         Task::Readme { check } => readme::readme(check),
     };

@@ -3,6 +3,7 @@
 use crate::install::{conda_tool, provide_all};
 use crate::minimum_rust::check_dependencies;
 use crate::package::{package, published};
+use crate::pages;
 use crate::readme::readme;
 use crate::services::{Services, services};
 use crate::shell::{TaskResult, cargo, output, root, run};
@@ -28,6 +29,7 @@ pub(crate) fn verify(full: bool) -> TaskResult {
     provide_all(&["protoc"])?;
     run(&mut cargo(&["fmt", "--all", "--check"]))?;
     check_spelling()?;
+    pages::check()?;
     check_dependencies()?;
     check_drivers()?;
     check_tls_libraries()?;
@@ -36,6 +38,7 @@ pub(crate) fn verify(full: bool) -> TaskResult {
     // With the examples, the dependencies have the same features as for clippy, so cargo does not check them again.
     let mut doc = cargo(&["doc", "--quiet", "--workspace", "--no-deps", "--all-features", "--lib", "--examples"]);
     run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
+    pages::check_rustdoc()?;
     readme(true)?;
     if !full {
         return Ok(());

@@ -119,8 +119,10 @@ fn install(binary: &Path, prefix: &Path) -> TaskResult {
     }
     let read = |path: &str| fs::read_to_string(root().join(path)).map_err(at(Path::new(path)));
     let documents = prefix.join("share/doc/dlock");
-    for page in ["reference/command.md", "guides/run-a-job.md", "guides/run-a-pipeline.md", "guides/monitor.md"] {
-        write(&documents.join(page), &read(&format!("docs/{page}"))?)?;
+    // The pages keep their folders, so that the links between them work.
+    for page in crate::pages::with_pictures()? {
+        let text = fs::read_to_string(root().join(&page)).map_err(at(&page))?;
+        write(&documents.join(page), &text)?;
     }
     let licenses = format!("{}\n{}", read("LICENSE-MIT")?, read("LICENSE-APACHE")?);
     write(&documents.join("copyright"), &format!("dlock is licensed under either of these two licenses.\n\n{licenses}"))
