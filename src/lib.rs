@@ -1,42 +1,71 @@
-//! Distributed locks in the store that you already run: Redis, etcd, ZooKeeper, Consul, DynamoDB, Firestore, Cosmos DB, an
-//! object storage bucket, PostgreSQL, MySQL, MariaDB, NATS, Kubernetes, or a file on one machine.
+//! dlock lets programs on several machines take turns, run a scheduled job once, or elect a leader. It keeps its locks in a
+//! [store](#stores) that you already run, such as Redis or PostgreSQL.
+//!
+//! ```
+//! type Error = Box<dyn std::error::Error + Send + Sync>;
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Error> {
+//!     let locks = dlocks::connect("memory:").await?; // or redis://127.0.0.1:6379
+//!
+//!     // Waits for the lock, renews it while `charge` runs, and releases it. A second caller runs `charge` after this one.
+//!     locks.lock("invoices/42").run_fallible(charge).await?;
+//!
+//!     Ok(locks.close().await?)
+//! }
+//!
+//! async fn charge(held: dlocks::Held) -> Result<(), Error> {
+//!     println!("charging the card, with the fencing token {}", held.token());
+//!     Ok(())
+//! }
+//! ```
+//!
+//! A lock is a *lease*: if its holder crashes, the store grants it to the next caller. If a running holder loses its lock, `run_fallible` stops
+//! the work and returns an error. The [concepts](manual::concepts) explain this with drawings, and the [`manual`] has a guide for each task.
+//!
+//! # What to use
+//!
+//! | to … | use | guide |
+//! |---|---|---|
+//! | let callers take turns | [`Locks::lock`], then [`Lock::run_fallible`] | [take a lock](manual::take_a_lock) |
+//! | run scheduled work on one of several replicas | [`Locks::job`], then [`Job::once_per`] and [`Job::spawn`] | [run a job](manual::run_a_job) |
+//! | keep one replica in charge | [`Locks::election`], then [`Election::spawn_fallible`] | [elect a leader](manual::elect_a_leader) |
+//! | let a few callers in at once | [`Lock::permits`], [`Lock::shared`] or [`Locks::any`] | [limit concurrency](manual::limit_concurrency) |
+//! | refuse the late write of a former holder | [`Held::token`] and [`fence`] | [protect data](manual::protect_data) |
+//! | hand a held lock to another process | [`LockGuard::into_ticket`] | [run a pipeline](manual::run_a_pipeline) |
+//! | test without a server | `memory:` and [`Clock::manual`] | [test your code](manual::test_your_code) |
+//! | get logs and metrics | `tracing`, and the feature `metrics` | [monitor](manual::monitor) |
+//! | change the store while clients run | [`StoreMove`] | [change the store](manual::change_the_store) |
+//! | hold several locks at once | [`Locks::all`], or [`Locks::scope`] for nested locks | |
+//! | work without an async runtime | [`blocking`] | |
+//!
+//! # In a service
+//!
+//! Call [`connect`] once, and give each task a clone of the client. Close the client only after your service has finished its requests,
+//! because [`close`](Locks::close) also releases the locks that are still in use.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> dlocks::Result<()> {
-//! let locks = dlocks::connect("memory:").await?; // or redis://127.0.0.1:6379, local:/var/lib/app/locks.db, …
-//! // Waits for the lock, renews it while the closure runs, and releases it. Fails if the lock is lost.
-//! locks.lock("invoices/42").run(async |held| charge_card(held.token()).await).await?;
+//! let locks = dlocks::connect("memory:").await?;
+//! serve(locks.clone()).await; // such as axum::serve(…).with_graceful_shutdown(signal)
+//! locks.close().await?;
 //! # Ok(())
 //! # }
-//! # async fn charge_card(_: dlocks::FencingToken) {}
+//! # async fn serve(_: dlocks::Locks) {}
 //! ```
 //!
-//! A lock is a *lease*: if the holder does not renew it within the TTL, the store grants the lock to the next client.
-//! [`LockGuard::lost`](Held::lost) tells a holder that it has lost the lock. But a holder that was paused may send a request
-//! before it notices the loss. With a [fencing token](FencingToken), your database can refuse such requests: see [`fence`].
-//!
-//! Start at [`Locks`] and [`Lock`]. The manual is the folder `docs` of the repository, and begins with `CONCEPTS.md`. Programs
-//! without an async runtime use [`blocking`]. To add a store, see [`backend`].
-//!
-//! | to … | use |
-//! |---|---|
-//! | run a scheduled job on one of several replicas | [`Job::spawn`] |
-//! | run a job once, although several machines start it | [`Locks::job`] |
-//! | elect a leader, or find it | [`Locks::election`] |
-//! | hold several locks at once | [`Locks::all`] |
-//! | take the first free one of several locks | [`Locks::any`] |
-//! | take a lock twice, or detect deadlocks | [`Locks::scope`] |
-//! | hand a held lock to another process | [`LockGuard::into_ticket`] |
-//! | change the store while clients keep running | [`StoreMove`] |
+//! A cancelled request releases its lock, but the tasks that it has spawned keep running. Give each of these tasks a [`Held`], and stop the
+//! task when the lock is [`lost`](Held::lost).
 //!
 //! # Stores
 //!
-//! Each store except `memory:` needs a cargo feature. See a store's module for its documentation.
+//! Each store except `memory:` needs a cargo feature. The feature adds a module, whose page says how to log in and what the store's
+//! failures do. The manual lists the [parameters of the URLs](manual::urls), and [compares the stores](manual::stores).
 //!
 //! | store | URL | feature | module |
 //! |---|---|---|---|
-//! | the memory of this process | `memory:` | | `memory` |
+//! | the memory of this process | `memory:` | | [`memory`] |
 //! | a file on this machine | `local:/path/locks.db` | `local` | `local` |
 //! | Redis, Valkey | `redis://`, `rediss://`, `redis+sentinel://`, `redis+unix://` | `redis`, `redis-tls` | `redis` |
 //! | etcd | `etcd://`, `etcds://` | `etcd` | `etcd` |
@@ -53,40 +82,11 @@
 //! | NATS JetStream | `nats://`, `tls://` | `nats` | `nats` |
 //! | Kubernetes | `kube://` | `kube` | `kube` |
 //!
-//! The features `aws-credentials`, `google-credentials` and `azure-credentials` add the logins of each cloud's own tools, such as SSO,
-//! federation and managed identities. The feature `full` enables these and all stores. `etcd` and `full` need `protoc`.
+//! The features `aws-credentials`, `google-credentials` and `azure-credentials` add the logins of each cloud's own tools, such as SSO. The
+//! feature `full` enables these and all stores. `etcd` and `full` need `protoc`. The stores use ring for TLS, unless you choose
+//! [another crypto provider](manual::stores#crypto-providers).
 //!
-//! The stores use ring for TLS. If your service has another crypto provider, use `sql-no-provider`, `redis-tls-no-provider`,
-//! `etcd-no-provider`, `zk-tls-no-provider` or `dynamo-no-provider` instead: `docs/reference/stores.md` explains them.
-//!
-//! Most programs call [`connect`]. To use your own pool, client or credentials, add the store's `driver_with(…)` to the [`registry`], and
-//! connect through that. A backend's own `connect(&url)` does not apply the client's parameters, such as `prefix` and `ttl`.
-//!
-//! # Shutting down
-//!
-//! ```
-//! # #[tokio::main(flavor = "current_thread")]
-//! # async fn main() -> dlocks::Result<()> {
-//! let locks = dlocks::connect("memory:").await?;
-//! serve(locks.clone()).await; // such as axum::serve(…).with_graceful_shutdown(signal)
-//! locks.close().await?;
-//! # Ok(())
-//! # }
-//! # async fn serve(_: dlocks::Locks) {}
-//! ```
-//!
-//! Call [`close`](Locks::close) only after your service has finished its requests. `close` releases all locks, even those that are
-//! still in use.
-//!
-//! If a request to your service is cancelled, its future is dropped. That drops the guard and releases the lock. Any tasks
-//! spawned by the request keep running without the lock. Give each of these tasks a [`Held`], and stop the task when the lock is
-//! [`lost`](Held::lost).
-//!
-//! # Metrics and logs
-//!
-//! With the `metrics` feature, clients report to the [`metrics`](https://docs.rs/metrics) facade. Install a recorder before you
-//! create the first client. Clients also log through [`tracing`](https://docs.rs/tracing). For example, they log a warning for each
-//! lost lock. `docs/reference/metrics.md` lists the metrics and the warnings.
+//! To use your own pool, client or credentials, see [`registry`]. To add a store, see [`backend`].
 
 pub mod blocking;
 
@@ -145,7 +145,7 @@ pub use dlock_zk as zk;
 /// ```
 ///
 /// Every store accepts the parameters `ttl`, `op_timeout`, `outage`, `local_window`, `prefix` and `label`, which [`LocksBuilder`]
-/// explains. `docs/reference/urls.md` lists all parameters of all stores, such as `lazy` and `own_thread`.
+/// explains. The [manual](manual::urls) lists all parameters of all stores, such as `lazy` and `own_thread`.
 ///
 /// # Cancel safety
 /// Cancel-safe, because the client holds no lock yet.
@@ -156,7 +156,11 @@ pub async fn connect(url: &str) -> Result<Locks> {
     registry().connect(url).await
 }
 
-/// Returns a registry with all backends whose cargo features are enabled. Add your own backends with [`Registry::with`].
+/// Returns a registry with all stores whose cargo features are enabled.
+///
+/// Most programs call [`connect`] instead. To use your own pool, client or credentials, add the store's `driver_with(…)` with
+/// [`Registry::with`], and connect through the registry. A backend's own `connect(&url)` does not apply the client's parameters, such as
+/// `prefix` and `ttl`.
 pub fn registry() -> Registry {
     let drivers: Vec<Driver> = vec![
         #[cfg(all(feature = "local", unix))]
@@ -222,6 +226,10 @@ const FEATURES: &[(&str, &[&str])] = &[
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+#[cfg(doctest)]
+#[doc = include_str!("README.md")]
+struct PackageReadme;
 
 #[cfg(test)]
 mod tests {

@@ -27,6 +27,36 @@ use tokio::sync::Semaphore;
 pub type ConsulBackend = SessionBackend<ConsulStore>;
 
 /// The driver for `consul:` and `consuls:` URLs.
+///
+/// # Logins
+///
+/// | way to log in | how | tested against |
+/// |---|---|---|
+/// | ACL token | `consul://:TOKEN@host`, `token=` or `CONSUL_HTTP_TOKEN` | Consul 1.7 |
+/// | ACL token in a file, as `consul login` writes it | `token_file=` or `CONSUL_HTTP_TOKEN_FILE`; read for each request | Consul 1.7 |
+/// | client certificate | `cert=` and `key=`, or their variables; read for each connection | Consul 1.7, outside the test suite |
+/// | password for a proxy in front of Consul | `CONSUL_HTTP_AUTH` | a test proxy |
+///
+/// For `dlock ls` and `dlock show`, `read` on the keys is enough. To limit a token to `--prefix billing`, replace the rule for `dlock/` by
+/// two: for `dlock/billing=2f` and `dlock/.withdrawn/`.
+///
+/// # Variables
+///
+/// The client obeys the variables of the `consul` command. The URL takes precedence.
+///
+/// | variable | effect |
+/// |---|---|
+/// | `CONSUL_HTTP_ADDR` | The address, if the URL has no host: `consul://` or `consul:///prefix`. Unix sockets are not supported. |
+/// | `CONSUL_HTTP_SSL` | Turns TLS on for that address. With it, `consul://host` is refused. |
+/// | `CONSUL_HTTP_TOKEN_FILE`, `CONSUL_HTTP_TOKEN` | The ACL token. The file takes precedence. |
+/// | `CONSUL_HTTP_AUTH` | `user:password` for HTTP basic authentication. |
+/// | `CONSUL_CACERT`, `CONSUL_CAPATH` | A file or a folder with the authorities. The folder is read once. |
+/// | `CONSUL_CLIENT_CERT`, `CONSUL_CLIENT_KEY`, `CONSUL_TLS_SERVER_NAME` | The same as `cert`, `key` and `domain`. |
+/// | `CONSUL_NAMESPACE`, `CONSUL_PARTITION` | The same as `ns` and `partition`, if the URL has no host. Otherwise, only a warning. |
+/// | `CONSUL_HTTP_SSL_VERIFY` | Only a warning. dlock always checks the server's certificate. |
+/// | `HTTP_PROXY`, `HTTPS_PROXY`, `NO_PROXY` | The proxy for all servers except those on this machine. |
+///
+/// Each namespace and partition has its own locks. They need Consul Enterprise, and are tested only against a mock.
 pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(ConsulBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
@@ -38,6 +68,28 @@ pub fn driver() -> Driver {
 }
 
 /// Stores lock queues and sessions in Consul.
+///
+/// All sessions belong to the node `dlock`, because the sessions of a server's node [end when that server
+/// fails](https://github.com/hashicorp/consul/issues/6793). After a restart or an election, each session starts over.
+///
+/// A client that can't renew its locks treats them as lost after one TTL. If someone deletes a holder's key, the holder notices within a
+/// third of the TTL.
+///
+/// # Format
+///
+/// Each lock has a folder, in whose name all but ASCII letters, digits, `-` and `_` is escaped. Each holder and waiter has one key there.
+/// Its `CreateIndex` determines the place in the queue and the token. Its value has a label and a time for display. The key of a finished
+/// job or a ticket has a session of its own, and its value then also has the token and the end of a job, in the field `moved`. `dlock show`
+/// prints a ticket's whole time, because Consul does not say how much is left.
+///
+/// ```text
+/// dlock/invoices=2f42/x-0f9d…    exclusive
+/// dlock/catalogue/s-77b1…        shared
+/// dlock/smtp/p5-c09e…            one of five permits
+/// dlock/.withdrawn/694d…         one per session, rewritten to cancel a request
+/// ```
+///
+/// The records of jobs and moves are notes, which stay: the note `a/b` is the key `dlock/a=2fb.note`, without a session.
 pub struct ConsulStore {
     queues: Queues,
     notes: Notes,

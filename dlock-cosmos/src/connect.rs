@@ -14,6 +14,24 @@ use futures_util::{FutureExt, TryFutureExt};
 use std::sync::Arc;
 
 /// The driver for `cosmos:` URLs.
+///
+/// # Logins
+///
+/// The client uses the first of these:
+///
+/// | login | needs the feature | tested against |
+/// |---|---|---|
+/// | an account key: `cosmos://:KEY@account/…` (percent-encoded), or `AZURE_COSMOS_KEY` | | the emulator |
+/// | an application: `AZURE_TENANT_ID`, `AZURE_CLIENT_ID` and `AZURE_CLIENT_SECRET` | | a mock of Entra ID |
+/// | `AZURE_COSMOS_CONNECTION_STRING` or `AZURE_COSMOS_CONNECTIONSTRING`, if it names the URL's account | | the emulator |
+/// | a workload identity (AKS): `AZURE_FEDERATED_TOKEN_FILE` | `azure-credentials` | a mock of Entra ID |
+/// | a managed identity (virtual machine, App Service, Container Apps); `AZURE_CLIENT_ID` selects one of several | `azure-credentials` | mocks of their services |
+/// | `az login`, `azd auth login` | `azure-credentials` | scripts |
+///
+/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate `dlock-credentials` describes both.
+/// It also names the Azure logins that are not supported.
+///
+/// To list and show locks, the role `Cosmos DB Built-in Data Reader` is enough.
 pub fn driver() -> Driver {
     driver_for(None)
 }

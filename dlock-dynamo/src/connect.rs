@@ -13,6 +13,29 @@ use futures_util::FutureExt;
 use std::sync::Arc;
 
 /// The driver for `dynamodb:` URLs.
+///
+/// For a table of another account, write `dynamodb://arn:aws:dynamodb:REGION:ACCOUNT:table/NAME`.
+///
+/// Like the AWS SDK, the client follows `AWS_ENDPOINT_URL`, `AWS_ENDPOINT_URL_DYNAMODB`, `AWS_USE_FIPS_ENDPOINT` and
+/// `AWS_USE_DUALSTACK_ENDPOINT`. With `aws-credentials`, a profile can select the endpoint too. A compatible server must send the `Date`
+/// header.
+///
+/// # Logins
+///
+/// | login | needs the feature | tested against |
+/// |---|---|---|
+/// | `dynamodb://KEY:SECRET@table` | | the emulator |
+/// | `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN` | | a mock |
+/// | a profile with keys or `credential_process` | `aws-credentials` | files and a script |
+/// | `aws login`, `aws sso login` | `aws-credentials` | their cache files, and a mock of the SSO portal |
+/// | a web identity (EKS, GitHub Actions) | `aws-credentials` | a mock of STS |
+/// | the role of a container (ECS, EKS Pod Identity) or an instance | `aws-credentials` | mocks of their services |
+/// | the program's own: `driver_with_credentials`, `driver_with` | | the emulator |
+///
+/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate `dlock-credentials` describes both.
+///
+/// A table with your own KMS key needs `kms:Decrypt`. To limit a role to `prefix=billing`, allow `billing/*` in `dynamodb:LeadingKeys`, and
+/// put the prefix into the URL or the `Config`. Such a role can't list locks or jobs, and can't purge.
 pub fn driver() -> Driver {
     driver_for(None)
 }

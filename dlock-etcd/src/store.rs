@@ -35,6 +35,30 @@ use std::time::Duration;
 pub type EtcdBackend = SessionBackend<EtcdStore>;
 
 /// The driver for `etcd:` and `etcds:` URLs.
+///
+/// # Logins
+///
+/// | way to log in | in the URL | tested against |
+/// |---|---|---|
+/// | user and password | `etcd://app:secret@host`, or `user=` and `password_file=` | etcd 3.4, with simple and JWT tokens |
+/// | client certificate | `etcds://host?cert=FILE&key=FILE` | etcd 3.4 |
+///
+/// After a failed request, the client reads the files of the password and the certificates again. It reads no `ETCDCTL_` variables, and
+/// uses no HTTP proxy.
+///
+/// TLS uses ring, unless the program has installed another crypto provider. With the feature `etcd-no-provider` of `dlocks`, dlock adds
+/// none: it installs the one that the program links, because the driver needs that.
+///
+/// `dlock ls` and `dlock show` need only the right to read.
+///
+/// # Behind `etcd grpc-proxy`
+///
+/// Use a TTL of at least 3 s, because the proxy delays each keep-alive by up to half a second. List either proxies or members in the URL,
+/// not both.
+///
+/// The proxy answers a keep-alive with the next reply that it gets for the session, even if that reply belongs to an earlier keep-alive. If
+/// replies are held up between the server and the proxy, a holder can overestimate its lease by that delay. Check fencing tokens at the
+/// resource, or connect to the members.
 pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(EtcdBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
@@ -44,6 +68,25 @@ pub fn driver() -> Driver {
 }
 
 /// Stores lock queues and sessions in etcd.
+///
+/// A session is what etcd calls a lease. Its shortest TTL is 1.5 election timeouts, rounded up. After a restart, each TTL starts over. If
+/// someone deletes a holder's key, the holder notices within about 250 ms.
+///
+/// # Format
+///
+/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded. Each holder and
+/// waiter has one key there. Its `create_revision` determines the place in the queue and the token. Its value has a label and a time for
+/// display. The key of a finished job or a ticket has a session of its own, and its value then also has the token and the end of a job, in
+/// the field `moved`.
+///
+/// ```text
+/// dlock/invoices%2F42/x-0f9d…    exclusive
+/// dlock/catalogue/s-77b1…        shared
+/// dlock/smtp/p5-c09e…            one of five permits
+/// dlock/.withdrawn/694d…         one per session, rewritten to cancel a request
+/// ```
+///
+/// The records of jobs and moves are notes, which stay: the note `a/b` is the key `dlock/a%2Fb%note/text`, without a lease.
 pub struct EtcdStore {
     requests: Requests,
     watches: Watches,

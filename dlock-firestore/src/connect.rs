@@ -13,6 +13,22 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 /// The driver for `firestore:` URLs.
+///
+/// # Logins
+///
+/// The client reads the file in the parameter `credentials` or in `GOOGLE_APPLICATION_CREDENTIALS`, and then that of `gcloud`. Without a
+/// file, it asks Google Cloud's metadata server.
+///
+/// | login | needs the feature | tested against |
+/// |---|---|---|
+/// | the key file of a service account | | a check of the signature |
+/// | the service account of the machine, or GKE's workload identity | | a mock of the metadata server |
+/// | workload identity federation (`external_account`) | `google-credentials` | a mock of the token service |
+/// | impersonation (`impersonated_service_account`) | `google-credentials` | a mock of IAM |
+/// | `gcloud auth application-default login` | `google-credentials` | its file, and a mock of the token service |
+/// | the program's own tokens: `driver_with` | | the simulated server |
+///
+/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate `dlock-credentials` describes both.
 pub fn driver() -> Driver {
     driver_for(None)
 }

@@ -24,6 +24,17 @@ use std::time::Duration;
 pub type FirestoreBackend = RecordBackend<FirestoreStore>;
 
 /// Stores lock records in a Firestore collection. Clones share their connections.
+///
+/// # Format
+///
+/// Each lock is one document, whose id is the lock's name and whose field `record` holds JSON. When it connects, a client also writes a
+/// document such as `dlock probe 3f`. A note, such as a job's history, is a document with the id `~note NAME` and the field `note`. The
+/// document of an unused lock takes about 200 bytes.
+///
+/// # Tests on the service
+///
+/// `cargo test -p dlock-firestore --test service` tests the server in `DLOCK_TEST_FIRESTORE_URL`. The real service also needs
+/// `DLOCK_TEST_FIRESTORE_TOKEN`.
 #[derive(Clone, Debug)]
 pub struct FirestoreStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 

@@ -13,6 +13,31 @@ use futures_util::FutureExt;
 use std::sync::Arc;
 
 /// The driver for `kube:` URLs.
+///
+/// # Logins
+///
+/// The client uses the first of these:
+///
+/// - the API server in the parameter `endpoint`;
+/// - the pod's service account, unless `context` or `KUBECONFIG` is set;
+/// - the files in `KUBECONFIG`, or else `~/.kube/config`, in YAML or JSON. As in `kubectl`, the first file that defines a name wins, and a
+///   relative path starts in the folder of its file.
+///
+/// | way to log in | how the client gets new credentials | tested against |
+/// |---|---|---|
+/// | a pod's service account, `token_file=`, `tokenFile` | It reads the file for each request. | Kubernetes 1.34, but not in a pod |
+/// | `token`, a client certificate | It reads the kubeconfig and its files again when the server rejects them. | Kubernetes 1.34; the change against a mock |
+/// | `exec` plugin with a token or a certificate (EKS, GKE, AKS, Teleport) | It runs the plugin in the background, five minutes early. | Kubernetes 1.34, with a script as the plugin |
+/// | `auth-provider: oidc` | It lets `kubectl` renew the token. No other login needs `kubectl`. | Kubernetes 1.34, with a mock as the issuer |
+/// | `as`, `as-uid`, `as-groups`, `as-user-extra` | | Kubernetes 1.34 |
+/// | `username` and `password` | As for `token`. | only the header |
+///
+/// A plugin's first run may take 30 s on top of `op_timeout`. On a terminal, it may ask the user, and take five minutes. Its standard error
+/// is the program's. For other providers, run `kubectl proxy`, and use `kube://?endpoint=http://127.0.0.1:8001`.
+///
+/// The client obeys `proxy-url`, `HTTPS_PROXY`, `NO_PROXY`, `tls-server-name` and `insecure-skip-tls-verify` as `kubectl` does. It reads a
+/// file with the authority again for each connection. Like `kubectl`, it sends no credentials of a kubeconfig to a server with `http://`. A
+/// file may have 200,000 values and 32 MiB of text, with its aliases written out.
 pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         async move { Ok(Arc::new(KubeBackend::with_store(KubeStore::connect(&url).await?)) as Arc<dyn LockBackend>) }

@@ -22,6 +22,26 @@ use std::time::Duration;
 pub type KubeBackend = RecordBackend<KubeStore>;
 
 /// Stores lock records in the Leases of a namespace. Clones share the connections.
+///
+/// # Format
+///
+/// Each lock is a `Lease` object, with its record in an annotation. `kubectl get leases` shows the holders. If a key such as `invoices/42`
+/// is not a valid name, dlock derives a name from the key and a hash.
+///
+/// A note, such as a job's history, is a Lease named `dlock-NAME-HASH.note`, with the label `dlock/note`. The annotations `dlock/note-name`
+/// and `dlock/note` have its name and its text. Do not delete these Leases.
+///
+/// `purge_after` deletes only Leases whose `managedFields` (Kubernetes 1.18 or newer) name no other writer than `dlock`.
+///
+/// # Other programs' elections
+///
+/// `dlock ls` lists the elections of client-go too.
+///
+/// - If their leader crashes, a dlock waiter takes over after it has seen no renewal for `leaseDurationSeconds`. `--try` succeeds only if
+///   the lease expired over an hour ago, so the nodes' clocks must be less than an hour apart.
+/// - A leader that is paused just before its release may clear the holder field after a dlock client got the lock. Until that client's next
+///   renewal, another such program can take the Lease. If that program has released it again by then, the dlock client never learns of the
+///   loss.
 #[derive(Clone, Debug)]
 pub struct KubeStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 

@@ -39,6 +39,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Stores lock records in a SQLite file. All stores that a process opens for the same file share one connection.
+///
+/// # Files
+///
+/// The file has one row per lock in use, and the largest token of the removed rows. Each process keeps a file locked in the folder
+/// `<file>-alive` to show that it is alive. A process that has waited also has a socket there, through which others wake it. Without
+/// sockets, a waiter polls every 10 ms.
+///
+/// The records of jobs and moves are notes: rows of the table `notes (name, text)`, which the first note creates. A power failure loses no
+/// note, because these writes wait for the disk.
+///
+/// dlock does not change the permissions of an existing file. A command that only looks, such as `dlock ls`, needs only the right to read.
+/// It takes a missing file for an empty one, and does not create it. A user who can't read the folder `<file>-alive` sees each holder until
+/// its lease expires.
+///
+/// # Forks
+///
+/// A process may fork while it holds or takes locks. Each child connects for itself. The parent's locks stay the parent's, and end with it.
+///
+/// - `fork` waits for the parent's current access to the file, which can take seconds if a paused process blocks the file.
+/// - No other thread may be using SQLite outside dlock at that moment, or the child may hang when it connects.
+/// - A child may close all its descriptors, as a daemon does. But if tokio has the feature `signal` or `process`, it keeps one of them for
+///   the whole process. Such a child then needs a runtime without I/O, and can't use `own_thread` or a blocking client.
+///
+/// # Reboots and pauses
+///
+/// - **After a reboot**, a finished job ends at its time by the wall clock. A ticket also lasts until the machine has been up for the
+///   ticket's time, because the wall clock may be wrong. `dlock release` or `dlock break` ends it sooner.
+/// - **A paused process in its own time namespace** may keep its lock for one more TTL.
 #[derive(Clone, Debug)]
 pub struct LocalStore {
     file: Arc<LockFile>,

@@ -31,6 +31,28 @@ use tokio::task::JoinSet;
 pub type NatsBackend = RecordBackend<NatsStore>;
 
 /// The driver for `nats:` and `tls:` URLs.
+///
+/// # Logins
+///
+/// | way to log in | in the URL | read again for each connection | tested against |
+/// |---|---|---|---|
+/// | user and password | `nats://app:secret@host`, or `user=` and `password_file=` | the file | NATS 2.15 |
+/// | token | `token=` or `token_file=` | the file | NATS 2.15 |
+/// | nkey | `nkey=FILE` | yes | NATS 2.15 |
+/// | JWT, as in Synadia Cloud | `creds=FILE` | yes | NATS 2.15 with an operator |
+/// | client certificate | `tls://host?cert=FILE&key=FILE` | yes | NATS 2.15 |
+///
+/// dlock reads no `NATS_` variables and no contexts of the `nats` command. Like that command, it uses no HTTP proxy.
+///
+/// A command that only looks, such as `dlock ls`, needs only the subjects `$JS.API.STREAM.INFO.…`, `$JS.API.STREAM.MSG.GET.…` and
+/// `_INBOX.>`.
+///
+/// # Leaf nodes and accounts
+///
+/// With `nats://leaf/locks?js_domain=hub`, the client publishes to `$JS.hub.API.$KV.locks.>` and `$JS.hub.API.STREAM.…`. It loses its locks
+/// while the leaf node is cut off.
+///
+/// If the account demands a size limit, create the bucket with `max_bytes=64MiB`.
 pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(NatsBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
@@ -43,6 +65,28 @@ pub fn driver() -> Driver {
 }
 
 /// Stores lock records in a NATS key-value bucket. Clones share the connection.
+///
+/// # Format
+///
+/// Each lock is one key of a key-value bucket, which `dlock init` creates as `nats kv add` would. `nats kv get locks invoices/42` shows a
+/// lock. In a key, each byte other than ASCII letters, digits, `-`, `_` and `/` becomes `=` and two hexadecimal digits.
+///
+/// Keys of unused locks stay, because they hold the last token. With `purge_after=7d`, a running client removes those under its `prefix`
+/// that nobody has used for that long, and tokens keep growing. You may also delete one with `nats kv purge locks KEY`.
+///
+/// The records of jobs and moves are notes, which are never purged: the note `a/b` is the key `notes.a/b`. They need a stream with the
+/// subjects `$KV.BUCKET.>`, as every usual bucket has.
+///
+/// # Refused buckets
+///
+/// dlock refuses a bucket whose stream has one of these settings. It checks them when it connects, and with each read.
+///
+/// | settings | why |
+/// |---|---|
+/// | `storage: memory`, `persist_mode: async` | A crash loses confirmed writes. |
+/// | `retention` other than `limits`, `max_age`, `discard: old` with `max_msgs` or `max_bytes` | The server deletes held locks. |
+/// | `mirror`, `sources`, `subject_transform`, `subjects` without `$KV.BUCKET.>` | A read may not show the last write. |
+/// | `sealed`, `no_ack`, `allow_msg_counter`, `discard_new_per_subject` | Renewals fail. |
 #[derive(Clone, Debug)]
 pub struct NatsStore(Arc<StoreInner>, Purger);
 

@@ -16,6 +16,42 @@ use std::sync::atomic::AtomicBool;
 use tokio::sync::OnceCell;
 
 /// The driver for `s3:`, `gs:` and `az:` URLs.
+///
+/// Without `endpoint`, S3 follows `AWS_ENDPOINT_URL`, `AWS_ENDPOINT_URL_S3`, `AWS_USE_FIPS_ENDPOINT` and `AWS_USE_DUALSTACK_ENDPOINT`, and
+/// with `aws-credentials` also the profile. Google Cloud Storage follows `STORAGE_EMULATOR_HOST`.
+///
+/// # Logins
+///
+/// | store | login | needs the feature | tested against |
+/// |---|---|---|---|
+/// | S3 | `s3://KEY:SECRET@bucket`, or `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN` | | MinIO (the URL), a mock |
+/// | S3 | a web identity, or the role of a container or an instance | | mocks of their services, with `aws-credentials` |
+/// | S3 | a profile with keys or `credential_process`, `aws login`, `aws sso login` | `aws-credentials` | files, a script, and a mock of the SSO portal |
+/// | Google | the key of a service account in `GOOGLE_APPLICATION_CREDENTIALS` | | a mock |
+/// | Google | the service account of the machine, or GKE's workload identity | | a mock of the metadata server |
+/// | Google | `gcloud auth application-default login` | | a mock of the token service, with `google-credentials` |
+/// | Google | workload identity federation, impersonation | `google-credentials` | mocks of the token service and IAM |
+/// | Azure | `az://ACCOUNT:KEY@container`, `AZURE_STORAGE_KEY` or `AZURE_STORAGE_SAS_TOKEN` | | Azurite (the URL) |
+/// | Azure | `AZURE_STORAGE_CONNECTION_STRING`, unless it names another account | | a mock |
+/// | Azure | `AZURE_TENANT_ID` and `AZURE_CLIENT_ID`, with a secret or a workload identity | | a mock of Entra ID |
+/// | Azure | a managed identity | | mocks of its services, with `azure-credentials` |
+/// | Azure | `az login`, `azd auth login` | `azure-credentials`, or `AZURE_USE_AZURE_CLI=true` for `az` | scripts |
+/// | all | the program's own: `driver_with` | | mocks |
+///
+/// The client renews credentials in the background, and follows `HTTPS_PROXY` and `NO_PROXY`. The crate `dlock-credentials` describes both.
+/// It also names the Azure logins that are not supported.
+///
+/// # Permissions
+///
+/// | store | to lock | to list and show locks | for `dlock init`, also |
+/// |---|---|---|---|
+/// | S3 | `s3:GetObject`, `s3:PutObject` and `s3:ListBucket` | `s3:GetObject` and `s3:ListBucket` | `s3:CreateBucket` |
+/// | S3 with a KMS key | also `kms:GenerateDataKey` and `kms:Decrypt` | also `kms:Decrypt` | |
+/// | Google | `roles/storage.objectUser` | `roles/storage.objectViewer` | `storage.buckets.create` |
+/// | Azure | `Storage Blob Data Contributor` | `Storage Blob Data Reader` | the same role on the account |
+///
+/// You can limit these rights to the folder. With `prefix=billing` in the URL or the `Config`, the client uses only objects whose names
+/// begin with `folder/billing%2F`. `purge_after` also needs `s3:DeleteObject`, or in a SAS the permission to delete.
 pub fn driver() -> Driver {
     driver_for(None)
 }

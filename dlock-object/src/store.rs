@@ -29,6 +29,24 @@ use tokio::sync::OnceCell;
 pub type ObjectBackend = RecordBackend<ObjectRecordStore>;
 
 /// Stores lock records in a bucket, one object per lock. Clones share their connections.
+///
+/// # Format
+///
+/// Each lock is one JSON object, named `folder/` and the percent-encoded key. When it connects, a client also writes an object such as
+/// `folder/+probe-3f`. A note, such as a job's history, is the object `folder/NAME+note`, whose first line is `dlock note`.
+///
+/// # Unused locks
+///
+/// A client with `purge_after` first tests whether the store checks the condition of a deletion. If not, it deletes nothing, and logs a
+/// warning.
+///
+/// **A lifecycle rule for the whole folder also deletes notes**: a finished job then runs again, and a move loses its switch. If your store
+/// can't purge, limit the rule to keys that no job uses, such as `folder/orders%2F`, and to objects that are older than seven days.
+///
+/// # Tests on the services
+///
+/// The tests run on gofakes3, MinIO, fake-gcs-server and Azurite, not on the services. To run them on your bucket, set `DLOCK_TEST_S3_URL`,
+/// `DLOCK_TEST_GCS_URL` or `DLOCK_TEST_AZURE_URL` to an unused folder, and run `cargo test -p dlock-object --test conformance`.
 #[derive(Clone, Debug)]
 pub struct ObjectRecordStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 

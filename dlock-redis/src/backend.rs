@@ -22,6 +22,54 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A client for locks in a Redis server or cluster. Clones share the same connections.
+///
+/// # Rare failures
+///
+/// | event | result |
+/// |---|---|
+/// | A Sentinel of another deployment gets the address of one of yours. | A running client warns, and ignores it. A new client follows the deployment with most of the URL's Sentinels that answer, and refuses a tie. If only the stranger answers, it warns and follows that one, so two clients may hold a lock. |
+/// | A replica takes over. | A client that notices this repeats its recent releases on the new primary, at least the 1,024 with the longest holds. |
+/// | Too few replicas confirm a write within a fifth of `op_timeout`. | With `wait_replicas`, the client undoes the grant or keeps the old deadline. It then retries, or reports `Unavailable`. |
+/// | A holder reaches a server that has restarted without its data. | The holder reports its lock as lost. |
+/// | A cluster moves a lock's slot. | Holders keep renewing. Other calls for this lock wait until the slot has moved, for up to `op_timeout`. |
+/// | A gateway drops an idle connection. | The next call opens a new one. The client checks a connection that was silent for a second before it uses it. For a minute after each call, it checks in the background (`HELLO`, every 0.8 s), so that calls don't wait for this. |
+///
+/// # Keys
+///
+/// The lock called `name` is stored under the key `name`. When needed, it also has these keys, where `⇥` is a tab:
+///
+/// | key | content |
+/// |---|---|
+/// | `{name}⇥fence` | The last token. It stays for five seconds after a release, and after the server's clock has passed the token. |
+/// | `{name}⇥queue`, `{name}⇥waiters` | the order and the settings of the waiters |
+/// | `{name}⇥withdrawn` | the ids of cancelled requests, of renewals of tickets, and a mark of their last step, so that a late request does no harm |
+///
+/// The braces are a hash tag, which keeps the keys of a lock in one slot of a cluster. If the name contains a `}`, these keys begin with
+/// `name⇥⇥`. If such a name has no hash tag of its own, a cluster with several shards gets a computed tag in front of these keys.
+///
+/// A value that begins with `~v`, a number and `|` belongs to a newer version of dlock. The client reports `Unsupported`, and keeps the
+/// value.
+///
+/// A note, such as the history of a job, is the string key `name⇥note` with the value `note|` and its text. It has no TTL.
+///
+/// A release grants the lock to the first waiter and notifies it, and the waiter confirms the grant. So the lock is idle for two round
+/// trips.
+///
+/// # Listing
+///
+/// A listing reads the beginning of each string under the prefix. With `CLIENT NO-TOUCH` (Redis 7.2, Valkey), this does not change the
+/// order of eviction. Otherwise, the client logs a warning, and reads only keys that could be locks: those that expire within two days and,
+/// before Redis 7.2, have more than 44 bytes.
+///
+/// `dlock exporter` spreads its scan over time, and measures its cost with `TIME`.
+///
+/// # Other clients' values
+///
+/// `dlock show` shows the lock of another client, but `dlock ls` lists it only while a dlock client waits. Its holder id is `other-` and a
+/// hash of the value, because the value may be secret.
+///
+/// A value without an expiry has `HolderInfo::is_foreign_data`. `dlock break` deletes it only with `--force`, but it can't tell data that
+/// expires from a lock.
 #[derive(Clone, Debug)]
 pub struct RedisBackend {
     connection: Arc<Connection>,

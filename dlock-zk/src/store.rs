@@ -30,6 +30,25 @@ use zookeeper_client::{Client, CreateMode, Error as Zk, OneshotWatcher, SessionS
 pub type ZkBackend = SessionBackend<ZkStore>;
 
 /// The driver for `zk:` URLs and, with the `tls` feature, for `zks:` URLs.
+///
+/// # Logins
+///
+/// | way to log in | in the URL | tested against |
+/// |---|---|---|
+/// | user and password (ACL scheme `digest`) | `zk://app:secret@host`, or `user=` and `password_file=` | ZooKeeper 3.8 |
+/// | client certificate | `zks://host?cert=FILE&key=FILE` | ZooKeeper 3.8, outside the test suite |
+/// | SASL, with a password or Kerberos | not supported | |
+///
+/// The password is part of the nodes' ACL, so the client reads its file only once. The client reads the files of the certificates again
+/// with each keep-alive.
+///
+/// For TLS, the driver links aws-lc, and needs a crypto provider for the whole process. If the program has installed none, `zk-tls`
+/// installs ring. `zk-tls-no-provider` adds no ring.
+///
+/// # Forks
+///
+/// The `zookeeper-client` crate does all its I/O on one thread, which a forked child lacks. Workers can connect if the parent has no
+/// client, or an unused one with `lazy=true`.
 pub fn driver() -> Driver {
     Driver::from_table(&TABLE, |url| {
         Box::pin(async move { Ok(Arc::new(ZkBackend::connect(&url).await?) as Arc<dyn LockBackend>) })
@@ -40,6 +59,26 @@ pub fn driver() -> Driver {
 }
 
 /// Stores lock queues and sessions in ZooKeeper.
+///
+/// The server raises a TTL below `minSessionTimeout`, and dlock refuses one above `maxSessionTimeout`.
+///
+/// After 2,048 leader elections, tokens pass 2^53, and no longer fit into a JavaScript or Lua number. dlock refuses tokens from 2^63 on.
+///
+/// # Format
+///
+/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded. The server removes
+/// empty folders after a while. Each holder and waiter has one ephemeral sequential node. Its number determines the place in the queue, and
+/// its `czxid` the token. Its data, a label and a time, is only for display. When a folder's numbers reach 2^31, dlock recreates it once it
+/// is empty.
+///
+/// ```text
+/// /dlock/invoices%2F42/_c_<holder id>-lock-0000000007    exclusive
+/// /dlock/catalogue/_c_<holder id>-r-lock-0000000012      shared
+/// /dlock/smtp/_c_<holder id>-p5-lock-0000000003          one of five permits
+/// ```
+///
+/// The records of jobs and moves are notes, which stay: the note `a/b` is the persistent node `/dlock/a%2Fb%note`. A client that uses notes
+/// opens one more connection.
 pub struct ZkStore {
     clients: Arc<Clients>,
     notes: Notes,
