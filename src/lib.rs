@@ -89,6 +89,7 @@
 //! To use your own pool, client or credentials, see [`registry`]. To add a store, see [`backend`].
 
 pub mod blocking;
+pub mod manual;
 
 // The front page shows only what applications use. All other names of `dlock-core` work too, and `backend` documents them.
 #[doc(hidden)]
