@@ -1,4 +1,4 @@
-//! Turns each page under `docs/` that has a Rust program into the documentation of a struct, so that rustdoc tests the program.
+//! Turns each page of the manual that has a Rust program into the documentation of a struct, so that rustdoc tests the program.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
@@ -13,6 +13,23 @@ fn pages(folder: &Path) -> io::Result<Vec<PathBuf>> {
             found.extend(pages(&path)?);
         } else if path.extension().is_some_and(|extension| extension == "md") {
             found.push(path);
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Returns the READMEs that their own crates don't test, because their programs name `dlocks`.
+fn readmes(root: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(root)? {
+        let folder = entry?.path();
+        if fs::read_to_string(folder.join("src/lib.rs"))
+            .is_ok_and(|source| source.contains("cfg_attr(not(doctest), doc"))
+        {
+            let readme = folder.join("README.md");
+            println!("cargo::rerun-if-changed={}", readme.display());
+            found.push(readme);
         }
     }
     found.sort();
@@ -47,10 +64,11 @@ fn main() -> io::Result<()> {
     println!("cargo::rustc-env=DLOCK_URL=memory:");
     fs::write(out.join("fence.rs"), first_program(&fs::read_to_string(docs.join("guides/protect-data.md"))?))?;
     let mut structs = Vec::new();
-    for path in pages(docs)? {
+    let root = Path::new("../..");
+    for path in [pages(docs)?, readmes(root)?].concat() {
         let page = fs::read_to_string(&path)?;
         if page.contains(RUST) {
-            let relative = path.strip_prefix(docs).unwrap_or(&path).with_extension("");
+            let relative = path.strip_prefix(docs).or(path.strip_prefix(root)).unwrap_or(&path).with_extension("");
             let name = relative.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             let copy = out.join(format!("{name}.md"));
             fs::write(&copy, with_ignored_programs(&page))?;
