@@ -4,7 +4,7 @@
 //! force that tokio on the users of all stores.
 
 use crate::package::{Package, published};
-use crate::shell::{TaskResult, at, cargo, output, root, run};
+use crate::shell::{TaskResult, at, cargo, output, root, run, succeeds};
 use semver::{Version, VersionReq};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -42,18 +42,10 @@ pub(crate) fn lower_bounds(options: &LowerBounds) -> TaskResult {
 
 fn check(package: &Package, resolve_only: bool) -> TaskResult {
     let user = User { package, folder: root().join("target/lower-bounds").join(&package.name) };
-    // First, find the oldest versions that a program can have. The flag is unstable, and the variable allows it.
-    user.write(&BTreeMap::new())?;
-    output(user.cargo("generate-lockfile").args(["-Z", "minimal-versions"]).env("RUSTC_BOOTSTRAP", "1"))?;
-    let lock_file = user.folder.join("Cargo.lock");
-    let lock_file = std::fs::read_to_string(&lock_file).map_err(at(&lock_file))?;
-    let oldest = requirements(package).into_iter().filter_map(|(name, requirement)| {
-        locked_version(&lock_file, name, &requirement).map(|version| (name, version))
-    });
-    let oldest: BTreeMap<_, _> = oldest.collect();
+    let oldest = user.oldest_versions()?;
     let list: Vec<_> = oldest.iter().map(|(name, version)| format!("{name} {version}")).collect();
     println!("{}: {}", package.name, list.join(", "));
-    // Then keep only those of the direct dependencies, because the other crates' bounds are not ours to test.
+    // Indirect dependencies get their newest versions, because the other crates' bounds are not ours to test.
     user.write(&oldest)?;
     output(&mut user.cargo("generate-lockfile"))?;
     if resolve_only { Ok(()) } else { run(&mut user.cargo("check")) }
@@ -81,6 +73,31 @@ struct User<'a> {
 }
 
 impl User<'_> {
+    /// Returns the oldest version of each direct dependency that a program can have. Another crate may need more than our bound.
+    fn oldest_versions(&self) -> TaskResult<BTreeMap<&str, Version>> {
+        self.write(&BTreeMap::new())?;
+        // The flag is unstable, and the variable allows it.
+        output(self.cargo("generate-lockfile").args(["-Z", "minimal-versions"]).env("RUSTC_BOOTSTRAP", "1"))?;
+        let lock_file = self.folder.join("Cargo.lock");
+        let lock_file = std::fs::read_to_string(&lock_file).map_err(at(&lock_file))?;
+        let requirements = requirements(self.package);
+        let mut oldest = BTreeMap::new();
+        for (name, requirement) in &requirements {
+            oldest.extend(locked_version(&lock_file, name, requirement).map(|version| (*name, version)));
+        }
+        // Cargo may have taken a newer version only to keep an indirect dependency old, so try the bound itself.
+        for (name, requirement) in &requirements {
+            let Some(bound) = requirement.comparators.first() else { continue };
+            let mut lower = oldest.clone();
+            lower.insert(*name, Version::new(bound.major, bound.minor.unwrap_or(0), bound.patch.unwrap_or(0)));
+            self.write(&lower)?;
+            if lower != oldest && succeeds(&mut self.cargo("generate-lockfile")) {
+                oldest = lower;
+            }
+        }
+        Ok(oldest)
+    }
+
     fn write(&self, pins: &BTreeMap<&str, Version>) -> TaskResult {
         let pins = pins
             .iter()
