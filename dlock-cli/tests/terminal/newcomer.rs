@@ -69,12 +69,12 @@ fn long_help_and_manual_page_of_run_have_every_option() {
 #[test]
 fn options_of_the_store_work_before_and_after_run() {
     let store = TestStore::local();
-    let url = format!("local:{}", store.path("other.db").display());
-    let options = ["--url", &url, "--prefix", "shop"];
-    let show = ["k", "-c", r#"echo "$DLOCK_PREFIX""#];
-    for arguments in [[&options[..], &["run"], &show].concat(), [&["run"][..], &options, &show].concat()] {
+    for (file, place_of_run) in [("before.db", 4), ("after.db", 0)] {
+        let url = format!("local:{}", store.path(file).display());
+        let mut arguments = vec!["--url", &url, "--prefix", "shop", "k", "-c", r#"echo "$DLOCK_PREFIX""#];
+        arguments.insert(place_of_run, "run");
         assert_prints(&store, &arguments, 0, "shop\n");
-        std::fs::remove_file(store.path("other.db")).expect("the command has used this store");
+        assert!(store.path(file).exists(), "{file}");
     }
 }
 
