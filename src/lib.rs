@@ -8,7 +8,8 @@
 //! async fn main() -> Result<(), Error> {
 //!     let locks = dlocks::connect("memory:").await?; // or redis://127.0.0.1:6379
 //!
-//!     // Waits for the lock, renews it while `charge` runs, and releases it. A second caller runs `charge` after this one.
+//!     // Waits for the lock, renews it while `charge` runs, and releases it.
+//!     // A second caller runs `charge` after this one.
 //!     locks.lock("invoices/42").run_fallible(charge).await?;
 //!
 //!     Ok(locks.close().await?)

@@ -2,12 +2,8 @@
 
 use super::acquire::{self, Acquire, TryAcquire};
 use super::guard::Held;
-#[cfg(doc)]
-use super::guard::LockGuard;
 use super::options::LockOptions;
 use crate::types::label;
-#[cfg(doc)]
-use crate::{Error, ErrorKind};
 use crate::{Mode, Result};
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -33,7 +29,7 @@ impl Lock {
     /// Makes this a shared lock. Many callers can hold a shared lock at once, but never together with an exclusive holder.
     ///
     /// All stores except Redis, etcd, ZooKeeper and Consul keep at most 512 holders of one lock. One more gets
-    /// [`Unsupported`](ErrorKind::Unsupported).
+    /// [`Unsupported`](crate::ErrorKind::Unsupported).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -188,7 +184,7 @@ impl Lock {
     /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning, and `release`
     /// fails. [`run`](Lock::run) still returns the job's output.
     ///
-    /// The lock must be exclusive, and the time at most a day. ZooKeeper answers [`Unsupported`](ErrorKind::Unsupported).
+    /// The lock must be exclusive, and the time at most a day. ZooKeeper answers [`Unsupported`](crate::ErrorKind::Unsupported).
     ///
     /// ```
     /// # use dlock_core as dlocks;
@@ -244,14 +240,14 @@ impl Lock {
     /// background.
     ///
     /// # Errors
-    /// - [`TimedOut`](ErrorKind::TimedOut): the call did not get the lock within [`wait_at_most`](Lock::wait_at_most).
-    ///   [`Error::lock_info`] shows who holds the lock.
-    /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`. If the call already has an entry
+    /// - [`TimedOut`](crate::ErrorKind::TimedOut): the call did not get the lock within [`wait_at_most`](Lock::wait_at_most).
+    ///   [`Error::lock_info`](crate::Error::lock_info) shows who holds the lock.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store did not reply within `op_timeout`. If the call already has an entry
     ///   in the store's queue, the time limit is [`LocksBuilder::outage`](crate::LocksBuilder::outage) instead.
-    /// - [`InvalidKey`](ErrorKind::InvalidKey), [`InvalidConfig`](ErrorKind::InvalidConfig) and
-    ///   [`Unsupported`](ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support a setting.
-    /// - [`Unauthorized`](ErrorKind::Unauthorized), [`Corrupt`](ErrorKind::Corrupt) and [`Closed`](ErrorKind::Closed): see
-    ///   [`ErrorKind`].
+    /// - [`InvalidKey`](crate::ErrorKind::InvalidKey), [`InvalidConfig`](crate::ErrorKind::InvalidConfig) and
+    ///   [`Unsupported`](crate::ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support a setting.
+    /// - [`Unauthorized`](crate::ErrorKind::Unauthorized), [`Corrupt`](crate::ErrorKind::Corrupt) and [`Closed`](crate::ErrorKind::Closed): see
+    ///   [`ErrorKind`](crate::ErrorKind).
     pub fn acquire(&self) -> Acquire {
         acquire::acquire(&self.0)
     }
@@ -299,7 +295,7 @@ impl Lock {
     /// If the future is dropped, `body` is dropped as well, and the lock is released in the background.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](ErrorKind::LeaseLost) if the lock was lost before `body`
+    /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost before `body`
     /// finished. After a `LeaseLost` error, `body` may have done only part of its work. A lease that expires after the end of
     /// `body` is no loss.
     pub fn run<F, Fut, T>(&self, body: F) -> impl Future<Output = Result<T>> + use<F, Fut, T>

@@ -163,7 +163,7 @@ impl Locks {
 }
 
 impl crate::LocksBuilder {
-    /// Creates a [blocking](self) client on a thread of its own.
+    /// Creates a [blocking](Locks) client on a thread of its own.
     ///
     /// # Errors
     /// Fails if a setting is invalid, or if the thread can't be started.

@@ -29,9 +29,15 @@ fn parse(html: &str) -> Page {
     let own = &html[..ends.into_iter().flatten().min().unwrap_or(html.len())];
     let texts = own.split("<div class=\"docblock\">").skip(1).filter_map(|rest| rest.split("</details>").next());
     Page {
-        links: texts.flat_map(|text| attributes(text, &["href", "src"])).collect(),
+        links: texts.flat_map(|text| [attributes(text, &["href", "src"]), unresolved(text)].concat()).collect(),
         anchors: attributes(html, &["id"]).into_iter().collect(),
     }
+}
+
+/// When `dlocks` shows an item of another crate, rustdoc silently leaves a link in brackets if it can't resolve it there.
+fn unresolved(text: &str) -> Vec<String> {
+    let names = text.split("[<code>").skip(1).filter_map(|rest| rest.split_once("</code>"));
+    names.filter(|(_, after)| after.starts_with(']')).map(|(name, _)| format!("[{name}]")).collect()
 }
 
 #[cfg(test)]
@@ -49,6 +55,13 @@ mod tests {
             matches!(&found[..], [file, anchor] if file.contains("urls.md") && anchor.contains("#gone")),
             "{found:?}"
         );
+    }
+
+    #[test]
+    fn link_that_rustdoc_has_left_in_brackets_is_found() {
+        let folder = folder_with(&[("index.html", "<div class=\"docblock\">See [<code>ErrorKind</code>].</div>")]);
+        let found = super::dead_links(folder.path()).unwrap();
+        assert!(matches!(&found[..], [one] if one.contains("[ErrorKind]")), "{found:?}");
     }
 
     #[test]
