@@ -110,8 +110,9 @@ impl Lock {
     /// ends in `Ok(…)` and you apply `?` to the call, write `Ok::<_, AppError>(…)`.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # type AppError = Box<dyn std::error::Error + Send + Sync>;
-    /// async fn total(locks: &dlock_core::Locks) -> Result<u32, AppError> {
+    /// async fn total(locks: &dlocks::Locks) -> Result<u32, AppError> {
     ///     locks.lock("invoices/42").run_fallible(async |_| Ok("7".parse::<u32>()? + 1)).await
     /// }
     /// # #[tokio::main(flavor = "current_thread")]

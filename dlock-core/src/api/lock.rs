@@ -2,21 +2,25 @@
 
 use super::acquire::{self, Acquire, TryAcquire};
 use super::guard::Held;
-#[cfg(doc)]
-use super::guard::LockGuard;
 use super::options::LockOptions;
 use crate::types::label;
-#[cfg(doc)]
-use crate::{Error, ErrorKind};
 use crate::{Mode, Result};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 /// One key and the settings for locking it.
 ///
-/// Create a `Lock` with [`Locks::lock`](crate::Locks::lock) and change its settings. Then call [`acquire`](Lock::acquire),
-/// [`try_acquire`](Lock::try_acquire) or [`run`](Lock::run) as often as you like. An invalid key or setting is reported when you
-/// acquire the lock.
+/// Create a `Lock` with [`Locks::lock`](crate::Locks::lock), change its settings, and use it as often as you like. An invalid key or
+/// setting is reported when you acquire the lock.
+///
+/// | to … | call |
+/// |---|---|
+/// | wait for the lock, and run work that can fail | [`run_fallible`](Lock::run_fallible) |
+/// | do the same with work that can't fail | [`run`](Lock::run) |
+/// | skip the work if the lock is held | [`try_run_fallible`](Lock::try_run_fallible) or [`try_run`](Lock::try_run) |
+/// | get a guard, and watch for a loss yourself | [`acquire`](Lock::acquire) or [`try_acquire`](Lock::try_acquire) |
+/// | limit the wait | [`wait_at_most`](Lock::wait_at_most) |
+/// | allow several holders | [`permits`](Lock::permits) or [`shared`](Lock::shared) |
 #[derive(Clone, Debug)]
 #[must_use = "a `Lock` does nothing until you acquire it"]
 pub struct Lock(pub(crate) LockOptions);
@@ -25,7 +29,7 @@ impl Lock {
     /// Makes this a shared lock. Many callers can hold a shared lock at once, but never together with an exclusive holder.
     ///
     /// All stores except Redis, etcd, ZooKeeper and Consul keep at most 512 holders of one lock. One more gets
-    /// [`Unsupported`](ErrorKind::Unsupported).
+    /// [`Unsupported`](crate::ErrorKind::Unsupported).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -121,6 +125,7 @@ impl Lock {
     /// its first answer, so that a slow link is not taken for an outage.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # use std::time::Duration;
@@ -128,7 +133,7 @@ impl Lock {
     /// let _held = locks.lock("invoices/42").label("the nightly job").acquire().await?;
     /// let lock = locks.lock("invoices/42").wait_at_most(Duration::from_millis(10));
     /// let error = lock.acquire().await.unwrap_err();
-    /// assert_eq!(error.kind(), dlock_core::ErrorKind::TimedOut);
+    /// assert_eq!(error.kind(), dlocks::ErrorKind::TimedOut);
     /// assert!(error.to_string().contains("the nightly job"));
     /// # Ok(())
     /// # }
@@ -150,12 +155,13 @@ impl Lock {
     /// latest. The holder can [extend](Held::extend_max_hold) the limit.
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # use std::time::Duration;
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
     /// let guard = locks.lock("invoices/42").max_hold(Duration::from_millis(10)).acquire().await?;
-    /// assert_eq!(guard.lost().await, dlock_core::LostCause::MaxHold);
+    /// assert_eq!(guard.lost().await, dlocks::LostCause::MaxHold);
     /// # Ok(())
     /// # }
     /// ```
@@ -178,14 +184,15 @@ impl Lock {
     /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning, and `release`
     /// fails. [`run`](Lock::run) still returns the job's output.
     ///
-    /// The lock must be exclusive, and the time at most a day. ZooKeeper answers [`Unsupported`](ErrorKind::Unsupported).
+    /// The lock must be exclusive, and the time at most a day. ZooKeeper answers [`Unsupported`](crate::ErrorKind::Unsupported).
     ///
     /// ```
+    /// # use dlock_core as dlocks;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
     /// let nightly = locks.lock("nightly").at_least(std::time::Duration::from_secs(300));
-    /// let job = async |held: dlock_core::Held| send_report().await.inspect_err(|_| held.cancel_at_least());
+    /// let job = async |held: dlocks::Held| send_report().await.inspect_err(|_| held.cancel_at_least());
     /// assert!(nightly.try_run(job).await?.is_some());
     /// assert!(nightly.try_run(job).await?.is_none()); // a machine whose timer is late
     /// # Ok(())
@@ -233,14 +240,14 @@ impl Lock {
     /// background.
     ///
     /// # Errors
-    /// - [`TimedOut`](ErrorKind::TimedOut): the call did not get the lock within [`wait_at_most`](Lock::wait_at_most).
-    ///   [`Error::lock_info`] shows who holds the lock.
-    /// - [`Unavailable`](ErrorKind::Unavailable): the store did not reply within `op_timeout`. If the call already has an entry
+    /// - [`TimedOut`](crate::ErrorKind::TimedOut): the call did not get the lock within [`wait_at_most`](Lock::wait_at_most).
+    ///   [`Error::lock_info`](crate::Error::lock_info) shows who holds the lock.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store did not reply within `op_timeout`. If the call already has an entry
     ///   in the store's queue, the time limit is [`LocksBuilder::outage`](crate::LocksBuilder::outage) instead.
-    /// - [`InvalidKey`](ErrorKind::InvalidKey), [`InvalidConfig`](ErrorKind::InvalidConfig) and
-    ///   [`Unsupported`](ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support a setting.
-    /// - [`Unauthorized`](ErrorKind::Unauthorized), [`Corrupt`](ErrorKind::Corrupt) and [`Closed`](ErrorKind::Closed): see
-    ///   [`ErrorKind`].
+    /// - [`InvalidKey`](crate::ErrorKind::InvalidKey), [`InvalidConfig`](crate::ErrorKind::InvalidConfig) and
+    ///   [`Unsupported`](crate::ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support a setting.
+    /// - [`Unauthorized`](crate::ErrorKind::Unauthorized), [`Corrupt`](crate::ErrorKind::Corrupt) and [`Closed`](crate::ErrorKind::Closed): see
+    ///   [`ErrorKind`](crate::ErrorKind).
     pub fn acquire(&self) -> Acquire {
         acquire::acquire(&self.0)
     }
@@ -288,7 +295,7 @@ impl Lock {
     /// If the future is dropped, `body` is dropped as well, and the lock is released in the background.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](ErrorKind::LeaseLost) if the lock was lost before `body`
+    /// The same errors as [`acquire`](Lock::acquire), and [`LeaseLost`](crate::ErrorKind::LeaseLost) if the lock was lost before `body`
     /// finished. After a `LeaseLost` error, `body` may have done only part of its work. A lease that expires after the end of
     /// `body` is no loss.
     pub fn run<F, Fut, T>(&self, body: F) -> impl Future<Output = Result<T>> + use<F, Fut, T>

@@ -4,8 +4,9 @@
 //! methods as the async ones, except for a candidate in the background. For that, use [`Locks::as_async`].
 //!
 //! ```
-//! use dlock_core::blocking::Locks;
-//! use dlock_core::memory::Memory;
+//! # use dlock_core as dlocks;
+//! use dlocks::blocking::Locks;
+//! use dlocks::memory::Memory;
 //!
 //! let locks = Locks::new(Memory::new())?;
 //! let guard = locks.lock("invoices/42").acquire()?;
@@ -162,7 +163,7 @@ impl Locks {
 }
 
 impl crate::LocksBuilder {
-    /// Creates a [blocking](self) client on a thread of its own.
+    /// Creates a [blocking](Locks) client on a thread of its own.
     ///
     /// # Errors
     /// Fails if a setting is invalid, or if the thread can't be started.
