@@ -29,7 +29,7 @@ pub(crate) struct Connections<DB: Dialect> {
     permits: Arc<Semaphore>,
     pub(crate) idle: Arc<Idle<DB>>,
     /// Statements borrow these connections before they open another one.
-    shared: Mutex<Vec<Weak<tokio::sync::Mutex<Option<Session<DB>>>>>>,
+    shared: Mutex<Vec<Weak<Slot<DB>>>>,
     /// How many statements the server has answered.
     answers: AtomicU64,
     pub(crate) runtime: Handle,
@@ -57,7 +57,9 @@ pub(crate) struct Session<DB: Dialect> {
 }
 
 /// `None` after the session has ended.
-pub(crate) type SharedSession<DB> = Arc<tokio::sync::Mutex<Option<Session<DB>>>>;
+type Slot<DB> = tokio::sync::Mutex<Option<Session<DB>>>;
+type Taken<DB> = (OwnedMutexGuard<Option<Session<DB>>>, Session<DB>);
+pub(crate) type SharedSession<DB> = Arc<Slot<DB>>;
 
 impl<DB: Dialect> Session<DB> {
     pub(crate) async fn send(&mut self, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
@@ -250,8 +252,8 @@ impl<DB: Dialect> Connections<DB> {
         session
     }
 
-    fn borrow_shared(&self) -> Option<(OwnedMutexGuard<Option<Session<DB>>>, Session<DB>)> {
-        let borrow = |session: &Weak<tokio::sync::Mutex<Option<Session<DB>>>>| {
+    fn borrow_shared(&self) -> Option<Taken<DB>> {
+        let borrow = |session: &Weak<Slot<DB>>| {
             let mut shared = session.upgrade()?.try_lock_owned().ok()?;
             shared.take().map(|session| (shared, session))
         };

@@ -41,7 +41,7 @@ impl Streaks {
         if streaks.len() > KEYS {
             streaks.pop_lru();
         }
-        if count % EVERY != 0 {
+        if !count.is_multiple_of(EVERY) {
             return Duration::ZERO;
         }
         round_trip.saturating_mul(ROUND_TRIPS << ((count / EVERY).trailing_zeros() / 2)).min(LONGEST_HOLD)

@@ -16,14 +16,20 @@ const IDLE: Duration = Duration::from_secs(1);
 /// How often a waiting request looks at its gate.
 const STEP: Duration = Duration::from_millis(20);
 
-/// For each key, who has the gate and until when, and who waits for it.
 #[derive(Debug, Default)]
-pub(super) struct GateLocks(BTreeMap<LockKey, (Option<(HolderId, Moment)>, VecDeque<HolderId>)>);
+pub(super) struct GateLocks(BTreeMap<LockKey, GateLock>);
+
+#[derive(Debug, Default)]
+struct GateLock {
+    /// Who has the gate, and until when.
+    owner: Option<(HolderId, Moment)>,
+    queue: VecDeque<HolderId>,
+}
 
 impl GateLocks {
     /// Returns whether `id` has passed. If not, it keeps a place in the queue while it `waits`.
     fn pass(&mut self, key: &LockKey, id: &HolderId, waits: bool, now: Moment) -> bool {
-        let (owner, queue) = self.0.entry(key.clone()).or_default();
+        let GateLock { owner, queue } = self.0.entry(key.clone()).or_default();
         owner.take_if(|(_, until)| *until <= now);
         let has_passed = owner.is_none() && queue.front().is_none_or(|first| first == id);
         if has_passed {
@@ -38,7 +44,7 @@ impl GateLocks {
     }
 
     fn until(&mut self, key: &LockKey, id: &HolderId) -> Option<&mut Moment> {
-        self.0.get_mut(key)?.0.as_mut().filter(|(owner, _)| owner == id).map(|(_, until)| until)
+        self.0.get_mut(key)?.owner.as_mut().filter(|(owner, _)| owner == id).map(|(_, until)| until)
     }
 }
 
