@@ -189,6 +189,14 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.expect_turn(key, waiter, record)
     }
 
+    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<AnyVersion>> {
+        None
+    }
+
+    fn gates(&self) -> Option<&dyn dlock_core::record::gate::Gates<AnyVersion>> {
+        None
+    }
+
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<AnyVersion>> {
         self.0.read(key, answer_by).await.map(erase)
     }

@@ -147,6 +147,14 @@ impl RecordStore for BehindProxy {
         self.store.max_bulk_size()
     }
 
+    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<AnyVersion>> {
+        None
+    }
+
+    fn gates(&self) -> Option<&dyn dlock_core::record::gate::Gates<AnyVersion>> {
+        None
+    }
+
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<AnyVersion>> {
         let sent = key.clone();
         let call = move |store: AnyRecordStore, answer_by| {

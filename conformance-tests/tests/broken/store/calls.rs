@@ -82,6 +82,14 @@ impl RecordStore for Store {
         })
     }
 
+    fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<u64>> {
+        None
+    }
+
+    fn gates(&self) -> Option<&dyn dlock_core::record::gate::Gates<u64>> {
+        None
+    }
+
     async fn read(&self, key: &LockKey, _answer_by: Moment) -> Result<Snapshot<u64>> {
         if self.has(Flaw::OverwritesGarbage) && self.with(|table| self.snapshot(table.rows.get(key.as_str())).is_err())
         {
