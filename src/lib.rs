@@ -1,5 +1,5 @@
 //! Distributed locks in the store that you already run: Redis, etcd, ZooKeeper, Consul, DynamoDB, Firestore, Cosmos DB, an
-//! object storage bucket, PostgreSQL, MySQL, MariaDB, NATS, Kubernetes, or a file on one machine.
+//! object storage bucket, PostgreSQL, MySQL, MariaDB, MongoDB, NATS, Kubernetes, or a file on one machine.
 //!
 //! ```
 //! # #[tokio::main(flavor = "current_thread")]
@@ -50,11 +50,12 @@
 //! | Azure Blob Storage | `az://` | `azure` | `object` |
 //! | PostgreSQL | `postgres://`, `postgresql://` | `sql` | `sql` |
 //! | MySQL, MariaDB | `mysql://`, `mariadb://` | `sql` | `sql` |
+//! | MongoDB | `mongodb://`, `mongodb+srv://` | `mongo` | `mongo` |
 //! | NATS JetStream | `nats://`, `tls://` | `nats` | `nats` |
 //! | Kubernetes | `kube://` | `kube` | `kube` |
 //!
 //! The features `aws-credentials`, `google-credentials` and `azure-credentials` add the logins of each cloud's own tools, such as SSO,
-//! federation and managed identities. The feature `full` enables these and all stores. `etcd` and `full` need `protoc`.
+//! federation and managed identities. The feature `full` enables these and all stores except `mongo`. `etcd` and `full` need `protoc`.
 //!
 //! The stores use ring for TLS. If your service has another crypto provider, use `sql-no-provider`, `redis-tls-no-provider`,
 //! `etcd-no-provider`, `zk-tls-no-provider` or `dynamo-no-provider` instead: `docs/GETTING-STARTED.md` explains them.
@@ -123,6 +124,8 @@ pub use dlock_firestore as firestore;
 pub use dlock_kube as kube;
 #[cfg(all(feature = "local", unix))]
 pub use dlock_local as local;
+#[cfg(feature = "mongo")]
+pub use dlock_mongo as mongo;
 #[cfg(feature = "nats")]
 pub use dlock_nats as nats;
 #[cfg(any(feature = "s3", feature = "gcs", feature = "azure"))]
@@ -177,6 +180,8 @@ pub fn registry() -> Registry {
         zk::driver(),
         #[cfg(feature = "consul")]
         consul::driver(),
+        #[cfg(feature = "mongo")]
+        mongo::driver(),
         #[cfg(feature = "nats")]
         nats::driver(),
         #[cfg(feature = "kube")]
@@ -209,6 +214,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("zk", &["zk", "zookeeper"]),
     ("zk-tls", &["zks"]),
     ("consul", &["consul", "consuls"]),
+    ("mongo", &["mongodb"]),
     ("nats", &["nats", "tls"]),
     ("kube", &["kube", "k8s", "kubernetes"]),
     ("dynamo", &["dynamodb", "dynamo"]),

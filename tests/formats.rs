@@ -117,6 +117,15 @@ pinned! {
         "PUT /locks/locks/Pin%252Fuser%3A%7B42%7D%252050%2525%252E%25C3%25A4 ",
         r#"{"lock":"Pin/user:{42} 50%.ä","write":"…","v":1,"#,
     ];
+    mongo: RECORD, &[
+        // Each BSON text begins with its length, and ends with a zero.
+        "findAndModify\0\x0c\0\0\0dlock_locks\0",
+        "_id\0\x15\0\0\0Pin/user:{42} 50%.ä\0\x02v\0\x11\0\0\0…\0\x02record\0",
+        "at\0\x06\0\0\0$$NOW\0",
+        "\x08idle\0\x01",
+        r#""origin":"…""#,
+        "granted\0\x32\0\0\0…:…\0",
+    ];
     nats: RECORD, &[
         r#""name":"KV_dlock""#,
         "HPUB $KV.dlock.Pin/user=3a=7b42=7d=2050=25=2e=c3=a4 ",

@@ -23,6 +23,7 @@ async fn url_of_a_disabled_store_names_the_missing_feature() {
         ("s3://k:s@locks?endpoint=http://127.0.0.1:1&op_timeout=1s", "s3", cfg!(feature = "s3")),
         ("gs://locks?endpoint=http://127.0.0.1:1&op_timeout=1s", "gcs", cfg!(feature = "gcs")),
         ("az://a:c2VjcmV0@locks?endpoint=http://127.0.0.1:1&op_timeout=1s", "azure", cfg!(feature = "azure")),
+        ("mongodb://127.0.0.1:1?op_timeout=1s", "mongo", cfg!(feature = "mongo")),
         ("nats://127.0.0.1:1?op_timeout=1s", "nats", cfg!(feature = "nats")),
         ("kube://jobs?endpoint=http://127.0.0.1:1&op_timeout=1s", "kube", cfg!(feature = "kube")),
     ] {

@@ -216,6 +216,7 @@ clusters! {
     etcd "etcd" Etcd;
     zookeeper "zk" ZooKeeper;
     consul "consul" Consul;
+    mongo "mongo" Mongo;
     nats "nats" Nats;
 }
 

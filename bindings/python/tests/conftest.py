@@ -33,7 +33,8 @@ def pytest_configure(config):
 
 def pytest_generate_tests(metafunc):
     if marker := metafunc.definition.get_closest_marker("each_store"):
-        stores = ["local", "redis"] + (["postgres", "etcd", "zk", "dynamo"] if metafunc.config.option.full else [])
+        further = ["postgres", "etcd", "zk", "dynamo", "mongo"] if metafunc.config.option.full else []
+        stores = ["local", "redis", *further]
         metafunc.parametrize("store", [store for store in stores if store not in marker.args])
 
 

@@ -56,6 +56,7 @@ stores! {
     azure "object" dlocks::object::OBJECT_CAPABILITIES;
     postgres "sql" dlocks::sql::POSTGRES_CAPABILITIES;
     mariadb "sql" dlocks::sql::MYSQL_CAPABILITIES;
+    mongo "mongo" dlocks::mongo::MONGO_CAPABILITIES;
     nats "nats" dlocks::nats::NATS_CAPABILITIES;
     kube "kube" dlocks::kube::KUBE_CAPABILITIES;
 }
@@ -147,6 +148,7 @@ macro_rules! on_every {
             on_gcs gcs "object" "full";
             on_azure azure "object" "full";
             on_mariadb mariadb "sql" "full";
+            on_mongo mongo "mongo" "full";
             on_nats nats "nats" "full";
             on_kube kube "kube" "full";
         );

@@ -8,26 +8,33 @@ use serde_json::Value;
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn job_stays_done_after_a_move_from_redis_to_zookeeper_and_tokens_grow() {
+    move_from_redis_to(&TestStore::zk());
+}
+
+#[cfg(feature = "mongo")]
+#[test]
+#[ignore = "full: starts MongoDB"]
+fn job_stays_done_after_a_move_from_redis_to_mongodb_and_tokens_grow() {
+    move_from_redis_to(&TestStore::mongo());
+}
+
+fn move_from_redis_to(store: &TestStore) {
     let redis = RedisServer::start();
-    let store = TestStore::zk();
     let run = |url: &str, id: &str| {
-        printed(
-            &store,
-            &["--url", url, "run", "--once-for", id, "job", "-c", &format!("echo {id} $DLOCK_TOKEN >> $J")],
-        );
+        printed(store, &["--url", url, "run", "--once-for", id, "job", "-c", &format!("echo {id} $DLOCK_TOKEN >> $J")]);
     };
     // Nobody calls this job during the move.
-    let run_rare_job = |url: &str| printed(&store, &["--url", url, "run", "--once-for=1", "rare", "--", "echo", "ran"]);
+    let run_rare_job = |url: &str| printed(store, &["--url", url, "run", "--once-for=1", "rare", "--", "echo", "ran"]);
     assert_eq!(run_rare_job(&redis.url()), "ran\n");
     run(&redis.url(), "before");
 
-    let steps: Value = serde_json::from_str(&printed(&store, &["move", "--json", &redis.url(), &store.url])).unwrap();
+    let steps: Value = serde_json::from_str(&printed(store, &["move", "--json", &redis.url(), &store.url])).unwrap();
     let [old, both, new] = ["old", "both", "new"].map(|step| steps[step].as_str().unwrap());
     let ids = ["before", "rollout", "switched", "new", "emptied", "last"];
     let run_first = |url: &str, count: usize| ids[..count].iter().for_each(|id| run(url, id));
     run_first(both, 2);
     run_first(old, 2);
-    printed(&store, &["move", "--switch", old, new]);
+    printed(store, &["move", "--switch", old, new]);
     run_first(both, 3);
     run_first(new, 4);
     redis.expect_ok(&["FLUSHALL"]);

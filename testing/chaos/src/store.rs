@@ -72,7 +72,7 @@ static FAILOVERS: LazyLock<[Store; 4]> = LazyLock::new(|| {
 
 /// The clusters whose members hang, lag, and lose each other while clients still reach them. They run only if they are named, because they
 /// need root.
-static SICK: LazyLock<[Store; 7]> = LazyLock::new(|| {
+static SICK: LazyLock<[Store; 8]> = LazyLock::new(|| {
     let clusters = [
         ("redis-sentinel-sick", ClusterKind::Sentinel),
         ("redis-cluster-sick", ClusterKind::RedisCluster),
@@ -81,6 +81,7 @@ static SICK: LazyLock<[Store; 7]> = LazyLock::new(|| {
         ("consul-sick", ClusterKind::Consul),
         ("nats-sick", ClusterKind::Nats),
         ("galera-sick", ClusterKind::Galera),
+        ("mongo-sick", ClusterKind::Mongo),
     ];
     clusters.map(|(name, kind)| Store {
         name,
@@ -93,7 +94,7 @@ static SICK: LazyLock<[Store; 7]> = LazyLock::new(|| {
     })
 });
 
-/// How long a member of a sick Redis or Galera cluster must be silent before the others give it up.
+/// How long a member of a sick Redis, Galera or MongoDB cluster must be silent before the others give it up.
 const FAIL_AFTER: Duration = Duration::from_millis(1_500);
 
 impl Store {

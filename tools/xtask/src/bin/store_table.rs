@@ -61,6 +61,7 @@ fn stores() -> String {
         ("Google Cloud Storage", "`gs://bucket`", "`gcs`", with_shortest_ttl(dlocks::object::OBJECT_CAPABILITIES, 15)),
         ("PostgreSQL", "`postgres://host/database`", "`sql`", dlocks::sql::POSTGRES_CAPABILITIES),
         ("MySQL, MariaDB", "`mysql://host/database`", "`sql`", dlocks::sql::MYSQL_CAPABILITIES),
+        ("MongoDB", "`mongodb://host/database`", "`mongo`", dlocks::mongo::MONGO_CAPABILITIES),
         ("NATS JetStream", "`nats://host:4222`", "`nats`", dlocks::nats::NATS_CAPABILITIES),
         ("Kubernetes", "`kube://namespace`", "`kube`", dlocks::kube::KUBE_CAPABILITIES),
     ];

@@ -50,6 +50,8 @@ const PACKAGED: &[Packaged] = &[
     packaged("promtool", &["prometheus"], None),
     packaged("consul", &[], Some("consul=1.7.3")),
     packaged("minio", &[], Some("minio-server=2025.01.20.14.49.07")),
+    packaged("mongod", &[], Some("mongodb=8.0.23")),
+    packaged("mongos", &[], Some("mongodb=8.0.23")),
     packaged("kube-apiserver", &[], Some("kubernetes-server=1.34.3")),
     packaged("kubectl", &[], Some("kubernetes-client=1.34.3")),
     // Debian's version is too old.

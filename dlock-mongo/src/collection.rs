@@ -1,0 +1,180 @@
+//! [`Collection`]: texts that change by compare-and-swap. Locks and notes have one collection each.
+//!
+//! A document is `{_id: key, v: random version, at: time of the write, FIELD: text}`.
+
+use crate::deployment::Deployment;
+use crate::error::{DUPLICATE_KEY, Failure, NOT_AUTHORIZED, strange_reply};
+use dlock_core::backend::random_id;
+use dlock_core::record::ClockReading;
+use dlock_core::{Error, ErrorKind, LockKey, Moment, Result};
+use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mongodb::bson::{Bson, Document, doc};
+use std::sync::Arc;
+
+const PAGE: i32 = 1_000;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Collection {
+    pub(crate) deployment: Arc<Deployment>,
+    pub(crate) database: String,
+    pub(crate) name: String,
+    /// The field that has the text.
+    pub(crate) field: &'static str,
+}
+
+#[derive(Debug)]
+pub(crate) struct Stored {
+    pub(crate) version: String,
+    pub(crate) text: String,
+}
+
+/// One document of a scan.
+#[derive(Debug)]
+pub(crate) struct Scanned {
+    pub(crate) key: LockKey,
+    /// An error if dlock did not write the document.
+    pub(crate) stored: Result<Stored>,
+    pub(crate) reading: ClockReading,
+}
+
+impl Collection {
+    /// The name that MongoDB's tools show.
+    pub(crate) fn namespace(&self) -> String {
+        format!("{}.{}", self.database, self.name)
+    }
+
+    /// Reads a document and the server's time.
+    pub(crate) async fn get(&self, key: &LockKey, answer_by: Moment) -> Result<(Option<Stored>, ClockReading)> {
+        let pipeline = vec![
+            doc! { "$match": { "_id": key.as_str() } },
+            // This stage has a result for a missing key too.
+            doc! { "$facet": { "found": [] } },
+            // Only a comparison of bytes sorts all capitals first.
+            doc! { "$set": { "now": "$$NOW", "compares_bytes": { "$lt": ["B", "a"] } } },
+        ];
+        let command = doc! { "aggregate": &self.name, "pipeline": pipeline, "cursor": {} };
+        let reply = self.deployment.read(&self.database, command, answer_by).await;
+        let reply = reply.map_err(|failure| self.needs("the right find", failure))?;
+        let Some(result) = reply.documents()?.next() else {
+            // `mongos` runs no pipeline for a database that does not exist yet.
+            let hello = self.deployment.hello(answer_by).await?;
+            return Ok((None, hello.reading(&hello.body, "localTime")?));
+        };
+        if !result.get_bool("compares_bytes").map_err(|_| strange_reply())? {
+            return Err(Error::invalid_config(format!(
+                "the collection {} has a collation, so different keys could name one document; name a new collection with collection=",
+                self.namespace()
+            )));
+        }
+        let found = result.get_array("found").map_err(|_| strange_reply())?.first().and_then(Bson::as_document);
+        Ok((found.map(|document| self.decode(document)).transpose()?, reply.reading(result, "now")?))
+    }
+
+    /// Writes `text` and the fields `more`, if the document has the `expected` version. Returns the new version and the server's time.
+    ///
+    /// A conflict does not return the present document, because a primary that is cut off would report a stale one (rule E4).
+    pub(crate) async fn swap(
+        &self,
+        key: &LockKey,
+        expected: Option<&str>,
+        text: &str,
+        mut more: Document,
+        answer_by: Moment,
+    ) -> Result<Option<(String, ClockReading)>> {
+        let version = format!("{:016x}", random_id());
+        more.extend(doc! { "_id": key.as_str(), "v": &version, self.field: text });
+        let command = doc! {
+            "findAndModify": &self.name,
+            // No document has the new version. So the server inserts one, unless the key is taken.
+            "query": { "_id": key.as_str(), "v": expected.unwrap_or(&version) },
+            "upsert": expected.is_none(),
+            "update": [{ "$replaceWith": { "$mergeObjects": [{ "$literal": more }, { "at": "$$NOW" }] } }],
+            "new": true,
+            "fields": { "at": 1 },
+        };
+        match self.deployment.write(&self.database, command, answer_by).await {
+            Ok(reply) => match reply.body.get("value") {
+                Some(Bson::Document(written)) => Ok(Some((version, reply.reading(written, "at")?))),
+                Some(Bson::Null) => Ok(None),
+                _ => Err(strange_reply()),
+            },
+            Err(Failure { code: Some(DUPLICATE_KEY), .. }) if expected.is_none() => Ok(None),
+            Err(failure) => Err(self.needs("the rights find, insert and update", failure)),
+        }
+    }
+
+    /// Deletes a document if it has this version.
+    pub(crate) async fn delete(&self, key: &LockKey, version: &str) -> Result<bool> {
+        let deletion = doc! { "q": { "_id": key.as_str(), "v": version }, "limit": 1 };
+        let command = doc! { "delete": &self.name, "deletes": [deletion] };
+        let reply = self.deployment.write(&self.database, command, self.deployment.answer_by()).await;
+        let reply = reply.map_err(|failure| self.needs("the right remove", failure))?;
+        Ok(reply.body.get_i32("n").map_err(|_| strange_reply())? > 0)
+    }
+
+    /// Reads the documents under `prefix` that match `filter`. Each page is a request of its own, so no cursor stays on the server.
+    pub(crate) fn scan(&self, prefix: &str, filter: Document) -> BoxStream<'static, Result<Scanned>> {
+        // This text is longer than any key, so every key with the prefix sorts before it.
+        let end = format!("{prefix}{}", char::MAX.to_string().repeat(LockKey::MAX_BYTES / 4 + 1));
+        let this = self.clone();
+        let pages = stream::try_unfold(doc! { "$gte": prefix }, move |mut range| {
+            let this = this.clone();
+            let mut filter = filter.clone();
+            range.insert("$lt", &end);
+            filter.insert("_id", range);
+            async move { this.page(filter).await }
+        });
+        pages.map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed()
+    }
+
+    /// Returns a page and the start of the next one. A short page need not be the last, because a reply has at most 16 MB.
+    async fn page(&self, filter: Document) -> Result<Option<(Vec<Scanned>, Document)>> {
+        let command = doc! {
+            "find": &self.name,
+            "filter": filter,
+            "sort": { "_id": 1 },
+            "projection": { "v": 1, self.field: 1, "now": "$$NOW" },
+            "limit": PAGE,
+            "batchSize": PAGE,
+            "singleBatch": true,
+        };
+        let reply = self.deployment.read(&self.database, command, self.deployment.answer_by()).await;
+        let reply = reply.map_err(|failure| self.needs("the right find", failure))?;
+        let mut page = Vec::new();
+        let mut last = None;
+        for document in reply.documents()? {
+            let id = document.get_str("_id").map_err(|_| strange_reply())?;
+            last = Some(id);
+            if let Ok(key) = LockKey::new(id) {
+                page.push(Scanned { key, stored: self.decode(document), reading: reply.reading(document, "now")? });
+            }
+        }
+        Ok(last.map(|id| (page, doc! { "$gt": id })))
+    }
+
+    fn decode(&self, document: &Document) -> Result<Stored> {
+        let (Ok(version), Ok(text)) = (document.get_str("v"), document.get_str(self.field)) else {
+            let message = format!(
+                "the collection {} has another program's document under this name; remove it, or use another collection",
+                self.namespace()
+            );
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        };
+        Ok(Stored { version: version.to_owned(), text: text.to_owned() })
+    }
+
+    /// Names the rights for a command, if the server has refused it for lack of them.
+    pub(crate) fn needs(&self, rights: &str, failure: Failure) -> Error {
+        if failure.code != Some(NOT_AUTHORIZED) {
+            return failure.error;
+        }
+        let message = format!(
+            "the client needs {rights} on the collection {}; log in as a user with the role readWrite on {}, or name another \
+             database with database=",
+            self.namespace(),
+            self.database
+        );
+        Error::new(ErrorKind::Unauthorized, message)
+    }
+}

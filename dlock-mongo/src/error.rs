@@ -1,0 +1,132 @@
+//! Turns the errors of the driver and of the server into dlock's.
+//!
+//! No error keeps the driver's own value as its source, because that value prints the server's whole reply.
+
+use dlock_core::{Effect, Error, ErrorKind};
+use mongodb::bson::Document;
+use mongodb::error::ErrorKind as Cause;
+
+pub(crate) const DUPLICATE_KEY: i32 = 11_000;
+pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
+pub(crate) const NOT_AUTHORIZED: i32 = 13;
+
+pub(crate) const NO_PRIMARY: &str = "the client reaches only a secondary, but locks need the primary; list all members of the \
+    replica set without directConnection, and check that most of them run";
+
+/// A failed command.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    /// The server's error code, if the server has refused the command.
+    pub(crate) code: Option<i32>,
+    pub(crate) error: Error,
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self { code: None, error }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        failure.error
+    }
+}
+
+impl From<mongodb::error::Error> for Failure {
+    fn from(error: mongodb::error::Error) -> Self {
+        let code = if let Cause::Command(refusal) = &*error.kind { Some(refusal.code) } else { None };
+        Self { code, error: explain(&error) }
+    }
+}
+
+/// The effect is that of a write.
+pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
+    let (kind, effect, message) = match &*error.kind {
+        Cause::Command(refusal) => return refused(refusal.code, &refusal.message),
+        // The driver has no kind of error for a cargo feature that is off.
+        Cause::InvalidArgument { message, .. } | Cause::Authentication { message, .. }
+            if message.contains("feature flag") =>
+        {
+            (
+                ErrorKind::Unsupported,
+                Effect::NotApplied,
+                "this build lacks the URL's authMechanism; log in with a password or a certificate, or enable the mechanism's feature \
+             of the crate mongodb",
+            )
+        }
+        Cause::Authentication { .. } => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
+        Cause::InvalidArgument { message, .. } => {
+            return Error::invalid_config(format!("MongoDB's driver refuses the URL ({message}); correct it"));
+        }
+        Cause::InvalidTlsConfig { .. } => {
+            (ErrorKind::InvalidConfig, Effect::NotApplied, "the ca file or the cert file can't be used; check them")
+        }
+        Cause::DnsResolve { .. } => {
+            (ErrorKind::Unavailable, Effect::NotApplied, "DNS does not give the servers of this name; check the name")
+        }
+        Cause::ServerSelection { .. } => {
+            (ErrorKind::Unavailable, Effect::NotApplied, "no primary can be reached; check the servers")
+        }
+        Cause::IncompatibleServer { .. } => {
+            (ErrorKind::Unsupported, Effect::NotApplied, "the server is too old; use MongoDB 4.4 or newer")
+        }
+        Cause::Shutdown => (ErrorKind::Closed, Effect::NotApplied, "the MongoDB client was shut down"),
+        Cause::Io(_) | Cause::ConnectionPoolCleared { .. } | Cause::InvalidResponse { .. } => {
+            (ErrorKind::Unavailable, Effect::Unknown, "the connection to the server failed")
+        }
+        _ => (ErrorKind::Unexpected, Effect::Unknown, "MongoDB's driver failed"),
+    };
+    Error::new(kind, message).with_effect(effect).with_source(error.kind.to_string())
+}
+
+const WRONG_LOGIN: &str = "the server refused the login; check the user, the password and authSource";
+
+/// Explains an error code of the server.
+pub(crate) fn refused(code: i32, reason: &str) -> Error {
+    let (kind, effect, message) = match code {
+        // The reason quotes the whole command.
+        NOT_AUTHORIZED => return Error::new(ErrorKind::Unauthorized, "the user lacks a right; run `dlock doctor`"),
+        18 => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
+        8_000 => {
+            (ErrorKind::Unauthorized, Effect::NotApplied, "Atlas refused the request; check the user and its roles")
+        }
+        10_107 | 13_435 | 13_436 => (ErrorKind::Unavailable, Effect::Unknown, NO_PRIMARY),
+        50 | 64 => (
+            ErrorKind::Unavailable,
+            Effect::Unknown,
+            "the server did not confirm the request in time; check its load, and that most members of a replica set run",
+        ),
+        73 | 121 | 166 | 13_297 => (
+            ErrorKind::InvalidConfig,
+            Effect::NotApplied,
+            "the server refuses this collection for locks; name another one with database= and collection=",
+        ),
+        // An unknown command, stage, option or concern.
+        2 | 9 | 59 | 72 | 115 | 168 | 238 | 303 | 40_324 | 40_415 | 40_573 => (
+            ErrorKind::Unsupported,
+            Effect::Unknown,
+            "the server lacks a feature that locks need; use MongoDB itself, version 4.4 or newer",
+        ),
+        // Elections, shutdowns and moving chunks have dozens of codes.
+        _ => (ErrorKind::Unavailable, Effect::Unknown, "the server can't serve the request at the moment"),
+    };
+    Error::new(kind, message).with_effect(effect).with_source(format!("error {code}: {reason}"))
+}
+
+/// Fails if a reply with `ok: 1` says that a write has failed, or that a failover may still undo it.
+pub(crate) fn check_write(reply: &Document) -> Result<(), Failure> {
+    let of_statement = reply.get_array("writeErrors").ok().and_then(|errors| errors.first()?.as_document());
+    let Some(failed) = reply.get_document("writeConcernError").ok().or(of_statement) else { return Ok(()) };
+    let error = refused(failed.get_i32("code").unwrap_or_default(), failed.get_str("errmsg").unwrap_or_default());
+    Err(error.with_effect(Effect::Unknown).into())
+}
+
+pub(crate) fn no_answer() -> Error {
+    Error::new(ErrorKind::Unavailable, "the server did not reply in time").with_effect(Effect::Unknown)
+}
+
+pub(crate) fn strange_reply() -> Error {
+    let message = "the server's reply lacks a field; use MongoDB itself, version 4.4 or newer";
+    Error::new(ErrorKind::Unexpected, message).with_effect(Effect::Unknown)
+}

@@ -1,0 +1,19 @@
+#![doc = include_str!("../README.md")]
+
+mod client;
+mod collection;
+mod connect;
+mod deployment;
+mod diagnosis;
+mod error;
+mod notes;
+mod options;
+mod settings;
+mod sharding;
+mod store;
+mod table;
+mod watcher;
+
+pub use connect::{driver, driver_with};
+pub use settings::MONGO_CAPABILITIES;
+pub use store::{MongoBackend, MongoStore};

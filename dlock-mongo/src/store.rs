@@ -1,0 +1,164 @@
+//! [`MongoStore`]: stores lock records in a collection.
+
+use crate::collection::{Collection, Scanned, Stored};
+use crate::settings::{Settings, capabilities};
+use crate::watcher::{Watcher, granted};
+use async_trait::async_trait;
+use dlock_core::backend::NoteStore;
+use dlock_core::record::{
+    Change, ClockReading, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+};
+use dlock_core::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Wake};
+use futures_core::stream::BoxStream;
+use futures_util::{StreamExt, TryStreamExt};
+use mongodb::bson::{Document, doc};
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Locks in MongoDB.
+pub type MongoBackend = RecordBackend<MongoStore>;
+
+/// Stores lock records in a MongoDB collection. Clones share their connections.
+#[derive(Clone, Debug)]
+pub struct MongoStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
+
+#[derive(Debug)]
+pub(crate) struct StoreInner {
+    pub(crate) settings: Settings,
+    pub(crate) locks: Collection,
+    pub(crate) notes: Collection,
+    pub(crate) notifier: WaiterNotifier,
+    /// Only a replica set has one. A standalone server has no change streams, and through `mongos` an event can take many seconds.
+    pub(crate) watcher: Option<Watcher>,
+}
+
+fn snapshot(found: Option<Stored>, reading: ClockReading) -> Result<Snapshot<String>> {
+    Snapshot::decode(found.map(|stored| (stored.version, stored.text)), Some(reading))
+}
+
+impl MongoStore {
+    fn records(&self, prefix: &str, filter: Document) -> BoxStream<'static, Result<(LockKey, Snapshot<String>)>> {
+        let records = self.0.locks.scan(prefix, filter).map(|scanned| {
+            let Scanned { key, stored, reading } = scanned?;
+            let decoded = stored.and_then(|stored| snapshot(Some(stored), reading));
+            decoded.map_err(|error| error.during("list", Some(&key))).map(|snapshot| (key, snapshot))
+        });
+        records.boxed()
+    }
+
+    fn is_notified(&self) -> bool {
+        self.0.watcher.as_ref().is_some_and(Watcher::is_open)
+    }
+}
+
+#[async_trait]
+impl RecordStore for MongoStore {
+    /// A random id for each write.
+    type Version = String;
+
+    fn name(&self) -> &'static str {
+        "mongo"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let polling = capabilities(&self.0.settings.polling);
+        if self.0.watcher.is_some() { Capabilities { wake: Wake::Event, ..polling } } else { polling }
+    }
+
+    fn clock(&self) -> Clock {
+        self.0.locks.deployment.clock.clone()
+    }
+
+    fn clock_margin(&self) -> Duration {
+        self.0.settings.polling.clock_margin
+    }
+
+    fn notifier(&self) -> WaiterNotifier {
+        self.0.notifier.clone()
+    }
+
+    fn origin(&self) -> Option<String> {
+        self.0.watcher.as_ref().map(|watcher| watcher.origin().to_owned())
+    }
+
+    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<String>> {
+        let (found, reading) = self.0.locks.get(key, answer_by.min(self.0.locks.deployment.answer_by())).await?;
+        snapshot(found, reading)
+    }
+
+    async fn swap(&self, change: &Change<String>) -> Result<SwapOutcome<String>> {
+        let mut more = doc! { "idle": change.next.is_idle() };
+        if let Some(granted) = granted(change, self.0.watcher.as_ref().map(Watcher::origin)) {
+            more.insert("granted", granted);
+        }
+        let Change { key, expected, next, answer_by, .. } = change;
+        Ok(match self.0.locks.swap(key, expected.as_deref(), &next.encode(), more, *answer_by).await? {
+            Some((version, reading)) => SwapOutcome::Written { version: Some(version), reading: Some(reading) },
+            None => SwapOutcome::Conflict(None),
+        })
+    }
+
+    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&String>, at_most: Duration) -> Result<()> {
+        let clock = self.clock();
+        self.0.watcher.iter().for_each(Watcher::demand);
+        if self.is_notified() {
+            clock.sleep(at_most).await;
+        } else {
+            clock.timeout_at(clock.now() + at_most, self.0.settings.polling.pause(&clock)).await;
+        }
+        Ok(())
+    }
+
+    fn poll_interval(&self) -> Option<Duration> {
+        (!self.is_notified()).then_some(self.0.settings.polling.interval)
+    }
+
+    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<String>)>> {
+        self.records(prefix, Document::new())
+    }
+
+    fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<String>)>> {
+        self.records(prefix, doc! { "idle": { "$ne": true } })
+    }
+
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(&self.0.notes)
+    }
+
+    async fn diagnose(&self) -> Result<Diagnosis> {
+        crate::diagnosis::diagnose(&self.0).await
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.1.stop();
+        let deployment = &self.0.locks.deployment;
+        // A server that does not reply ends the stream and the sessions itself later.
+        let answer_by = deployment.clock.now() + deployment.op_timeout / 10;
+        if let Some(watcher) = &self.0.watcher {
+            deployment.clock.timeout_at(answer_by, watcher.stop()).await;
+        }
+        deployment.close(answer_by).await;
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Purge for MongoStore {
+    fn scan_unused(
+        &self,
+        prefix: &str,
+        unused_for: Duration,
+    ) -> BoxStream<'static, Result<(LockKey, Snapshot<String>)>> {
+        let millis = i64::try_from(unused_for.as_millis()).unwrap_or(i64::MAX);
+        // Another program's document may have any value there.
+        let written = doc! { "$convert": { "input": "$at", "to": "date", "onError": "$$NOW" } };
+        let is_old = doc! { "$gt": [{ "$subtract": ["$$NOW", written] }, millis] };
+        let decoded = |Scanned { key, stored, reading }| Some((key, snapshot(Some(stored.ok()?), reading).ok()?));
+        self.0.locks.scan(prefix, doc! { "$expr": is_old }).try_filter_map(move |it| ready(Ok(decoded(it)))).boxed()
+    }
+
+    async fn delete(&self, key: &LockKey, version: &String) -> Result<bool> {
+        self.0.locks.delete(key, version).await
+    }
+}

@@ -1,0 +1,112 @@
+//! Servers that are missing, hang, crash or are cut off.
+
+use crate::common::{assert_error, assert_finding, connect, in_network, raw_client, registry, run, until, use_lock};
+use dlock_core::ErrorKind::Unavailable;
+use dlock_core::{Locks, Registry, Result, Severity};
+use dlock_fixtures::{MongoOptions, MongoServer, Network, Relay, with_data_on_disk};
+use futures_util::future::join_all;
+use mongodb::bson::{Bson, doc};
+use std::time::{Duration, Instant};
+
+/// No member calls an election by itself during a test.
+const NEVER: Duration = Duration::from_secs(600);
+
+async fn connect_in_time(url: &str) -> Result<Locks> {
+    let begun = Instant::now();
+    let result = registry().connect(&format!("{url}&op_timeout=3s")).await;
+    assert!(begun.elapsed() < Duration::from_secs(4), "[delay] connecting took {:?}", begun.elapsed());
+    result
+}
+
+pub(crate) async fn unreachable_server_is_named() {
+    assert_error(connect_in_time(&MongoServer::url_at("127.0.0.1:1")).await, Unavailable, "no server can be reached");
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    assert_error(connect_in_time(&MongoServer::url_at(&address)).await, Unavailable, &address);
+}
+
+pub(crate) async fn hanging_server_does_not_exhaust_the_pool() {
+    let server = MongoServer::start_standalone(&MongoOptions::default());
+    let relay = Relay::to(server.port());
+    let url = relay.url(&server.url());
+    let client = raw_client(&format!("{url}&maxPoolSize=2")).await;
+    let with_client = Registry::new().with(dlock_mongo::driver_with(client.clone()));
+    let given = with_client.connect("mongodb://?op_timeout=2s").await.unwrap();
+    let own = registry().connect(&format!("{url}&op_timeout=2s")).await.unwrap();
+    let crowd = async |locks: &Locks| join_all((0..40).map(|_| locks.inspect("one"))).await;
+    for locks in [&given, &own] {
+        crowd(locks).await;
+        // The open connections never get a reply again.
+        relay.forget_connections();
+        assert!(crowd(locks).await.iter().any(Result::is_err));
+        until("all requests succeed again", async || crowd(locks).await.iter().all(Result::is_ok)).await;
+    }
+
+    // Now new connections hang too, in their handshake.
+    relay.cut();
+    for _ in 0..2 {
+        assert!(crowd(&own).await.iter().all(Result::is_err));
+    }
+    relay.mend();
+    until("the client has new connections", async || own.inspect("one").await.is_ok()).await;
+}
+
+pub(crate) async fn secondary_alone_and_arbiter_are_named() {
+    let mut servers = MongoServer::start_cluster(3, NEVER);
+    let through_secondary = MongoServer::url_of_set(&servers[1].address());
+    assert_error(connect_in_time(&servers[1].url()).await, Unavailable, "only a secondary");
+    let locks = connect(&through_secondary).await.unwrap();
+    assert_finding(&locks, "replica", Severity::Ok, "3 members").await;
+
+    let primary = raw_client(&servers[0].url()).await;
+    run(&primary, "admin", doc! { "setDefaultRWConcern": 1, "defaultWriteConcern": { "w": 1 } }).await;
+    let reconfigure = async |change: &dyn Fn(&mut Vec<Bson>)| {
+        let reply = run(&primary, "admin", doc! { "replSetGetConfig": 1 }).await;
+        let mut config = reply.get_document("config").unwrap().clone();
+        config.insert("version", config.get_i32("version").unwrap() + 1);
+        change(config.get_array_mut("members").unwrap());
+        run(&primary, "admin", doc! { "replSetReconfig": config, "force": true }).await;
+    };
+    reconfigure(&|members| drop(members.pop())).await;
+    assert_finding(&locks, "replica", Severity::Warning, "two members").await;
+    let arbiter = doc! { "_id": 7, "host": servers[2].address(), "arbiterOnly": true };
+    servers[2].kill();
+    reconfigure(&|members| members.push(arbiter.clone().into())).await;
+    assert_finding(&locks, "replica", Severity::Warning, "arbiter").await;
+
+    servers[0].kill();
+    assert_error(connect_in_time(&through_secondary).await, Unavailable, "only a secondary");
+}
+
+pub(crate) async fn cut_off_primary_neither_grants_nor_reports_a_free_lock() {
+    in_network(async |network: Network| {
+        let mut servers = MongoServer::start_cluster(3, NEVER);
+        let stale = registry().connect(&format!("{}&op_timeout=3s", servers[0].url())).await.unwrap();
+        use_lock(&stale, "one").await.unwrap();
+        let _rule = network.cut_off(servers[0].server().node());
+        let successor = raw_client(&servers[1].url()).await.database("admin");
+        until("a successor is elected", async || successor.run_command(doc! { "replSetStepUp": 1 }).await.is_ok())
+            .await;
+        let hosts = format!("{},{}", servers[1].address(), servers[2].address());
+        let locks = connect(&MongoServer::url_of_set(&hosts)).await.unwrap();
+        let _guard = locks.lock("one").acquire().await.unwrap();
+
+        let hello = run(&raw_client(&servers[0].url()).await, "admin", doc! { "hello": 1 }).await;
+        assert!(hello.get_bool("isWritablePrimary").unwrap(), "the test needs two primaries");
+        assert_error(stale.inspect("one").await, Unavailable, "in time");
+        assert_error(stale.job("one").history().await, Unavailable, "in time");
+        assert_error(stale.lock("one").try_acquire().await, Unavailable, "");
+    })
+    .await;
+}
+
+pub(crate) async fn standalone_server_keeps_confirmed_locks_through_crashes() {
+    let mut server = with_data_on_disk(|| MongoServer::start_standalone(&MongoOptions::default()));
+    for key in ["one", "two", "three"] {
+        let locks = connect(&format!("{}&ttl=1h", server.url())).await.unwrap();
+        let guard = locks.lock(key).acquire().await.unwrap();
+        server.restart();
+        let info = connect(&server.url()).await.unwrap().inspect(key).await.unwrap();
+        assert!(info.is_held() && info.last_token >= Some(guard.token()), "{info:?}");
+    }
+}
