@@ -167,10 +167,11 @@ impl Shared {
 
     async fn close(&self, cursor: Option<Cursor>) {
         self.set_open(false);
-        if let Some(mut cursor) = cursor.filter(|cursor| cursor.id != 0) {
-            let command = doc! { "killCursors": &self.locks.name, "cursors": [cursor.id] };
+        if let Some(cursor) = cursor.filter(|cursor| cursor.id != 0) {
+            let Collection { deployment, database, name, .. } = &self.locks;
+            let command = doc! { "killCursors": name, "cursors": [cursor.id] };
             // If this fails, the cursor ends with its session.
-            let _ = self.send(&mut cursor, command).await;
+            let _ = deployment.ask(database, command, deployment.answer_by()).await;
         }
     }
 
