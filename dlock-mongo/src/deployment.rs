@@ -33,7 +33,6 @@ struct State {
     silent_since: Option<Moment>,
 }
 
-#[derive(Clone)]
 pub(crate) enum Source {
     Own(Box<OwnClient>),
     /// The program's client, which dlock neither replaces nor closes.

@@ -2,6 +2,7 @@
 //!
 //! `DLOCK_MONGO_TEST_ONLY` selects one part: `own`, `replica-set`, `standalone` or `sharded`.
 #![allow(clippy::unwrap_used)]
+#![allow(clippy::future_not_send, reason = "a test runs on one thread")]
 
 mod common;
 mod failures;
