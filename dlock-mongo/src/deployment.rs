@@ -29,6 +29,8 @@ pub(crate) struct Deployment {
 
 struct State {
     source: Source,
+    /// How often the client was replaced.
+    generation: u64,
     /// When the first request since the last reply was sent.
     silent_since: Option<Moment>,
 }
@@ -68,7 +70,7 @@ impl Deployment {
             clock: Clock::system(),
             op_timeout,
             runtime: Handle::current(),
-            state: Mutex::new(State { source, silent_since: None }),
+            state: Mutex::new(State { source, generation: 0, silent_since: None }),
             is_standalone: AtomicBool::new(false),
         })
     }
@@ -170,6 +172,7 @@ impl Deployment {
         answer_by: Moment,
     ) -> Result<Reply, Failure> {
         let this = self.clone();
+        let generation = locked(&self.state).generation;
         let database = self.client().database(database);
         let task = self.runtime.spawn(async move {
             let sent = this.clock.now();
@@ -180,7 +183,7 @@ impl Deployment {
                 Some(Err(error)) => Err(Failure::from(error)),
                 None => Err(no_answer().into()),
             };
-            this.observe(result.as_ref().err());
+            this.observe(generation, result.as_ref().err());
             result
         });
         match self.clock.timeout_at(answer_by, task).await {
@@ -196,8 +199,12 @@ impl Deployment {
 
     /// Replaces a client that has an old password, or gets no replies. The driver would try its dead connections one by one, and waits
     /// for a handshake without a time limit.
-    fn observe(&self, failure: Option<&Failure>) {
+    fn observe(&self, generation: u64, failure: Option<&Failure>) {
         let mut state = locked(&self.state);
+        // The requests of an earlier client say nothing about the present one.
+        if state.generation != generation {
+            return;
+        }
         let Some(Failure { code: None, error }) = failure else {
             state.silent_since = None;
             return;
@@ -211,7 +218,10 @@ impl Deployment {
         };
         if is_useless {
             match own.successor() {
-                Ok(own) => *state = State { source: Source::Own(Box::new(own)), silent_since: None },
+                Ok(own) => {
+                    *state =
+                        State { source: Source::Own(Box::new(own)), generation: generation + 1, silent_since: None }
+                }
                 Err(error) => tracing::warn!(error = %error.chain(), "could not replace the MongoDB client"),
             }
         }

@@ -80,7 +80,7 @@ pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
     Error::new(kind, message).with_effect(effect).with_source(error.kind.to_string())
 }
 
-const WRONG_LOGIN: &str = "the server refused the login; check the user, the password and authSource";
+const WRONG_LOGIN: &str = "the server refused the credentials; check the user, the password and authSource";
 
 /// Explains an error code of the server.
 pub(crate) fn refused(code: i32, reason: &str) -> Error {

@@ -35,7 +35,7 @@ pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
     let mut server = MongoServer::start_with(&with_users());
     let url = server.url();
     let root = root(&url, SECRET).await;
-    assert_error(connect(&as_user(&url, "root", "hunter2x")).await, Unauthorized, "refused the login");
+    assert_error(connect(&as_user(&url, "root", "hunter2x")).await, Unauthorized, "refused the credentials");
     assert_error(connect(&url).await, Unauthorized, "log in");
     add_user(&root, "stranger", &["listIndexes"]).await;
     assert_error(
