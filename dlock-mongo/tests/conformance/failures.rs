@@ -82,7 +82,20 @@ pub(crate) async fn cut_off_primary_neither_grants_nor_reports_a_free_lock() {
     in_network(async |network: Network| {
         let mut servers = MongoServer::start_cluster(3, NEVER);
         let stale = registry().connect(&format!("{}&op_timeout=3s", servers[0].url())).await.unwrap();
-        use_lock(&stale, "one").await.unwrap();
+        let patient = connect(&servers[0].url()).await.unwrap();
+        // A member that copies from the old primary would wait for it, and confirm no write of the successor.
+        for (member, source) in [(1, 0), (2, 1)] {
+            let member = raw_client(&servers[member].url()).await;
+            let source = servers[source].address();
+            until("the member has its source", async || {
+                let _ = member.database("admin").run_command(doc! { "replSetSyncFrom": &source }).await;
+                // The member changes its source after the next write.
+                use_lock(&patient, "one").await.unwrap();
+                let status = run(&member, "admin", doc! { "replSetGetStatus": 1 }).await;
+                status.get_str("syncSourceHost").is_ok_and(|host| host == source)
+            })
+            .await;
+        }
         let _rule = network.cut_off(servers[0].server().node());
         let successor = raw_client(&servers[1].url()).await.database("admin");
         until("a successor is elected", async || successor.run_command(doc! { "replSetStepUp": 1 }).await.is_ok())
