@@ -1,9 +1,9 @@
 //! Servers that are missing, hang, crash or are cut off.
 
-use crate::common::{assert_error, assert_finding, connect, in_network, raw_client, registry, run, until, use_lock};
+use crate::common::{assert_error, assert_finding, connect, raw_client, registry, run, until, use_lock};
 use dlock_core::ErrorKind::Unavailable;
 use dlock_core::{Locks, Registry, Result, Severity};
-use dlock_fixtures::{MongoOptions, MongoServer, Network, Relay, with_data_on_disk};
+use dlock_fixtures::{MongoOptions, MongoServer, Relay, with_data_on_disk};
 use futures_util::future::join_all;
 use mongodb::bson::{Bson, doc};
 use std::time::{Duration, Instant};
@@ -78,39 +78,17 @@ pub(crate) async fn secondary_alone_and_arbiter_are_named() {
     assert_error(connect_in_time(&through_secondary).await, Unavailable, "only a secondary");
 }
 
+/// The other members might have granted the lock meanwhile. With weaker concerns, each of these calls would succeed.
 pub(crate) async fn cut_off_primary_neither_grants_nor_reports_a_free_lock() {
-    in_network(async |network: Network| {
-        let mut servers = MongoServer::start_cluster(3, NEVER);
-        let stale = registry().connect(&format!("{}&op_timeout=3s", servers[0].url())).await.unwrap();
-        let patient = connect(&servers[0].url()).await.unwrap();
-        // A member that copies from the old primary would wait for it, and confirm no write of the successor.
-        for (member, source) in [(1, 0), (2, 1)] {
-            let member = raw_client(&servers[member].url()).await;
-            let source = servers[source].address();
-            until("the member has its source", async || {
-                let _ = member.database("admin").run_command(doc! { "replSetSyncFrom": &source }).await;
-                // The member changes its source after the next write.
-                use_lock(&patient, "one").await.unwrap();
-                let status = run(&member, "admin", doc! { "replSetGetStatus": 1 }).await;
-                status.get_str("syncSourceHost").is_ok_and(|host| host == source)
-            })
-            .await;
-        }
-        let _rule = network.cut_off(servers[0].server().node());
-        let successor = raw_client(&servers[1].url()).await.database("admin");
-        until("a successor is elected", async || successor.run_command(doc! { "replSetStepUp": 1 }).await.is_ok())
-            .await;
-        let hosts = format!("{},{}", servers[1].address(), servers[2].address());
-        let locks = connect(&MongoServer::url_of_set(&hosts)).await.unwrap();
-        let _guard = locks.lock("one").acquire().await.unwrap();
-
-        let hello = run(&raw_client(&servers[0].url()).await, "admin", doc! { "hello": 1 }).await;
-        assert!(hello.get_bool("isWritablePrimary").unwrap(), "the test needs two primaries");
-        assert_error(stale.inspect("one").await, Unavailable, "in time");
-        assert_error(stale.job("one").history().await, Unavailable, "in time");
-        assert_error(stale.lock("one").try_acquire().await, Unavailable, "");
-    })
-    .await;
+    let servers = MongoServer::start_cluster(3, NEVER);
+    let locks = registry().connect(&format!("{}&op_timeout=3s", servers[0].url())).await.unwrap();
+    use_lock(&connect(&servers[0].url()).await.unwrap(), "used").await.unwrap();
+    servers[1..].iter().for_each(MongoServer::pause);
+    assert_error(locks.inspect("used").await, Unavailable, "in time");
+    assert_error(locks.job("nightly").history().await, Unavailable, "in time");
+    assert_error(locks.lock("new").try_acquire().await, Unavailable, "in time");
+    let hello = run(&raw_client(&servers[0].url()).await, "admin", doc! { "hello": 1 }).await;
+    assert!(hello.get_bool("isWritablePrimary").unwrap(), "the server must still take itself for the primary");
 }
 
 pub(crate) async fn standalone_server_keeps_confirmed_locks_through_crashes() {
