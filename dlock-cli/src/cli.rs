@@ -2,6 +2,7 @@
 
 use crate::context::Context;
 use crate::help;
+use clap::parser::ValueSource;
 use clap::{ArgAction, ArgGroup, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use dlocks::{Period, Registry, Ticket};
@@ -26,6 +27,12 @@ impl Cli {
         if !cfg!(feature = "local") {
             command = command.mut_arg("url", |url| url.help("The store; `dlock --help` lists the forms of its URL"));
         }
+        // `run` gets its own copies of the global options, so that its short help can leave some out.
+        let globals: Vec<_> = command.get_arguments().cloned().collect();
+        command = command.mut_subcommands(|subcommand| match subcommand.get_name() {
+            "run" => help::with_usual_options_first(subcommand.args(&globals)),
+            _ => subcommand,
+        });
         command.long_version(&*help::version(registry).leak()).after_help(help::overview(registry))
     }
 
@@ -39,7 +46,10 @@ impl Cli {
             };
             command = command.mut_subcommands(|subcommand| subcommand.mut_args(one_key));
         }
-        Self::from_arg_matches(&command.try_get_matches()?)
+        let matches = command.try_get_matches()?;
+        let mut cli = Self::from_arg_matches(&matches)?;
+        cli.store.is_url_on_command_line = matches.value_source("url") == Some(ValueSource::CommandLine);
+        Ok(cli)
     }
 }
 
@@ -57,13 +67,16 @@ pub(crate) struct StoreArgs {
     #[arg(long, global = true, value_name = "PREFIX")]
     pub(crate) prefix: Option<String>,
     #[arg(skip)]
+    pub(crate) is_url_on_command_line: bool,
+    #[arg(skip)]
     pub(crate) context: Context,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run a command while holding a lock
-    #[command(after_help = help::RUN_SHORT, after_long_help = help::run(), override_usage = help::RUN_USAGE)]
+    #[command(override_usage = help::RUN_USAGE, before_help = help::RUN_EXAMPLES)]
+    #[command(after_help = help::RUN_SEE_MORE, after_long_help = help::run())]
     Run(Box<RunArgs>),
     /// Take a lock for several steps of a pipeline, and print its ticket
     #[command(after_help = help::TICKETS)]

@@ -1,6 +1,5 @@
 //! [`RedisBackend`].
 
-use crate::bell::{Bell, Tokens};
 use crate::call::{Call, IfHeld, Operation, Renewer};
 use crate::catalog::Catalog;
 use crate::connection::Connection;
@@ -10,18 +9,65 @@ use crate::notes::Notes;
 use crate::releases::Released;
 use crate::reply::Answer;
 use async_trait::async_trait;
-use dlock_core::backend::{Lease, NoteStore, Parked, Subscription};
+use dlock_core::backend::{Lease, NoteStore, Parked};
 use dlock_core::{
     Attempt, Capabilities, Clock, Diagnosis, HolderId, InspectFields, LockBackend, LockInfo, LockKey, LocksBuilder,
-    Mode, Moment, Request, Result, TokenSurvives, Ttl, TtlRange, Wake,
+    Moment, Request, Result, TokenSurvives, Ttl, TtlRange, Wake,
 };
 use futures_core::stream::BoxStream;
-use futures_util::future::OptionFuture;
 use redis::Value;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A client for locks in a Redis server or cluster. Clones share the same connections.
+///
+/// # Rare failures
+///
+/// | event | result |
+/// |---|---|
+/// | A Sentinel of another deployment gets the address of one of yours. | A running client warns, and ignores it. A new client follows the deployment with most of the URL's Sentinels that answer, and refuses a tie. If only the stranger answers, it warns and follows that one, so two clients may hold a lock. |
+/// | A replica takes over. | A client that notices this repeats its recent releases on the new primary, at least the 1,024 with the longest holds. |
+/// | Too few replicas confirm a write within a fifth of `op_timeout`. | With `wait_replicas`, the client undoes the grant or keeps the old deadline. It then retries, or reports `Unavailable`. |
+/// | A holder reaches a server that has restarted without its data. | The holder reports its lock as lost. |
+/// | A cluster moves a lock's slot. | Holders keep renewing. Other calls for this lock wait until the slot has moved, for up to `op_timeout`. |
+/// | A gateway drops an idle connection. | The next call opens a new one. The client checks a connection that was silent for a second before it uses it. For a minute after each call, it checks in the background (`HELLO`, every 0.8 s), so that calls don't wait for this. |
+///
+/// # Keys
+///
+/// The lock called `name` is stored under the key `name`. When needed, it also has these keys, where `⇥` is a tab:
+///
+/// | key | content |
+/// |---|---|
+/// | `{name}⇥fence` | The last token. It stays for five seconds after a release, and after the server's clock has passed the token. |
+/// | `{name}⇥queue`, `{name}⇥waiters` | the order and the settings of the waiters |
+/// | `{name}⇥withdrawn` | the ids of cancelled requests, of renewals of tickets, and a mark of their last step, so that a late request does no harm |
+///
+/// The braces are a hash tag, which keeps the keys of a lock in one slot of a cluster. If the name contains a `}`, these keys begin with
+/// `name⇥⇥`. If such a name has no hash tag of its own, a cluster with several shards gets a computed tag in front of these keys.
+///
+/// A value that begins with `~v`, a number and `|` belongs to a newer version of dlock. The client reports `Unsupported`, and keeps the
+/// value.
+///
+/// A note, such as the history of a job, is the string key `name⇥note` with the value `note|` and its text. It has no TTL.
+///
+/// A release grants the lock to the first waiter and notifies it, and the waiter confirms the grant. So the lock is idle for two round
+/// trips.
+///
+/// # Listing
+///
+/// A listing reads the beginning of each string under the prefix. With `CLIENT NO-TOUCH` (Redis 7.2, Valkey), this does not change the
+/// order of eviction. Otherwise, the client logs a warning, and reads only keys that could be locks: those that expire within two days and,
+/// before Redis 7.2, have more than 44 bytes.
+///
+/// `dlock exporter` spreads its scan over time, and measures its cost with `TIME`.
+///
+/// # Other clients' values
+///
+/// `dlock show` shows the lock of another client, but `dlock ls` lists it only while a dlock client waits. Its holder id is `other-` and a
+/// hash of the value, because the value may be secret.
+///
+/// A value without an expiry has `HolderInfo::is_foreign_data`. `dlock break` deletes it only with `--force`, but it can't tell data that
+/// expires from a lock.
 #[derive(Clone, Debug)]
 pub struct RedisBackend {
     connection: Arc<Connection>,
@@ -39,8 +85,6 @@ const ASK_AGAIN: Duration = Duration::from_secs(5);
 const ASK_AGAIN_FOREIGN: Duration = Duration::from_secs(1);
 /// Stands for the unknown age of a queue entry that the client removes.
 const USUAL_WAIT: Duration = Duration::from_millis(100);
-/// `LONGEST_QUEUE_TTL` in `lock.lua`.
-const LONGEST_QUEUE_TTL: Duration = Duration::from_secs(15);
 const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 impl RedisBackend {
@@ -70,40 +114,13 @@ impl RedisBackend {
         Answer::read(request.key(), &self.connection.call(call, answer_by).await?)
     }
 
-    /// Waits until it is time to ask the server again. Returns the tokens if the bell's read has found the grant.
-    async fn wait(
-        &self,
-        request: &Request,
-        subscription: &Subscription,
-        bell: &mut Option<Bell>,
-        pause: Duration,
-    ) -> Option<Tokens> {
-        tokio::select! {
-            biased;
-            () = request.cancel().fired() => None,
-            Some(tokens) = OptionFuture::from(bell.as_mut().map(Bell::granted)) => Some(tokens),
-            // Without a bell, the next request confirms the grant and extends the lease to the full TTL.
-            () = subscription.notified() => bell.as_mut()?.granted_soon().await,
-            () = self.connection.clock().sleep(pause) => None,
-        }
-    }
-
-    /// The lease of a hand-over ends with the queue entry that the request at `sent` has renewed (rule E6). `None` if little of that time
-    /// is left, or if the client has left the bell's server.
-    fn inherit(&self, request: &Request, bell: &Bell, sent: Moment, tokens: Tokens) -> Option<Arc<RedisLease>> {
-        let time = request.ttl().get().min(LONGEST_QUEUE_TTL);
-        let (link, _) = self.connection.current_link(request.key())?;
-        let is_usable = Arc::ptr_eq(&link, &bell.link) && self.connection.clock().now() < sent + time / 2;
-        is_usable.then(|| RedisLease::lasting(self.connection.clone(), request, sent, time, tokens))
-    }
-
-    /// Removes the queue entry or the lease of a request.
     async fn keep_parked(&self, request: &Request, parked: &Parked, by: Renewer) -> Result<bool> {
         let operation = Operation::Renew { ttl: request.ttl().get(), by };
         let call = Call { key: request.key().clone(), id: parked.holder.clone(), operation };
         Ok(self.connection.call(call, self.clock().now() + request.op_timeout()).await? != Value::Nil)
     }
 
+    /// Removes the queue entry or the lease of a request.
     async fn remove(&self, request: &Request, ignore_for: Duration) -> Result<()> {
         let now = self.clock().now();
         let until = now + request.ttl().get();
@@ -160,13 +177,11 @@ impl LockBackend for RedisBackend {
         let clock = self.clock();
         let mut if_held = if request.was_queued() { IfHeld::Stay } else { IfHeld::Queue };
         let mut subscription = self.connection.context.waiters.subscribe(request.holder());
-        let mut bell: Option<Bell> = None;
         let mut last_seen = None;
         let mut polls = dlock_core::backoff();
         // Ask the server at least once, even if the caller has already given up.
         while !(request.cancel().is_fired() && (last_seen.is_some() || request.was_queued())) {
             let sent = clock.now();
-            let earlier_bell = bell.take();
             let (lock, pause) = match self.ask(request, if_held, sent + request.op_timeout()).await? {
                 Answer::Granted { token, last_token } => {
                     let lease = RedisLease::new(self.connection.clone(), request, sent, token, last_token);
@@ -185,30 +200,20 @@ impl LockBackend for RedisBackend {
                 }
                 Answer::Waiting(lock, in_front_expires_in) => {
                     if_held = IfHeld::Stay;
-                    if in_front_expires_in.is_none() && request.mode() == Mode::Exclusive
-                        && let Some((link, form)) = self.connection.current_link(request.key())
-                        // A newer connection may lead to a server that has not seen this request.
-                        && link.uses_bells() && link.opened_at <= sent
-                    {
-                        let kept = earlier_bell.filter(|bell| bell.is_listening_on(&link));
-                        bell = Some(kept.unwrap_or_else(|| Bell::new(link, form, request)));
-                    }
                     let pause = pause(request, &lock, in_front_expires_in);
                     (lock, pause)
                 }
             };
             request.report_queued(Some(lock.clone()));
             last_seen = Some(lock);
-            // Boxed to keep the future small for a lock that is free.
-            if let Some(tokens) = Box::pin(self.wait(request, &subscription, &mut bell, pause)).await
-                // A slow reply may show a grant that had ended before the last request.
-                && last_seen.as_ref().is_some_and(|lock| lock.last_token < Some(tokens.0))
-                && let Some(lease) = bell.as_ref().and_then(|bell| self.inherit(request, bell, sent, tokens))
-            {
-                return Ok(Attempt::Acquired(lease));
+            tokio::select! {
+                biased;
+                () = request.cancel().fired() => {}
+                // The next request confirms the grant, and extends the lease to the full TTL (rule D4).
+                () = subscription.notified() => {}
+                () = clock.sleep(pause) => {}
             }
         }
-        drop(bell);
         self.remove(request, Duration::ZERO).await?;
         Ok(Attempt::Held(last_seen.unwrap_or_else(|| LockInfo::free(request.key().clone()))))
     }

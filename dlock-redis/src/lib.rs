@@ -1,9 +1,9 @@
-#![doc = include_str!("../README.md")]
+// The example names `dlocks`, so `testing/manual` compiles it.
+#![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
 
 mod address;
 mod backend;
 mod batcher;
-mod bell;
 mod builder;
 mod call;
 mod catalog;
@@ -32,10 +32,8 @@ mod server_info;
 mod slot_map;
 mod snapshot;
 mod socket;
-mod spares;
 mod survey;
 mod table;
-mod task;
 mod tls;
 mod unsent;
 

@@ -1,5 +1,6 @@
 //! [`Dialect`]: how to connect and send statements to one kind of database.
 
+use crate::prepared::Prepared;
 use crate::reply::Reply;
 use crate::statements::{Arg, Query, Statements};
 use crate::target::{Endpoint, Target};
@@ -36,8 +37,12 @@ pub trait Dialect: Database {
     /// The SQL that creates the table of fences.
     fn create_fences(table: &str) -> String;
 
-    /// Unless the connection `may_prepare` the statement, the arguments are written into its text.
-    fn query(sql: &str, args: &[Arg<'_>], may_prepare: bool) -> sqlx::Result<Query<Self>>;
+    fn query(sql: &str, args: &[Arg<'_>]) -> Query;
 
-    async fn send(connection: &mut Self::Connection, query: Query<Self>) -> sqlx::Result<Reply>;
+    /// A cheaper form of the query for a connection that keeps its session.
+    fn prepared(_sql: &str, _args: &[Arg<'_>]) -> Option<Prepared> {
+        None
+    }
+
+    async fn send(connection: &mut Self::Connection, query: Query) -> sqlx::Result<Reply>;
 }
