@@ -1,4 +1,5 @@
-#![doc = include_str!("../README.md")]
+// The example names `dlocks`, so `testing/manual` compiles it.
+#![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
 
 mod client;
 mod collection;
