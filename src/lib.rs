@@ -80,12 +80,13 @@
 //! | Azure Blob Storage | `az://` | `azure` | `object` |
 //! | PostgreSQL | `postgres://`, `postgresql://` | `sql` | `sql` |
 //! | MySQL, MariaDB | `mysql://`, `mariadb://` | `sql` | `sql` |
+//! | MongoDB | `mongodb://`, `mongodb+srv://` | `mongo` | `mongo` |
 //! | NATS JetStream | `nats://`, `tls://` | `nats` | `nats` |
 //! | Kubernetes | `kube://` | `kube` | `kube` |
 //!
 //! The features `aws-credentials`, `google-credentials` and `azure-credentials` add the logins of each cloud's own tools, such as SSO. The
-//! feature `full` enables these and all stores. `etcd` and `full` need `protoc`. The stores use ring for TLS, unless you choose
-//! [another crypto provider](manual::stores#crypto-providers).
+//! feature `full` enables these and all stores except `mongo`. `etcd` and `full` need `protoc`. The stores use ring for TLS, unless you
+//! choose [another crypto provider](manual::stores#crypto-providers).
 //!
 //! To use your own pool, client or credentials, see [`registry`]. To add a store, see [`backend`].
 
@@ -125,6 +126,8 @@ pub use dlock_firestore as firestore;
 pub use dlock_kube as kube;
 #[cfg(all(feature = "local", unix))]
 pub use dlock_local as local;
+#[cfg(feature = "mongo")]
+pub use dlock_mongo as mongo;
 #[cfg(feature = "nats")]
 pub use dlock_nats as nats;
 #[cfg(any(feature = "s3", feature = "gcs", feature = "azure"))]
@@ -183,6 +186,8 @@ pub fn registry() -> Registry {
         zk::driver(),
         #[cfg(feature = "consul")]
         consul::driver(),
+        #[cfg(feature = "mongo")]
+        mongo::driver(),
         #[cfg(feature = "nats")]
         nats::driver(),
         #[cfg(feature = "kube")]
@@ -215,6 +220,7 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("zk", &["zk", "zookeeper"]),
     ("zk-tls", &["zks"]),
     ("consul", &["consul", "consuls"]),
+    ("mongo", &["mongodb"]),
     ("nats", &["nats", "tls"]),
     ("kube", &["kube", "k8s", "kubernetes"]),
     ("dynamo", &["dynamodb", "dynamo"]),
