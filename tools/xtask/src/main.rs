@@ -62,6 +62,8 @@ enum Task {
         #[arg(long)]
         full: bool,
     },
+    /// Run only the slowest checks of `verify`: clippy and rustdoc
+    Lint,
     /// Add the library to scratch services that have their own database driver and TLS
     Services(services::Services),
     /// Compile each published package with the oldest Rust version that it supports
@@ -109,6 +111,7 @@ fn main() -> ExitCode {
         Task::ReleasedApi(options) => released_api::released_api(&options),
         Task::Fuzz(options) => fuzz::fuzz(&options),
         Task::Verify { full } => verify::verify(full),
+        Task::Lint => verify::lint(),
         Task::Services(options) => services::services(&options),
         Task::Dist(options) => dist::dist(&options),
         Task::MinimumRust => minimum_rust::compile(),

@@ -2,7 +2,7 @@
 
 use crate::install::{conda_tool, provide_all};
 use crate::minimum_rust::check_dependencies;
-use crate::package::{package, published};
+use crate::package::{package, published, target_folder};
 use crate::pages;
 use crate::readme::readme;
 use crate::services::{Services, services};
@@ -34,11 +34,7 @@ pub(crate) fn verify(full: bool) -> TaskResult {
     check_drivers()?;
     check_tls_libraries()?;
     check_licences_and_advisories()?;
-    clippy(&["--workspace", "--all-targets", "--all-features"])?;
-    // With the examples, the dependencies have the same features as for clippy, so cargo does not check them again.
-    let mut doc = cargo(&["doc", "--quiet", "--workspace", "--no-deps", "--all-features", "--lib", "--examples"]);
-    run(doc.env("RUSTDOCFLAGS", "-D warnings"))?;
-    pages::check_rustdoc()?;
+    lint()?;
     readme(true)?;
     if !full {
         return Ok(());
@@ -50,6 +46,18 @@ pub(crate) fn verify(full: bool) -> TaskResult {
     clippy(&["--package", "dlocks", "--features", NO_PROVIDER])?;
     package(false)?;
     services(&Services { resolve_only: false })
+}
+
+/// Runs clippy and rustdoc on the workspace. They build in a folder of their own, so that they block no other cargo command.
+pub(crate) fn lint() -> TaskResult {
+    let folder = target_folder()?.join("lints");
+    let mut clippy =
+        cargo(&["clippy", "--quiet", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"]);
+    run(clippy.env("CARGO_TARGET_DIR", &folder))?;
+    // With the examples, the dependencies have the same features as for clippy, so cargo does not check them again.
+    let mut doc = cargo(&["doc", "--quiet", "--workspace", "--no-deps", "--all-features", "--lib", "--examples"]);
+    run(doc.env("CARGO_TARGET_DIR", &folder).env("RUSTDOCFLAGS", "-D warnings"))?;
+    pages::check_rustdoc_in(&folder.join("doc"))
 }
 
 fn clippy(arguments: &[&str]) -> TaskResult {
