@@ -15,6 +15,8 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 const WAIT_FOR_ID: Duration = Duration::from_secs(3_600);
 /// The longest pause after an error of the store that is no outage, such as a wrong password.
 const LONGEST_ERROR_PAUSE: Duration = Duration::from_secs(60);
+/// A replica whose own run has failed pauses up to this much longer, because the fault may lie with its machine.
+const HEAD_START: Duration = Duration::from_secs(1);
 
 impl Job {
     /// Runs the job in a new task, once in each period, until the client is closed. Call it on every replica.
@@ -22,8 +24,9 @@ impl Job {
     /// - If the present period has no success yet, the work runs at once. That includes the job's very first start. Earlier periods are
     ///   not made up for.
     /// - While one replica runs the work, the others stand by, and one takes over if that replica crashes.
-    /// - After an error or a panic of `work`, all replicas pause, and then one tries again: after 10 s, 1 min, 6 min and so on, or
-    ///   sooner in a short period. The period is given up after three [`attempts`](Self::attempts). Each failure is logged as a warning.
+    /// - After an error or a panic of `work`, all replicas pause: for 10 s, 1 min, 6 min and so on, or less in a short period. Then one
+    ///   tries again, and if possible another one. The period is given up after three [`attempts`](Self::attempts).
+    ///   Each failure is logged as a warning.
     /// - The task outlasts all errors of the store. It sends nothing between two periods.
     ///
     /// If the lock is lost, the future of `work` is dropped. A job with an id ends when the id is done. The task runs on the caller's
@@ -117,6 +120,7 @@ impl Runner {
     async fn serve(mut self) -> Result<()> {
         let mut paused_after = 0;
         let mut errors = 0;
+        let mut has_just_failed = false;
         // The period at whose end the lock was last seen held by others.
         let mut blocked_in = None;
         while !self.control.is_stopping() {
@@ -126,9 +130,11 @@ impl Runner {
             let Some(begun) = self.control.unless_stopped(Box::pin(job.start(&turn))).await else { break };
             errors = if begun.is_ok() { 0 } else { errors + 1 };
             let was_blocked_in = blocked_in.take();
+            let lets_others_try = std::mem::take(&mut has_just_failed);
             let settled = match begun {
                 Ok(Ok(guard)) => {
-                    if !self.run(guard, &turn).await {
+                    has_just_failed = !self.run(guard, &turn).await;
+                    if has_just_failed {
                         continue;
                     }
                     Ok(())
@@ -136,6 +142,7 @@ impl Runner {
                 Ok(Err(Skip::Pause { after, time })) => {
                     turn.report.skipped(&Skip::Pause { after, time });
                     paused_after = after;
+                    let time = if lets_others_try { time + HEAD_START.min(time / 10) } else { time };
                     self.control.sleep(time.min(self.left_of(&turn))).await?;
                     continue;
                 }

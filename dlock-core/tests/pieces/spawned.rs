@@ -142,6 +142,18 @@ async fn all_replicas_pause_after_a_failure_and_give_the_period_up_after_three()
 }
 
 #[tokio::test(start_paused = true)]
+async fn replica_that_has_failed_leaves_the_next_attempt_to_another() {
+    let fleet = Fleet::new();
+    for replica in 0..2 {
+        fleet.spawn(&fleet.job(), replica, 0, usize::MAX);
+    }
+    pass(&fleet.clock, 3_000).await;
+    let starts = fleet.starts.lock().unwrap().clone();
+    let retries: Vec<_> = starts.windows(2).filter(|pair| pair[0].scheduled == pair[1].scheduled).collect();
+    assert!(retries.len() == 6 && retries.iter().all(|pair| pair[0].replica != pair[1].replica), "{starts:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn panic_and_lost_lock_are_tried_again() {
     let fleet = Fleet::new();
     let memory = fleet.memory.clone();
@@ -193,7 +205,7 @@ async fn job_with_an_id_ends_when_it_is_done_or_given_up() {
         let fleet = Fleet::new();
         let job = fleet.spawn(&client(&fleet.memory).job("a").once_for("x").attempts(2), 0, 0, failures);
         pass(&fleet.clock, 100).await;
-        assert_eq!((fleet.times(), Arc::strong_count(&fleet.starts)), (vec![(0, 0), (0, 10)], 1));
+        assert_eq!((fleet.times(), Arc::strong_count(&fleet.starts)), (vec![(0, 0), (0, 11)], 1));
         assert_eq!(job.stop().await.map_err(|error| error.kind()), expected);
     }
 }
