@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, RwLock, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug)]
@@ -30,6 +30,8 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) idle: Arc<Idle<DB>>,
     /// Statements borrow these connections before they open another one.
     shared: Mutex<Vec<Weak<Slot<DB>>>>,
+    /// Read while a connection runs a short statement that no caller waits for. Others wait for that connection, and open no further one.
+    pub(crate) errands: RwLock<()>,
     /// How many statements the server has answered.
     answers: AtomicU64,
     pub(crate) runtime: Handle,
@@ -112,6 +114,7 @@ impl<DB: Dialect> Connections<DB> {
             permits: Arc::new(Semaphore::new(pool.options().get_max_connections() as usize)),
             idle: Idle::new(pool.clone(), login.is_some()),
             shared: Mutex::default(),
+            errands: RwLock::new(()),
             answers: AtomicU64::new(0),
             runtime: Handle::current(),
             has_sessions: AtomicBool::new(false),
@@ -156,6 +159,17 @@ impl<DB: Dialect> Connections<DB> {
             }
         }
         self.spawn(self.statement(sql, args), answer_by).await
+    }
+
+    /// Like [`run`](Self::run), but avoids a further connection for a statement that is not urgent.
+    pub(crate) async fn run_errand(self: &Arc<Self>, sql: &str, answer_by: Moment) -> sqlx::Result<Reply> {
+        let clock = Clock::system();
+        let patience = clock.now() + PING.min(answer_by.since(clock.now()) / 2);
+        while self.login.is_some() && self.idle.is_empty() && self.pool.num_idle() == 0 && clock.now() < patience {
+            clock.sleep(Duration::from_millis(5)).await;
+        }
+        let _errand = self.errands.read().await;
+        self.spawn(self.statement(sql, &[]), self.limit(answer_by)).await
     }
 
     async fn spawn(self: &Arc<Self>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
@@ -285,6 +299,13 @@ impl<DB: Dialect> Connections<DB> {
     /// Takes a kept connection, or else a connection from the pool.
     async fn borrow(&self, limit: Moment) -> sqlx::Result<Borrowed<DB>> {
         let clock = Clock::system();
+        if self.login.is_some() && self.idle.is_empty() && self.pool.num_idle() == 0 {
+            drop(
+                clock
+                    .timeout_at(clock.now() + (PING / 2).min(limit.since(clock.now()) / 4), self.errands.write())
+                    .await,
+            );
+        }
         if let Some(borrowed) = self.idle.take() {
             return Ok(borrowed);
         }

@@ -139,6 +139,7 @@ impl<DB: Dialect> Passed<DB> {
                     break;
                 }
             }
+            let _errand = table.connections.errands.read().await;
             let session = session.lock().await.take();
             if let Some(session) = session {
                 open(&table, session, id).await;

@@ -47,11 +47,11 @@ const SELF_TEST: Duration = Duration::from_secs(1);
 /// At this interval, a listening client checks that the server is still the primary, and has room.
 const QUIET: Duration = Duration::from_secs(10);
 
-/// Returns the number of connections that clients may still open before only a third is free, under the limits of the server, the database
-/// and the user. Other clients may be connecting, so the sum has a reserve.
-const ROOM: &str = "SELECT least(current_setting('max_connections')::int * 6 / 10 - (SELECT sum(numbackends) FROM pg_stat_database), \
-                    nullif(d.datconnlimit, -1) * 6 / 10 - (SELECT numbackends FROM pg_stat_database WHERE datid = d.oid), \
-                    nullif(r.rolconnlimit, -1) * 6 / 10 - (SELECT count(*) FROM pg_stat_activity WHERE usesysid = r.oid))::bigint AS number, \
+/// Returns the number of connections that clients may still open before half are in use, under the limits of the server, the database
+/// and the user.
+const ROOM: &str = "SELECT least(current_setting('max_connections')::int / 2 - (SELECT sum(numbackends) FROM pg_stat_database), \
+                    nullif(d.datconnlimit, -1) / 2 - (SELECT numbackends FROM pg_stat_database WHERE datid = d.oid), \
+                    nullif(r.rolconnlimit, -1) / 2 - (SELECT count(*) FROM pg_stat_activity WHERE usesysid = r.oid))::bigint AS number, \
                     current_setting('transaction_read_only') = 'off' AS is_primary \
                     FROM pg_roles r, pg_database d WHERE r.rolname = session_user AND d.datname = current_database()";
 
@@ -125,7 +125,7 @@ impl ListenTask {
             while !self.is_needed() {
                 self.is_wanted.notified().await;
             }
-            let room = self.table.connections.run(ROOM, &[], Moment::MAX).await;
+            let room = self.table.connections.run_errand(ROOM, Moment::MAX).await;
             // A user may lack the right to ask.
             let is_full = room.is_ok_and(|room| room.number <= Some(0));
             if !is_full && let Some(listener) = self.test(self.table.connections.op_timeout).await {
@@ -162,7 +162,7 @@ impl ListenTask {
             listener.listen_all([CHANNEL, &self.own_channel]).await.ok()?;
             let word = format!("test {:016x}", dlock_core::backend::random_id());
             let notify = format!("SELECT pg_notify('{}', '{word}')", self.own_channel);
-            self.table.connections.run(&notify, &[], limit).await.ok()?;
+            self.table.connections.run_errand(&notify, limit).await.ok()?;
             while listener.recv().await.ok()?.payload() != word {}
             Some(())
         };

@@ -223,6 +223,20 @@ async fn long_waits_leave_a_third_of_the_connections_free_and_give_theirs_back()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_that_finds_no_room_opens_no_second_connection() {
+    let server = Server::postgres();
+    let url = limited_user(&server, 2).await;
+    let holder = connect(&server.url()).await.unwrap().lock("k").acquire().await.unwrap();
+    // Over a slow line, the waiter's polls and its search for room overlap.
+    let relay = Relay::slow(server.port(), Duration::from_millis(40));
+    let waiting = tokio::spawn(connect(&format!("{}?tls=disable", relay.url(&url))).await.unwrap().lock("k").acquire());
+    block_in_place(|| wait_until("the waiter polls", SOON, || relay.round_trips() > 40));
+    assert_eq!(relay.connections(), 1, "[delay] a statement has taken long");
+    holder.release().await.unwrap();
+    granted(waiting).await.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_loop_does_not_starve_a_distant_client_without_a_gate() {
     let server = Server::postgres();
     let near = connect(&format!("{}?create=true", server.url())).await.unwrap();

@@ -137,7 +137,7 @@ pub(crate) async fn connect_with(store: &StoreArgs, config: &Config, note: fn(&s
     }));
     // There, two requests at once would need two connections.
     if ["postgres", "postgresql", "mysql", "mariadb"].contains(&config.url.scheme()) {
-        let _ = tokio::time::timeout(std::time::Duration::from_millis(250), is_checked).await;
+        let _ = tokio::time::timeout(std::time::Duration::from_secs(1), is_checked).await;
     }
     Ok(locks)
 }
