@@ -99,8 +99,10 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
             Err(error) => error,
         };
         let (problem, effect) = classify(&error);
-        if error.as_database_error().is_some()
-            && matches!(problem, Problem::Right | Problem::Unsupported | Problem::Other)
+        // A missing right on the table has nothing to do with the gate.
+        let may_not_lock = problem == Problem::Right && error.to_string().contains("pg_");
+        if may_not_lock
+            || error.as_database_error().is_some() && matches!(problem, Problem::Unsupported | Problem::Other)
         {
             self.table.connections.do_without_sessions(&error);
         }
