@@ -13,7 +13,7 @@ use std::time::Duration;
 /// Fetches credentials of type `C`, and caches them.
 pub(crate) type Provider<C> = Arc<dyn CredentialProvider<Credential = C>>;
 
-/// A program's own source of credentials, as a provider of [`object_store`]. A background task asks the provider every two seconds, so it should
+/// A program's own source of credentials, as a provider of `object_store`. A background task asks the provider every two seconds, so it should
 /// answer from a cache, and renew its credentials some minutes before they expire.
 #[derive(Clone)]
 #[non_exhaustive]

@@ -23,7 +23,7 @@
 //! The lock itself may be in another store, such as Redis. Keep the fence's rows during a [move](dlock_core::StoreMove) to another store,
 //! because the tokens keep growing.
 //!
-//! [`Pool`] and [`Transaction`] come from `sqlx` 0.9. For other drivers, [`SqlFence`](dlock_sql_fence::SqlFence) has the statements.
+//! `Pool` and `Transaction` come from `sqlx` 0.9. For other drivers, [`SqlFence`](dlock_sql_fence::SqlFence) has the statements.
 
 mod admission;
 mod failure;
@@ -56,7 +56,7 @@ pub use crate::database::SqlDatabase as Fenced;
 /// or may not be committed.
 ///
 /// # Errors
-/// The same errors as [`admit`]. If a statement in `body` fails, the source of the error is the [`sqlx::Error`], and a
+/// The same errors as [`admit`]. If a statement in `body` fails, the source of the error is the `sqlx::Error`, and a
 /// permanent one, such as a duplicate key, is not retryable.
 /// [`Error::effect`] tells whether the transaction may have been committed.
 pub async fn run<DB: SqlDatabase, T>(

@@ -35,7 +35,9 @@ pub(super) fn dead(top: &Path, extension: &str, parse: fn(&str) -> Page) -> Task
                     new.insert(page)
                 }
             };
-            if !target.anchors.contains(anchor) {
+            // rustdoc links to another crate's item through a page that only redirects, and so has no anchors.
+            let redirects = extension == "html" && target.anchors.is_empty();
+            if !redirects && !target.anchors.contains(anchor) {
                 problems.push(format!("{}: the link {link} leads to no heading", file.display()));
             }
         }

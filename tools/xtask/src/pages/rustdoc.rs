@@ -28,8 +28,10 @@ fn parse(html: &str) -> Page {
     let ends = ["trait", "synthetic", "blanket"].map(|kind| html.find(&format!(" id=\"{kind}-implementations\"")));
     let own = &html[..ends.into_iter().flatten().min().unwrap_or(html.len())];
     let texts = own.split("<div class=\"docblock\">").skip(1).filter_map(|rest| rest.split("</details>").next());
+    let links = texts.flat_map(|text| [attributes(text, &["href", "src"]), unresolved(text)].concat());
     Page {
-        links: texts.flat_map(|text| [attributes(text, &["href", "src"]), unresolved(text)].concat()).collect(),
+        // rustdoc writes the links to the source itself, and a script finds their lines.
+        links: links.filter(|link| !link.contains(".rs.html#")).collect(),
         anchors: attributes(html, &["id"]).into_iter().collect(),
     }
 }
