@@ -87,7 +87,8 @@ def _gevent_dispatcher() -> Dispatcher | None:
     if hub is None or hub is sys.modules["greenlet"].getcurrent() or is_exiting():
         return None
     if hub not in _hubs:
-        _forget_hubs([other for other in _hubs.copy() if other.dead])
+        # A destroyed hub has no loop, but counts as dead only some time after its thread has ended.
+        _forget_hubs([other for other in _hubs.copy() if other.dead or other.loop is None])
         dispatcher = Dispatcher()
         reader = dispatcher.new_reader()
         readable = 1
