@@ -134,8 +134,13 @@ fn each_period_has_one_success(mut store: TestStore) {
     assert_eq!(journal.matches("period").count() as u64, PERIODS + 2, "{journal}");
 }
 
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
+fn on_local() {
+    each_period_has_one_success(TestStore::local());
+}
+
 on_every!(@tests each_period_has_one_success;
-    on_local local "local";
     on_redis redis "redis" "full: thirty periods, an expiry and a restart";
     on_postgres postgres "sql" "full: thirty periods, an expiry and a restart";
     on_etcd etcd "etcd" "full: thirty periods, an expiry and a restart";

@@ -39,6 +39,7 @@ fn standby_of_each_scheduler_takes_over_and_each_night_has_one_report() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn first_command_of_the_readme_prints_once_for_three_callers() {
     let store = TestStore::local();
     let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
@@ -54,6 +55,7 @@ fn first_command_of_the_readme_prints_once_for_three_callers() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn daily_and_weekly_backup_both_run_on_sunday() {
     let store = TestStore::local();
     program(&store, "backup", "echo $1 $DLOCK_KEY $DLOCK_SCHEDULED_AT");

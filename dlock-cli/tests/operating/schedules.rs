@@ -18,6 +18,7 @@ fn call(store: &TestStore, dlock: &str, period: &str, time: &str) -> String {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn each_start_counts_for_its_scheduled_time() {
     for (period, starts) in [
         ("0 * * * *", [("01 10:00:00", "01T10"), ("01 10:59:59", "01T11"), ("01 12:00:00", "01T12")]),
@@ -34,6 +35,7 @@ fn each_start_counts_for_its_scheduled_time() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn early_start_does_not_run_its_command_before_the_period() {
     let store = TestStore::local();
     // With `@`, the clock runs, from this time in each process. `/proc/uptime` is not faked.
@@ -46,6 +48,7 @@ fn early_start_does_not_run_its_command_before_the_period() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn month_is_that_of_the_calendar() {
     let store = TestStore::local();
     for month in 1..=4 {
@@ -55,6 +58,7 @@ fn month_is_that_of_the_calendar() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn job_for_weekdays_is_overdue_only_after_a_weekday() {
     let store = TestStore::local();
     call(&store, "dlock", "0 9 * * 1-5", "2027-03-05 09:00:00");
@@ -65,6 +69,7 @@ fn job_for_weekdays_is_overdue_only_after_a_weekday() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn skip_that_looks_wrong_is_reported_even_if_skips_are_silenced() {
     for (first, second, warning) in [
         (("day", "2028-03-01 03:00:00"), ("day", "2027-03-01 03:00:00"), "a run in the future"),
@@ -97,6 +102,7 @@ fn skip_behind_a_run_that_hangs_is_reported_unless_it_is_for_this_period() {
 
 /// `DLOCK_EARLIER` may name the command of an earlier release, for the machines that still have `day`.
 #[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
 fn fleet_changes_from_day_to_a_schedule_one_machine_at_a_time() {
     let store = TestStore::local();
     let earlier = std::env::var("DLOCK_EARLIER").unwrap_or_else(|_| "dlock".to_owned());
