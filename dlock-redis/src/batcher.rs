@@ -1,7 +1,7 @@
 //! Combines concurrent calls into one request.
 //!
 //! If no call is in flight on a connection, a new call is sent at once. Otherwise, the calls of all tasks that are ready to run are
-//! sent together. The failure of a call reaches only its own task.
+//! sent together. A lease's renewal always waits a moment for others. The failure of a call reaches only its own task.
 
 use crate::call::{Call, Form, Operation, command};
 use crate::error::{is_about_a_key, is_unknown_script, no_answer, runtime_ended, unreplicated};
@@ -15,6 +15,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// The maximum number of calls in one request. The server handles 100 calls in under a millisecond.
@@ -23,6 +24,16 @@ const MOST_CALLS: usize = 100;
 const FEWEST_IN_A_HALF: usize = 8;
 /// `WAIT` may take this share of `op_timeout`. A call may wait for an earlier `WAIT`, for its own, and for one more before its undo.
 const WAIT_SHARE: u32 = 5;
+
+/// How long a renewal waits for others. The timer thread starts them one by one, so they are seldom ready to run at the same time.
+const GATHER_RENEWALS: Duration = Duration::from_millis(1);
+
+/// What a request waits for before it takes the waiting calls.
+enum Gather {
+    Nothing,
+    ReadyTasks,
+    Renewals,
+}
 
 /// The calls of one run of the script.
 type Batch = Vec<Waiting>;
@@ -38,7 +49,7 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
     }
     let others = outbox.in_flight.fetch_add(1, Ordering::Relaxed);
     let _in_flight = InFlight(&outbox.in_flight);
-    if others == 0 && context.wait_replicas == 0 && form != Form::Asking {
+    if others == 0 && context.wait_replicas == 0 && form != Form::Asking && !call.renews_lease() {
         // Boxed to keep the futures of all other calls small.
         match Box::pin(send_alone(link, call, form)).await {
             Err(error) if is_unknown_script(&error) => Box::pin(load_scripts(link)).await?,
@@ -46,16 +57,24 @@ pub(crate) async fn send(link: &Arc<Link>, call: &Arc<Call>, form: Form, answer_
         }
     }
     let (reply, answer) = oneshot::channel();
-    let count = {
+    let (count, is_behind_renewal) = {
         let mut waiting = locked(&outbox.waiting);
+        let is_behind_renewal = waiting.last().is_some_and(|last| last.call.renews_lease());
         waiting.push(Waiting { call: call.clone(), form, answer_by, reply });
-        waiting.len()
+        (waiting.len(), is_behind_renewal)
     };
     // If all calls went in one request, the client and the server would wait for each other in turn. With two halves, both work.
     let is_half = count >= FEWEST_IN_A_HALF && count == others.div_ceil(2) && context.wait_replicas == 0;
-    if count == 1 || is_half {
+    let gather = if call.renews_lease() {
+        (count == 1).then_some(Gather::Renewals)
+    } else if is_half {
+        Some(Gather::Nothing)
+    } else {
+        (count == 1 || is_behind_renewal).then_some(Gather::ReadyTasks)
+    };
+    if let Some(gather) = gather {
         // A caller's runtime might stop before the server replies.
-        context.runtime.spawn(flush(link.clone(), !is_half));
+        context.runtime.spawn(flush(link.clone(), gather));
     }
     answer.await.unwrap_or_else(|_| Err(runtime_ended()))
 }
@@ -76,12 +95,14 @@ async fn look(link: &Link, call: &Call, form: Form) -> RedisResult<Value> {
     Value::Array(replies).extract_error()
 }
 
-/// Sends all waiting calls. If `gathers` is `true`, ready tasks first get a chance to add theirs.
-async fn flush(link: Arc<Link>, gathers: bool) {
-    if gathers {
-        yield_to_all().await;
-    }
+/// Sends all waiting calls.
+async fn flush(link: Arc<Link>, gather: Gather) {
     let Link { outbox, context, .. } = &*link;
+    match gather {
+        Gather::Nothing => {}
+        Gather::ReadyTasks => yield_to_all().await,
+        Gather::Renewals => context.clock.sleep(GATHER_RENEWALS).await,
+    }
     let _turn = if context.wait_replicas > 0 { Some(outbox.wait_in_flight.lock().await) } else { None };
     let waiting = std::mem::take(&mut *locked(&outbox.waiting));
     let answer_by = waiting.iter().map(|one| one.answer_by).fold(context.answer_by(), Moment::max);

@@ -107,6 +107,10 @@ impl Call {
         self.is_for_note() || matches!(self.operation, Operation::Renew { .. })
     }
 
+    pub(crate) fn renews_lease(&self) -> bool {
+        matches!(self.operation, Operation::Renew { by: Renewer::Holder, .. })
+    }
+
     fn own_key(&self) -> Cow<'_, str> {
         if self.is_for_note() { format!("{}{}", self.key, keys::NOTE).into() } else { self.key.as_str().into() }
     }

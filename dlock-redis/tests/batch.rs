@@ -115,7 +115,7 @@ async fn ten_thousand_leases_need_few_requests_while_a_tenth_is_broken() {
     }
     let per_second = (scripts(&mut raw) - before) / begun.elapsed().as_secs().max(1);
     println!("10,000 leases need {per_second} requests per second");
-    assert!(per_second <= 100, "{per_second} requests per second");
+    assert!(per_second <= 25, "{per_second} requests per second");
     assert!(rest.iter().all(|guard| guard.remaining() > Duration::from_secs(10)), "a lease was not renewed in time");
 }
 
