@@ -1,5 +1,9 @@
 //! [`Connections`]: runs statements on the connections of a pool.
 
+mod session;
+
+pub(crate) use session::{Session, SharedSession};
+
 use crate::dialect::Dialect;
 use crate::error::{Problem, classify, has_state, is_cut_off, pool_exhausted};
 use crate::idle::{Borrowed, Idle, PING, SILENT};
@@ -9,7 +13,8 @@ use crate::prepared::{OTHER_SESSION, Prepared};
 use crate::reply::Reply;
 use crate::statements::{Arg, Query};
 use crate::target::Target;
-use dlock_core::{Clock, Moment, locked};
+use dlock_core::{Clock, Moment};
+use session::Slot;
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection, Pool};
 use std::io::ErrorKind;
@@ -17,7 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, RwLock, Semaphore};
+use tokio::sync::{Notify, RwLock, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug)]
@@ -49,35 +54,6 @@ pub(crate) struct Connections<DB: Dialect> {
 
 /// A statement as text, and in its prepared form if it has one.
 pub(crate) struct Statement(Query, Option<Prepared>);
-
-/// A connection whose session has state. It is closed unless it is [given back](Self::give_back).
-#[derive(Debug)]
-pub(crate) struct Session<DB: Dialect> {
-    connections: Arc<Connections<DB>>,
-    borrowed: Option<Borrowed<DB>>,
-    _permits: [OwnedSemaphorePermit; 2],
-}
-
-/// `None` after the session has ended.
-type Slot<DB> = tokio::sync::Mutex<Option<Session<DB>>>;
-type Taken<DB> = (OwnedMutexGuard<Option<Session<DB>>>, Session<DB>);
-pub(crate) type SharedSession<DB> = Arc<Slot<DB>>;
-
-impl<DB: Dialect> Session<DB> {
-    pub(crate) async fn send(&mut self, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
-        self.connections.exchange(self.borrowed.as_mut().ok_or(sqlx::Error::PoolClosed)?, query, answer_by).await
-    }
-
-    pub(crate) fn give_back(mut self) {
-        self.borrowed.take().into_iter().for_each(|borrowed| self.connections.idle.keep(borrowed));
-    }
-}
-
-impl<DB: Dialect> Drop for Session<DB> {
-    fn drop(&mut self) {
-        self.borrowed.take().into_iter().for_each(Borrowed::discard);
-    }
-}
 
 /// The client pings the server before it uses a connection that has been in the pool for this long.
 const PING_AFTER: Duration = Duration::from_secs(1);
@@ -165,7 +141,7 @@ impl<DB: Dialect> Connections<DB> {
     pub(crate) async fn run_errand(self: &Arc<Self>, sql: &str, answer_by: Moment) -> sqlx::Result<Reply> {
         let clock = Clock::system();
         let patience = clock.now() + PING.min(answer_by.since(clock.now()) / 2);
-        while self.login.is_some() && self.idle.is_empty() && self.pool.num_idle() == 0 && clock.now() < patience {
+        while self.would_connect() && clock.now() < patience {
             clock.sleep(Duration::from_millis(5)).await;
         }
         let _errand = self.errands.read().await;
@@ -242,38 +218,6 @@ impl<DB: Dialect> Connections<DB> {
         reply
     }
 
-    /// Takes a connection for the caller alone, together with the caller's `slot`. Returns `None` if all connections are in use.
-    pub(crate) async fn session(
-        self: &Arc<Self>,
-        slot: OwnedSemaphorePermit,
-        answer_by: Moment,
-    ) -> sqlx::Result<Option<Session<DB>>> {
-        let Ok(permit) = self.permits.clone().try_acquire_owned() else { return Ok(None) };
-        let this = self.clone();
-        let borrow = async move {
-            let borrowed = Some(this.borrow(answer_by).await?);
-            Ok(Some(Session { connections: this, borrowed, _permits: [permit, slot] }))
-        };
-        self.runtime.spawn(borrow).await.unwrap_or(Err(sqlx::Error::PoolClosed))
-    }
-
-    /// Lets other statements use the session's connection while it is idle.
-    pub(crate) fn share(&self, session: Session<DB>) -> SharedSession<DB> {
-        let session = Arc::new(tokio::sync::Mutex::new(Some(session)));
-        let mut shared = locked(&self.shared);
-        shared.retain(|session| session.strong_count() > 0);
-        shared.push(Arc::downgrade(&session));
-        session
-    }
-
-    fn borrow_shared(&self) -> Option<Taken<DB>> {
-        let borrow = |session: &Weak<Slot<DB>>| {
-            let mut shared = session.upgrade()?.try_lock_owned().ok()?;
-            shared.take().map(|session| (shared, session))
-        };
-        locked(&self.shared).iter().filter(|_| self.idle.is_empty()).find_map(borrow)
-    }
-
     /// Whether more than `count` connections are open, or one more could be opened.
     pub(crate) async fn has_more_than(self: &Arc<Self>, count: usize) -> bool {
         if self.pool.size() as usize > count {
@@ -296,10 +240,15 @@ impl<DB: Dialect> Connections<DB> {
         if is_exhausted && self.login.is_none() { pool_exhausted() } else { sqlx::Error::PoolTimedOut }
     }
 
+    /// Whether a statement would have to open a connection of dlock's own pool.
+    fn would_connect(&self) -> bool {
+        self.login.is_some() && self.idle.is_empty() && self.pool.num_idle() == 0
+    }
+
     /// Takes a kept connection, or else a connection from the pool.
     async fn borrow(&self, limit: Moment) -> sqlx::Result<Borrowed<DB>> {
         let clock = Clock::system();
-        if self.login.is_some() && self.idle.is_empty() && self.pool.num_idle() == 0 {
+        if self.would_connect() {
             drop(
                 clock
                     .timeout_at(clock.now() + (PING / 2).min(limit.since(clock.now()) / 4), self.errands.write())
