@@ -1,12 +1,15 @@
 //! [`Collection`]: texts that change by compare-and-swap. Locks and notes have one collection each.
 //!
 //! A document is `{_id: key, v: random version, at: time of the write, FIELD: text}`.
+//!
+//! A read, and a swap that meets another version, leave a mark in the field `seen`. A request that changes nothing may get a stale
+//! document from a primary that is cut off. With the mark, a majority must confirm it, so its document is current (rule E4).
 
-use crate::deployment::Deployment;
+use crate::deployment::{Deployment, Reply};
 use crate::error::{DUPLICATE_KEY, Failure, NOT_AUTHORIZED, strange_reply};
 use dlock_core::backend::random_id;
 use dlock_core::record::ClockReading;
-use dlock_core::{Error, ErrorKind, LockKey, Moment, Result};
+use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mongodb::bson::{Bson, Document, doc};
@@ -21,6 +24,8 @@ pub(crate) struct Collection {
     pub(crate) name: String,
     /// The field that has the text.
     pub(crate) field: &'static str,
+    /// Whether the client only looks, and so leaves no marks.
+    pub(crate) is_read_only: bool,
 }
 
 #[derive(Debug)]
@@ -38,6 +43,23 @@ pub(crate) struct Scanned {
     pub(crate) reading: ClockReading,
 }
 
+#[derive(Debug)]
+pub(crate) enum Swapped {
+    /// Has the new version.
+    Written(String, ClockReading),
+    /// Has the present document, unless only a query can tell what is there.
+    Conflict(Option<(Stored, ClockReading)>),
+}
+
+fn new_id() -> String {
+    format!("{:016x}", random_id())
+}
+
+/// The expression for the present document with a new mark.
+fn marked() -> Document {
+    doc! { "$mergeObjects": ["$$ROOT", { "seen": { "id": { "$literal": new_id() }, "at": "$$NOW" } }] }
+}
+
 impl Collection {
     /// The name that MongoDB's tools show.
     pub(crate) fn namespace(&self) -> String {
@@ -45,7 +67,41 @@ impl Collection {
     }
 
     /// Reads a document and the server's time.
+    ///
+    /// A mark is quicker than a linearizable query, which takes up to 100 ms on a replica set of one or two members. On a standalone
+    /// server, only the mark waits until the document is in the journal.
     pub(crate) async fn get(&self, key: &LockKey, answer_by: Moment) -> Result<(Option<Stored>, ClockReading)> {
+        if !self.is_read_only {
+            match self.modify(key, marked(), false, answer_by).await {
+                Ok(Some((stored, reading))) => return Ok((Some(stored), reading)),
+                Ok(None) => {}
+                // The user may still have the right to look.
+                Err(failure) if failure.error.kind() == ErrorKind::Unauthorized => {}
+                Err(failure) => return Err(failure.error.with_effect(Effect::NotApplied)),
+            }
+        }
+        self.query(key, answer_by).await
+    }
+
+    /// Like [`get`](Self::get), but writes nothing.
+    pub(crate) async fn query(&self, key: &LockKey, answer_by: Moment) -> Result<(Option<Stored>, ClockReading)> {
+        let reply = self.deployment.read(&self.database, self.command_to_find(key), answer_by).await;
+        let reply = reply.map_err(|failure| self.needs("the right find", failure))?;
+        let Some(result) = self.result_of(&reply)? else {
+            let hello = self.deployment.hello(answer_by).await?;
+            return Ok((None, hello.reading(&hello.body, "localTime")?));
+        };
+        let found = result.get_array("found").map_err(|_| strange_reply())?.first().and_then(Bson::as_document);
+        Ok((found.map(|document| self.decode(document)).transpose()?, reply.reading(result, "now")?))
+    }
+
+    /// Checks that the user may read the collection, and that it has no collation.
+    pub(crate) async fn check(&self, key: &LockKey, answer_by: Moment) -> Result<()> {
+        let reply = self.deployment.ask(&self.database, self.command_to_find(key), answer_by).await;
+        self.result_of(&reply.map_err(|failure| self.needs("the right find", failure))?).map(drop)
+    }
+
+    fn command_to_find(&self, key: &LockKey) -> Document {
         let pipeline = vec![
             doc! { "$match": { "_id": key.as_str() } },
             // This stage has a result for a missing key too.
@@ -53,27 +109,22 @@ impl Collection {
             // Only a comparison of bytes sorts all capitals first.
             doc! { "$set": { "now": "$$NOW", "compares_bytes": { "$lt": ["B", "a"] } } },
         ];
-        let command = doc! { "aggregate": &self.name, "pipeline": pipeline, "cursor": {} };
-        let reply = self.deployment.read(&self.database, command, answer_by).await;
-        let reply = reply.map_err(|failure| self.needs("the right find", failure))?;
-        let Some(result) = reply.documents()?.next() else {
-            // `mongos` runs no pipeline for a database that does not exist yet.
-            let hello = self.deployment.hello(answer_by).await?;
-            return Ok((None, hello.reading(&hello.body, "localTime")?));
-        };
+        doc! { "aggregate": &self.name, "pipeline": pipeline, "cursor": {} }
+    }
+
+    /// `None` if the database does not exist yet, because `mongos` then runs no pipeline.
+    fn result_of<'a>(&self, reply: &'a Reply) -> Result<Option<&'a Document>> {
+        let Some(result) = reply.documents()?.next() else { return Ok(None) };
         if !result.get_bool("compares_bytes").map_err(|_| strange_reply())? {
             return Err(Error::invalid_config(format!(
                 "the collection {} has a collation, so different keys could name one document; name a new collection with collection=",
                 self.namespace()
             )));
         }
-        let found = result.get_array("found").map_err(|_| strange_reply())?.first().and_then(Bson::as_document);
-        Ok((found.map(|document| self.decode(document)).transpose()?, reply.reading(result, "now")?))
+        Ok(Some(result))
     }
 
-    /// Writes `text` and the fields `more`, if the document has the `expected` version. Returns the new version and the server's time.
-    ///
-    /// A conflict does not return the present document, because a primary that is cut off would report a stale one (rule E4).
+    /// Writes `text` and the fields `more`, if the document has the `expected` version.
     pub(crate) async fn swap(
         &self,
         key: &LockKey,
@@ -81,26 +132,47 @@ impl Collection {
         text: &str,
         mut more: Document,
         answer_by: Moment,
-    ) -> Result<Option<(String, ClockReading)>> {
-        let version = format!("{:016x}", random_id());
+    ) -> Result<Swapped> {
+        let version = new_id();
         more.extend(doc! { "_id": key.as_str(), "v": &version, self.field: text });
+        // A document that the server is about to insert has no version.
+        let is_expected = doc! { "$eq": [{ "$ifNull": ["$v", null] }, { "$literal": expected }] };
+        let written = doc! { "$mergeObjects": [{ "$literal": more }, { "at": "$$NOW" }] };
+        let next = doc! { "$cond": [is_expected, written, marked()] };
+        match self.modify(key, next, expected.is_none(), answer_by).await {
+            Ok(Some((stored, reading))) if stored.version == version => Ok(Swapped::Written(version, reading)),
+            Ok(present) => Ok(Swapped::Conflict(present)),
+            Err(Failure { code: Some(DUPLICATE_KEY), .. }) if expected.is_none() => Ok(Swapped::Conflict(None)),
+            Err(failure) => Err(self.needs("the rights find, insert and update", failure)),
+        }
+    }
+
+    /// Replaces the document of a key with the value of the expression `next`, and returns the new document. Returns `None` if dlock has
+    /// no document for this key.
+    async fn modify(
+        &self,
+        key: &LockKey,
+        next: Document,
+        may_insert: bool,
+        answer_by: Moment,
+    ) -> Result<Option<(Stored, ClockReading)>, Failure> {
         let command = doc! {
             "findAndModify": &self.name,
-            // No document has the new version. So the server inserts one, unless the key is taken.
-            "query": { "_id": key.as_str(), "v": expected.unwrap_or(&version) },
-            "upsert": expected.is_none(),
-            "update": [{ "$replaceWith": { "$mergeObjects": [{ "$literal": more }, { "at": "$$NOW" }] } }],
+            // Another program's document stays as it is.
+            "query": { "_id": key.as_str(), "v": { "$type": "string" }, self.field: { "$type": "string" } },
+            "upsert": may_insert,
+            "update": [{ "$replaceWith": next }],
             "new": true,
-            "fields": { "at": 1 },
+            "fields": { "v": 1, self.field: 1, "now": { "$ifNull": ["$seen.at", "$at"] } },
         };
-        match self.deployment.write(&self.database, command, answer_by).await {
-            Ok(reply) => match reply.body.get("value") {
-                Some(Bson::Document(written)) => Ok(Some((version, reply.reading(written, "at")?))),
-                Some(Bson::Null) => Ok(None),
-                _ => Err(strange_reply()),
-            },
-            Err(Failure { code: Some(DUPLICATE_KEY), .. }) if expected.is_none() => Ok(None),
-            Err(failure) => Err(self.needs("the rights find, insert and update", failure)),
+        let reply = self.deployment.write(&self.database, command, answer_by).await?;
+        match reply.body.get("value") {
+            Some(Bson::Document(found)) if found.get_str("_id").is_ok_and(|id| id == key.as_str()) => {
+                Ok(Some((self.decode(found)?, reply.reading(found, "now")?)))
+            }
+            // A collation has found another key's document. A query reports that.
+            Some(Bson::Document(_) | Bson::Null) => Ok(None),
+            _ => Err(strange_reply().into()),
         }
     }
 

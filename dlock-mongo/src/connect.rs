@@ -128,19 +128,24 @@ async fn check(source: Source, settings: &Settings, answer_by: Moment) -> Result
     if topology == Topology::Standalone {
         deployment.set_standalone();
     }
-    let collection =
-        |name, field| Collection { deployment: deployment.clone(), database: settings.database.clone(), name, field };
+    let collection = |name, field| Collection {
+        deployment: deployment.clone(),
+        database: settings.database.clone(),
+        name,
+        field,
+        is_read_only: settings.is_read_only,
+    };
     let locks = collection(settings.collection.clone(), "record");
     let notes = collection(format!("{}.notes", settings.collection), "note");
-    // Each read checks the collation.
-    match locks.get(&LockKey::new("dlock-connect")?, answer_by).await {
-        Err(error)
-            if error.is_retryable() && hello.get_bool("isWritablePrimary").is_ok_and(|is_primary| !is_primary) =>
-        {
-            return Err(Error::new(ErrorKind::Unavailable, NO_PRIMARY));
-        }
-        read => read?,
-    };
+    let key = LockKey::new("dlock-connect")?;
+    if hello.get_bool("isWritablePrimary").is_ok_and(|is_primary| !is_primary) {
+        // This query finds the primary, if there is one.
+        let no_primary =
+            |error: Error| if error.is_retryable() { Error::new(ErrorKind::Unavailable, NO_PRIMARY) } else { error };
+        locks.query(&key, answer_by).await.map_err(no_primary)?;
+    } else {
+        locks.check(&key, answer_by).await?;
+    }
     if topology == Topology::Sharded {
         tokio::try_join!(check_shard_key(&locks, answer_by), check_shard_key(&notes, answer_by))?;
     }

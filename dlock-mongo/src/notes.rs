@@ -1,6 +1,6 @@
 //! Keeps each note in a document of the second collection.
 
-use crate::collection::{Collection, Scanned, Stored};
+use crate::collection::{Collection, Scanned, Stored, Swapped};
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
 use dlock_core::{LockKey, Result};
@@ -21,7 +21,8 @@ impl NoteStore for Collection {
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
         let expected = expected.map(|note| note.version.as_str());
-        Ok(self.swap(name, expected, text, Document::new(), self.deployment.answer_by()).await?.is_some())
+        let swapped = self.swap(name, expected, text, Document::new(), self.deployment.answer_by()).await?;
+        Ok(matches!(swapped, Swapped::Written(..)))
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -11,7 +11,7 @@ const COLLECTION: &str = "dlock_locks";
 pub(crate) const GRANULARITY: Duration = Duration::from_millis(1);
 /// How long an expired lease may still block other clients, in addition to the clock margin.
 const LATENESS: Duration = Duration::from_millis(200);
-/// On a replica set, each poll costs an entry in the oplog.
+/// Each poll costs a write.
 const POLLING: Polling = Polling {
     interval: Duration::from_millis(250),
     clock_margin: Duration::from_millis(200),
@@ -32,6 +32,7 @@ pub(crate) struct Settings {
     pub(crate) polling: Polling,
     pub(crate) op_timeout: Duration,
     pub(crate) purges: bool,
+    pub(crate) is_read_only: bool,
     /// The parameters of the URL that dlock does not obey.
     pub(crate) overridden: Vec<&'static str>,
 }
@@ -63,6 +64,7 @@ impl Settings {
             polling: Polling { clock_margin: least, ..POLLING }.with_url(url)?,
             op_timeout: Config::op_timeout_of(url)?,
             purges: Purger::after_of(url)?.is_some(),
+            is_read_only: url.is_read_only(),
             overridden: OVERRIDDEN.iter().copied().filter(|name| url.param(name).is_some()).collect(),
         })
     }

@@ -1,6 +1,6 @@
 //! [`MongoStore`]: stores lock records in a collection.
 
-use crate::collection::{Collection, Scanned, Stored};
+use crate::collection::{Collection, Scanned, Stored, Swapped};
 use crate::settings::{Settings, capabilities};
 use crate::watcher::{Watcher, granted};
 use async_trait::async_trait;
@@ -94,8 +94,13 @@ impl RecordStore for MongoStore {
         }
         let Change { key, expected, next, answer_by, .. } = change;
         Ok(match self.0.locks.swap(key, expected.as_deref(), &next.encode(), more, *answer_by).await? {
-            Some((version, reading)) => SwapOutcome::Written { version: Some(version), reading: Some(reading) },
-            None => SwapOutcome::Conflict(None),
+            Swapped::Written(version, reading) => {
+                SwapOutcome::Written { version: Some(version), reading: Some(reading) }
+            }
+            // The next read reports a record that can't be decoded.
+            Swapped::Conflict(present) => {
+                SwapOutcome::Conflict(present.and_then(|(stored, reading)| snapshot(Some(stored), reading).ok()))
+            }
         })
     }
 

@@ -144,6 +144,8 @@ impl Shared {
         let granted = doc! { "$ifNull": ["$fullDocument.granted", "$updateDescription.updatedFields.granted"] };
         let pipeline = vec![
             doc! { "$changeStream": {} },
+            // A mark grants nothing.
+            doc! { "$match": { "fullDocument.seen": { "$exists": false } } },
             doc! { "$project": { "granted": granted } },
             doc! { "$match": { "granted": { "$regex": &self.origin } } },
         ];

@@ -5,7 +5,7 @@ use dlock_core::ErrorKind::Unavailable;
 use dlock_core::{Locks, Registry, Result, Severity};
 use dlock_fixtures::{MongoOptions, MongoServer, Relay, with_data_on_disk};
 use futures_util::future::join_all;
-use mongodb::bson::{Bson, doc};
+use mongodb::bson::{Bson, Document, doc};
 use std::time::{Duration, Instant};
 
 /// No member calls an election by itself during a test.
@@ -83,10 +83,13 @@ pub(crate) async fn cut_off_primary_neither_grants_nor_reports_a_free_lock() {
     let servers = MongoServer::start_cluster(3, NEVER);
     let locks = registry().connect(&format!("{}&op_timeout=3s", servers[0].url())).await.unwrap();
     use_lock(&connect(&servers[0].url()).await.unwrap(), "used").await.unwrap();
+    let _held = connect(&format!("{}&ttl=1h", servers[0].url())).await.unwrap().lock("held").acquire().await.unwrap();
     servers[1..].iter().for_each(MongoServer::pause);
     assert_error(locks.inspect("used").await, Unavailable, "in time");
     assert_error(locks.job("nightly").history().await, Unavailable, "in time");
     assert_error(locks.lock("new").try_acquire().await, Unavailable, "in time");
+    // This write meets another version, so it leaves the record as it is.
+    assert_error(locks.lock("held").try_acquire().await, Unavailable, "in time");
     let hello = run(&raw_client(&servers[0].url()).await, "admin", doc! { "hello": 1 }).await;
     assert!(hello.get_bool("isWritablePrimary").unwrap(), "the server must still take itself for the primary");
 }
@@ -100,4 +103,20 @@ pub(crate) async fn standalone_server_keeps_confirmed_locks_through_crashes() {
         let info = connect(&server.url()).await.unwrap().inspect(key).await.unwrap();
         assert!(info.is_held() && info.last_token >= Some(guard.token()), "{info:?}");
     }
+}
+
+/// A waiter must not see a grant that a crash can still undo, because the next holder would get the same token.
+pub(crate) async fn standalone_server_keeps_what_a_client_has_read() {
+    let options = MongoOptions { arguments: &["--journalCommitInterval=500"], ..MongoOptions::default() };
+    let mut server = with_data_on_disk(|| MongoServer::start_standalone(&options));
+    let locks = connect(&format!("{}&ttl=1h", server.url())).await.unwrap();
+    let guard = locks.lock("held").acquire().await.unwrap();
+    let raw = raw_client(&server.url()).await.database("test").collection::<Document>("dlock_locks");
+    let mut copy = raw.find_one(doc! { "_id": "held" }).await.unwrap().unwrap();
+    copy.insert("_id", "not in the journal");
+    raw.insert_one(copy).await.unwrap();
+    assert!(locks.inspect("not in the journal").await.unwrap().is_held());
+    server.restart();
+    let info = connect(&server.url()).await.unwrap().inspect("not in the journal").await.unwrap();
+    assert!(info.is_held() && info.last_token >= Some(guard.token()), "{info:?}");
 }

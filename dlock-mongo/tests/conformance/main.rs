@@ -39,6 +39,7 @@ fn own_tests() -> ExitCode {
         urls::tls_checks_the_server_and_logs_in_with_a_certificate,
         names::srv_names_and_cloud_logins,
         requests::free_lock_takes_two_round_trips_and_a_waiter_is_woken,
+        requests::used_lock_needs_no_query_and_a_client_that_looks_writes_nothing,
         refusals::unsafe_collections_are_refused_or_reported,
         refusals::missing_rights_and_wrong_passwords_are_named,
         refusals::shard_key_must_be_the_id "full: starts a sharded cluster",
@@ -47,6 +48,7 @@ fn own_tests() -> ExitCode {
         failures::secondary_alone_and_arbiter_are_named "full: starts three servers",
         failures::cut_off_primary_neither_grants_nor_reports_a_free_lock "full: starts three servers",
         failures::standalone_server_keeps_confirmed_locks_through_crashes "full: restarts a server several times",
+        failures::standalone_server_keeps_what_a_client_has_read,
     ];
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }

@@ -1,7 +1,8 @@
 //! What a lock costs.
 
-use crate::common::{connect, raw_client, run, until, use_lock};
-use dlock_fixtures::{MongoServer, Relay};
+use crate::common::{connect, raw_client, registry, run, until, use_lock};
+use dlock_core::Config;
+use dlock_fixtures::{MongoServer, PATIENT, Relay};
 use mongodb::bson::doc;
 use std::time::Duration;
 
@@ -45,4 +46,22 @@ pub(crate) async fn free_lock_takes_two_round_trips_and_a_waiter_is_woken() {
         open.is_empty()
     })
     .await;
+}
+
+/// On a replica set of one member, a linearizable query waits up to 100 ms for the journal.
+pub(crate) async fn used_lock_needs_no_query_and_a_client_that_looks_writes_nothing() {
+    let server = MongoServer::start();
+    use_lock(&connect(&server.url()).await.unwrap(), "one").await.unwrap();
+    let relay = Relay::recording(server.port());
+    let url = format!("{}&ttl=1h&{PATIENT}", relay.url(&server.url()));
+    let locks = connect(&url).await.unwrap();
+    use_lock(&locks, "one").await.unwrap();
+    assert_eq!(count(&relay, "findAndModify"), 3);
+    assert!(!locks.inspect("one").await.unwrap().is_held());
+    assert_eq!((count(&relay, "findAndModify"), count(&relay, "linearizable")), (4, 0));
+
+    let config = Config::new(registry().parse(&url).unwrap().read_only());
+    let info = registry().connect_with(&config).await.unwrap().inspect("one").await.unwrap();
+    assert!(info.last_token.is_some(), "{info:?}");
+    assert_eq!((count(&relay, "findAndModify"), count(&relay, "linearizable")), (4, 1));
 }

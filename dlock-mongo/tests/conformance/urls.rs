@@ -48,6 +48,7 @@ pub(crate) async fn url_of_an_application_works_and_gets_safe_concerns() {
     let relay = Relay::recording(server.port());
     let locks = connect(&format!("{}&{OF_APPLICATION}", relay.url(&server.url()))).await.unwrap();
     let guard = locks.lock("one").acquire().await.unwrap();
+    assert!(!locks.inspect("new").await.unwrap().is_held());
     let sent = String::from_utf8_lossy(&relay.sent()).into_owned();
     for text in ["linearizable", "majority", "\x08j\0\x01", "shop api"] {
         assert!(sent.contains(text), "{text:?}");
