@@ -2,9 +2,10 @@
 //!
 //! A document is `{_id: key, v: random version, at: time of the write, FIELD: text}`.
 //!
-//! A read, and a swap that meets another version, leave a mark in the field `seen`. A request that changes nothing may get a stale
-//! document from a primary that is cut off. With the mark, a majority must confirm it, so its document is current (rule E4).
+//! A request that changes nothing may get a stale document from a primary that is cut off. So a read, and a swap that meets another
+//! version, leave a random mark in the field `seen`. A majority must confirm that write, so its document is current (rule E4).
 
+use crate::conflicts::Conflicts;
 use crate::deployment::{Deployment, Reply};
 use crate::error::{DUPLICATE_KEY, Failure, NOT_AUTHORIZED, strange_reply};
 use dlock_core::backend::random_id;
@@ -24,8 +25,9 @@ pub(crate) struct Collection {
     pub(crate) name: String,
     /// The field that has the text.
     pub(crate) field: &'static str,
-    /// Whether the client only looks, and so leaves no marks.
+    /// Whether the client only looks, and so sends only queries.
     pub(crate) is_read_only: bool,
+    pub(crate) conflicts: Arc<Conflicts>,
 }
 
 #[derive(Debug)]
@@ -55,11 +57,6 @@ fn new_id() -> String {
     format!("{:016x}", random_id())
 }
 
-/// The expression for the present document with a new mark.
-fn marked() -> Document {
-    doc! { "$mergeObjects": ["$$ROOT", { "seen": { "id": { "$literal": new_id() }, "at": "$$NOW" } }] }
-}
-
 impl Collection {
     /// The name that MongoDB's tools show.
     pub(crate) fn namespace(&self) -> String {
@@ -68,11 +65,11 @@ impl Collection {
 
     /// Reads a document and the server's time.
     ///
-    /// A mark is quicker than a linearizable query, which takes up to 100 ms on a replica set of one or two members. On a standalone
-    /// server, only the mark waits until the document is in the journal.
+    /// The read is a write that keeps the text, because a linearizable query takes up to 100 ms on a replica set of one or two members.
+    /// On a standalone server, a query could return a document that is not in the journal yet.
     pub(crate) async fn get(&self, key: &LockKey, answer_by: Moment) -> Result<(Option<Stored>, ClockReading)> {
-        if !self.is_read_only {
-            match self.modify(key, marked(), false, answer_by).await {
+        if !self.is_read_only && (self.deployment.is_standalone() || !self.conflicts.show_crowd()) {
+            match self.modify(key, None, answer_by).await {
                 Ok(Some((stored, reading))) => return Ok((Some(stored), reading)),
                 Ok(None) => {}
                 // The user may still have the right to look.
@@ -135,45 +132,59 @@ impl Collection {
     ) -> Result<Swapped> {
         let version = new_id();
         more.extend(doc! { "_id": key.as_str(), "v": &version, self.field: text });
-        // A document that the server is about to insert has no version.
-        let is_expected = doc! { "$eq": [{ "$ifNull": ["$v", null] }, { "$literal": expected }] };
-        let written = doc! { "$mergeObjects": [{ "$literal": more }, { "at": "$$NOW" }] };
-        let next = doc! { "$cond": [is_expected, written, marked()] };
-        match self.modify(key, next, expected.is_none(), answer_by).await {
-            Ok(Some((stored, reading))) if stored.version == version => Ok(Swapped::Written(version, reading)),
-            Ok(present) => Ok(Swapped::Conflict(present)),
-            Err(Failure { code: Some(DUPLICATE_KEY), .. }) if expected.is_none() => Ok(Swapped::Conflict(None)),
-            Err(failure) => Err(self.needs("the rights find, insert and update", failure)),
-        }
+        let swapped = match self.modify(key, Some((expected, more)), answer_by).await {
+            Ok(Some((stored, reading))) if stored.version == version => Swapped::Written(version, reading),
+            Ok(present) => Swapped::Conflict(present),
+            Err(Failure { code: Some(DUPLICATE_KEY), .. }) if expected.is_none() => Swapped::Conflict(None),
+            Err(failure) => return Err(self.needs("the rights find, insert and update", failure)),
+        };
+        self.conflicts.count(matches!(swapped, Swapped::Conflict(_)));
+        Ok(swapped)
     }
 
-    /// Replaces the document of a key with the value of the expression `next`, and returns the new document. Returns `None` if dlock has
-    /// no document for this key.
+    /// Replaces the document of a key if `change` expects its version, and marks it otherwise. Returns the document afterwards, if dlock
+    /// has one for this key and the reply is current.
     async fn modify(
         &self,
         key: &LockKey,
-        next: Document,
-        may_insert: bool,
+        change: Option<(Option<&str>, Document)>,
         answer_by: Moment,
     ) -> Result<Option<(Stored, ClockReading)>, Failure> {
+        let leaves_mark = !self.deployment.is_standalone() && !self.conflicts.show_crowd();
+        let mark = if leaves_mark {
+            doc! { "seen": new_id() }
+        } else {
+            Document::new()
+        };
+        let mut next = doc! { "$mergeObjects": ["$$ROOT", { "$literal": mark }] };
+        if let Some((expected, fields)) = &change {
+            // A document that the server is about to insert has no version.
+            let is_expected = doc! { "$eq": [{ "$ifNull": ["$v", null] }, { "$literal": expected }] };
+            next =
+                doc! { "$cond": [is_expected, { "$mergeObjects": [{ "$literal": fields }, { "at": "$$NOW" }] }, next] };
+        }
         let command = doc! {
             "findAndModify": &self.name,
             // Another program's document stays as it is.
             "query": { "_id": key.as_str(), "v": { "$type": "string" }, self.field: { "$type": "string" } },
-            "upsert": may_insert,
+            "upsert": matches!(change, Some((None, _))),
             "update": [{ "$replaceWith": next }],
             "new": true,
-            "fields": { "v": 1, self.field: 1, "now": { "$ifNull": ["$seen.at", "$at"] } },
+            "fields": { "v": 1, self.field: 1, "now": "$$NOW" },
         };
         let reply = self.deployment.write(&self.database, command, answer_by).await?;
-        match reply.body.get("value") {
-            Some(Bson::Document(found)) if found.get_str("_id").is_ok_and(|id| id == key.as_str()) => {
-                Ok(Some((self.decode(found)?, reply.reading(found, "now")?)))
-            }
-            // A collation has found another key's document. A query reports that.
-            Some(Bson::Document(_) | Bson::Null) => Ok(None),
-            _ => Err(strange_reply().into()),
+        let found = match reply.body.get("value") {
+            Some(Bson::Document(found)) => found,
+            Some(Bson::Null) => return Ok(None),
+            _ => return Err(strange_reply().into()),
+        };
+        let is_written = change.is_some_and(|(_, fields)| fields.get("v") == found.get("v"));
+        let is_current = is_written || leaves_mark || reply.is_from_standalone();
+        // A collation may have found another key's document. The next query reports that.
+        if !is_current || !found.get_str("_id").is_ok_and(|id| id == key.as_str()) {
+            return Ok(None);
         }
+        Ok(Some((self.decode(found)?, reply.reading(found, "now")?)))
     }
 
     /// Deletes a document if it has this version.

@@ -134,6 +134,7 @@ async fn check(source: Source, settings: &Settings, answer_by: Moment) -> Result
         name,
         field,
         is_read_only: settings.is_read_only,
+        conflicts: Arc::default(),
     };
     let locks = collection(settings.collection.clone(), "record");
     let notes = collection(format!("{}.notes", settings.collection), "note");

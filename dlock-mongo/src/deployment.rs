@@ -49,6 +49,10 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
+    pub(crate) fn is_from_standalone(&self) -> bool {
+        !self.body.contains_key("operationTime")
+    }
+
     /// The documents of a cursor's batch.
     pub(crate) fn documents(&self) -> Result<impl Iterator<Item = &Document>> {
         let batch = self.body.get_document("cursor").and_then(|cursor| cursor.get_array("firstBatch"));
@@ -86,6 +90,10 @@ impl Deployment {
         self.clock.now() + self.op_timeout
     }
 
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.is_standalone.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn set_standalone(&self) {
         self.is_standalone.store(true, Ordering::Relaxed);
     }
@@ -115,7 +123,7 @@ impl Deployment {
         mut command: Document,
         answer_by: Moment,
     ) -> Result<Reply, Failure> {
-        let is_standalone = self.is_standalone.load(Ordering::Relaxed);
+        let is_standalone = self.is_standalone();
         command.insert("readConcern", doc! { "level": if is_standalone { "local" } else { "linearizable" } });
         command.insert("maxTimeMS", self.server_limit(answer_by));
         let reply = self.ask(database, command, answer_by).await?;
@@ -130,7 +138,7 @@ impl Deployment {
         mut command: Document,
         answer_by: Moment,
     ) -> Result<Reply, Failure> {
-        let is_standalone = self.is_standalone.load(Ordering::Relaxed);
+        let is_standalone = self.is_standalone();
         let limit = self.server_limit(answer_by);
         // With `majority`, a standalone server confirms a write before it is in the journal, in spite of `j`.
         let concern = if is_standalone {
@@ -148,7 +156,7 @@ impl Deployment {
 
     /// Fails if a request had the concerns for a standalone server, but the server has joined a replica set since.
     fn check_kind(&self, was_standalone: bool, reply: &Reply) -> Result<()> {
-        if was_standalone && reply.body.contains_key("operationTime") {
+        if was_standalone && !reply.is_from_standalone() {
             self.is_standalone.store(false, Ordering::Relaxed);
             let error = Error::new(ErrorKind::Unavailable, "the server has joined a replica set; try again");
             return Err(error.with_effect(Effect::Unknown));

@@ -3,6 +3,7 @@
 
 mod client;
 mod collection;
+mod conflicts;
 mod connect;
 mod deployment;
 mod diagnosis;

@@ -6,7 +6,7 @@ use crate::watcher::{Watcher, granted};
 use async_trait::async_trait;
 use dlock_core::backend::NoteStore;
 use dlock_core::record::{
-    Change, ClockReading, Purge, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Purge, Purger, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Wake};
 use futures_core::stream::BoxStream;
@@ -15,6 +15,9 @@ use mongodb::bson::{Document, doc};
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Each client in a queue has a change stream, and the server reads every write once for each stream.
+const MAX_QUEUE: usize = 32;
 
 /// Locks in MongoDB.
 pub type MongoBackend = RecordBackend<MongoStore>;
@@ -74,6 +77,10 @@ impl RecordStore for MongoStore {
         self.0.settings.polling.clock_margin
     }
 
+    fn max_queue(&self) -> usize {
+        MAX_QUEUE
+    }
+
     fn notifier(&self) -> WaiterNotifier {
         self.0.notifier.clone()
     }
@@ -106,13 +113,18 @@ impl RecordStore for MongoStore {
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&String>, at_most: Duration) -> Result<()> {
         let clock = self.clock();
-        self.0.watcher.iter().for_each(Watcher::demand);
         if self.is_notified() {
             clock.sleep(at_most).await;
         } else {
             clock.timeout_at(clock.now() + at_most, self.0.settings.polling.pause(&clock)).await;
         }
         Ok(())
+    }
+
+    /// Only a waiter in the queue can be woken.
+    fn expect_turn(&self, _: &LockKey, _: &HolderId, _: &Record) -> Option<Duration> {
+        self.0.watcher.iter().for_each(Watcher::demand);
+        None
     }
 
     fn poll_interval(&self) -> Option<Duration> {

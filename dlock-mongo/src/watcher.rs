@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// The stream ends if no waiter has paused for this long. A waiter begins a pause at least every five seconds.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE: Duration = Duration::from_secs(6);
 /// How long the server keeps a request for events. After a failover, the next request finds the new primary.
 const AWAIT_MILLIS: u16 = 1_000;
 /// The pause before a failed stream is opened again. Waiters poll in the meantime.

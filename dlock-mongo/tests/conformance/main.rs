@@ -40,6 +40,7 @@ fn own_tests() -> ExitCode {
         names::srv_names_and_cloud_logins,
         requests::free_lock_takes_two_round_trips_and_a_waiter_is_woken,
         requests::used_lock_needs_no_query_and_a_client_that_looks_writes_nothing,
+        requests::client_that_keeps_losing_conflicts_stops_writing,
         refusals::unsafe_collections_are_refused_or_reported,
         refusals::missing_rights_and_wrong_passwords_are_named,
         refusals::shard_key_must_be_the_id "full: starts a sharded cluster",

@@ -1,9 +1,11 @@
 //! What a lock costs.
 
 use crate::common::{connect, raw_client, registry, run, until, use_lock};
-use dlock_core::Config;
+use dlock_core::record::RecordStore;
+use dlock_core::{Config, LockKey};
 use dlock_fixtures::{MongoServer, PATIENT, Relay};
-use mongodb::bson::doc;
+use dlock_mongo::MongoStore;
+use mongodb::bson::{Document, doc};
 use std::time::Duration;
 
 fn count(relay: &Relay, command: &str) -> usize {
@@ -64,4 +66,22 @@ pub(crate) async fn used_lock_needs_no_query_and_a_client_that_looks_writes_noth
     let info = registry().connect_with(&config).await.unwrap().inspect("one").await.unwrap();
     assert!(info.last_token.is_some(), "{info:?}");
     assert_eq!((count(&relay, "findAndModify"), count(&relay, "linearizable")), (4, 1));
+}
+
+pub(crate) async fn client_that_keeps_losing_conflicts_stops_writing() {
+    let server = MongoServer::start();
+    let store = MongoStore::connect(&format!("{}&{PATIENT}", server.url()).parse().unwrap()).await.unwrap();
+    let raw = raw_client(&server.url()).await.database("test").collection::<Document>("dlock_locks.notes");
+    let create = async |name| store.notes().unwrap().swap_note(&LockKey::new(name).unwrap(), None, "{}").await.unwrap();
+    let conflict_writes = async || {
+        let before = raw.find_one(doc! { "_id": "taken" }).await.unwrap();
+        assert!(!create("taken").await);
+        raw.find_one(doc! { "_id": "taken" }).await.unwrap() != before
+    };
+    assert!(create("taken").await);
+    for expected in [true, true, true, false, false] {
+        assert_eq!(conflict_writes().await, expected);
+    }
+    assert!(create("free").await);
+    assert!(conflict_writes().await);
 }
