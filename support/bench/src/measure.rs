@@ -141,7 +141,8 @@ impl SubjectRun<'_> {
     fn row(&self, workload: &Workload, store: &str, baseline: Option<&[f64]>) -> Row {
         let of_rounds = |value: fn(&RoundStats) -> f64| self.rounds.iter().map(value).collect::<Vec<_>>();
         let rates = of_rounds(|stats| stats.rate);
-        let ratio = baseline.map(|baseline| {
+        // A lock without a queue may never change hands in a round.
+        let ratio = baseline.filter(|baseline| !baseline.contains(&0.0)).map(|baseline| {
             let ratios: Vec<_> = rates.iter().zip(baseline).map(|(rate, baseline)| rate / baseline).collect();
             let lowest = ratios.iter().copied().fold(f64::MAX, f64::min);
             let highest = ratios.iter().copied().fold(f64::MIN, f64::max);

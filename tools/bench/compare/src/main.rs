@@ -27,7 +27,7 @@ enum Command {
     Network(network::Network),
     /// Measure dlock, the raw client and other lock libraries on a store
     Compare {
-        /// redis, postgres, mariadb, etcd, zookeeper, consul, dynamodb, nats, kubernetes, local or memory
+        /// redis, postgres, mariadb, mongodb, etcd, zookeeper, consul, dynamodb, nats, kubernetes, local or memory
         store: String,
         /// The store's URL for dlock
         url: String,

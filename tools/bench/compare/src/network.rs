@@ -17,7 +17,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Network {
-    /// postgres, mariadb or redis
+    /// postgres, mariadb, redis or mongodb
     store: String,
     /// The store's URL for dlock
     url: String,

@@ -33,6 +33,8 @@ impl Setup {
             "postgres" => stores::postgres::add_subjects(&mut setup)?,
             #[cfg(feature = "sql")]
             "mariadb" => stores::mariadb::add_subjects(&mut setup)?,
+            #[cfg(feature = "mongo")]
+            "mongodb" => stores::mongodb::add_subjects(&mut setup),
             #[cfg(feature = "etcd")]
             "etcd" => stores::etcd::add_subjects(&mut setup)?,
             #[cfg(feature = "zk")]

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// The stores whose servers write to a disk. The others keep their data in memory if there is room.
-const ON_DISK: [&str; 4] = ["etcd", "zookeeper", "postgres", "mariadb"];
+const ON_DISK: [&str; 5] = ["etcd", "zookeeper", "postgres", "mariadb", "mongodb"];
 
 /// The number of connections to a database. Some locks need a connection for each waiting task.
 const MAX_CONNECTIONS: u32 = 400;
@@ -115,7 +115,7 @@ fn environment(options: &Bench) -> Vec<String> {
     notes.push(format!("{rounds} rounds of {length} for each lock; the locks took turns"));
     notes.push(
         "the same durability for all locks: Redis without persistence, PostgreSQL with fsync=off, MariaDB with \
-         innodb_flush_log_at_trx_commit=2"
+         innodb_flush_log_at_trx_commit=2, MongoDB with w=majority and its journal"
             .to_owned(),
     );
     notes

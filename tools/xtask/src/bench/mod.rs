@@ -6,6 +6,7 @@ mod peers;
 
 use crate::shell::{TaskResult, at, cargo, output, root, run};
 use dlock_bench::GROUPS;
+use dlock_fixtures::program;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,6 +19,7 @@ const STORES: &[(&str, &str)] = &[
     ("dynamodb", "dynamo"),
     ("postgres", "sql"),
     ("mariadb", "sql"),
+    ("mongodb", "mongo"),
     ("nats", "nats"),
     ("consul", "consul"),
     ("kubernetes", "kube"),
@@ -28,7 +30,7 @@ const STORES: &[(&str, &str)] = &[
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("on_loopback").multiple(true).conflicts_with_all(["holds", "clients"]))]
 pub(crate) struct Bench {
-    /// The stores to measure [default: postgres, mariadb and redis; on loopback, all]
+    /// The stores to measure [default: postgres, mariadb, redis and mongodb; on loopback, all]
     #[arg(value_parser = STORES.iter().map(|(store, _)| *store).collect::<Vec<_>>())]
     stores: Vec<String>,
     /// How long a client holds the lock, in milliseconds
@@ -97,5 +99,6 @@ fn machine() -> Vec<String> {
         first_line("redis-server", &["--version"]),
         first_line("psql", &["--version"]),
         first_line("mariadbd", &["--version"]),
+        first_line(&program("mongod").unwrap_or_default().to_string_lossy(), &["--version"]),
     ]
 }

@@ -6,7 +6,8 @@ use crate::shell::{TaskResult, at, interrupted, root, run};
 use dlock_bench::contention::{self, Comparison};
 use dlock_bench::time_text;
 use dlock_fixtures::{
-    MariaDbServer, PostgresServer, RedisOptions, RedisServer, TestServer, with_data_on_disk, with_parameters,
+    MariaDbServer, MongoServer, PostgresServer, RedisOptions, RedisServer, TestServer, with_data_on_disk,
+    with_parameters,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::os::unix::fs::FileExt;
@@ -15,8 +16,8 @@ use std::process::Command;
 use std::time::Instant;
 
 /// The stores, and their server programs.
-pub(super) const STORES: [(&str, &str); 3] =
-    [("postgres", "postgres"), ("mariadb", "mariadbd"), ("redis", "redis-server")];
+pub(super) const STORES: [(&str, &str); 4] =
+    [("postgres", "postgres"), ("mariadb", "mariadbd"), ("redis", "redis-server"), ("mongodb", "mongod")];
 
 pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
     if let Some(other) = options.stores.iter().find(|name| STORES.iter().all(|(store, _)| store != name)) {
@@ -36,7 +37,8 @@ pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
         // The limit must not decide the result.
         let connections = 100 + 4 * options.clients.iter().max().unwrap_or(&0);
         let server = with_data_on_disk(|| start(store, connections));
-        let url = with_parameters(&server.url(), if *store == "redis" { "" } else { "create=true" });
+        let needs_set_up = ["postgres", "mariadb"].contains(store);
+        let url = with_parameters(&server.url(), if needs_set_up { "create=true" } else { "" });
         let results = tempfile::tempdir().map_err(|error| error.to_string())?;
         let json = results.path().join("comparisons.json");
         let mut compare = Command::new(&program);
@@ -66,6 +68,7 @@ fn start(store: &str, connections: u32) -> Box<dyn TestServer> {
             let options = ["--innodb-flush-log-at-trx-commit=1", &format!("--max-connections={connections}")];
             Box::new(MariaDbServer::start_with(&options, None))
         }
+        "mongodb" => Box::new(MongoServer::start()),
         _ => {
             let snapshots = ["--save", "3600 1 300 100 60 10000"];
             Box::new(RedisServer::start_with(&RedisOptions::default().with_settings(&snapshots)))

@@ -12,6 +12,8 @@ pub(crate) mod kubernetes;
 pub(crate) mod local;
 #[cfg(feature = "sql")]
 pub(crate) mod mariadb;
+#[cfg(feature = "mongo")]
+pub(crate) mod mongodb;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
 #[cfg(feature = "sql")]
@@ -31,6 +33,8 @@ pub(crate) fn usual_lock(store: &str) -> Result<UsualLock, String> {
         "mariadb" => Ok(mariadb::USUAL_LOCK),
         #[cfg(feature = "redis")]
         "redis" => Ok(redis::USUAL_LOCK),
+        #[cfg(feature = "mongo")]
+        "mongodb" => Ok(mongodb::USUAL_LOCK),
         _ => Err(format!("{store:?} has no usual lock, or this program was built without its feature")),
     }
 }
