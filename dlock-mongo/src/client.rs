@@ -7,7 +7,7 @@ use dlock_core::{Error, ErrorKind, Result, StoreUrl};
 use mongodb::event::EventHandler;
 use mongodb::event::sdam::{SdamEvent, TopologyDescription};
 use mongodb::options::ClientOptions;
-use mongodb::{Client, TopologyType};
+use mongodb::{Client, ServerType, TopologyType};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -82,6 +82,10 @@ impl OwnClient {
             return Some(Error::invalid_config(
                 "the URL's hosts are not the members of one replica set with this name; check the hosts and replicaSet",
             ));
+        }
+        if servers.values().all(|server| server.server_type() == ServerType::RsGhost) {
+            let message = "the server is no member of a replica set yet; run rs.initiate() on it, or add it to its set";
+            return Some(Error::new(ErrorKind::Unavailable, message));
         }
         let mut causes = Vec::new();
         for (address, server) in &servers {

@@ -253,8 +253,7 @@ impl Collection {
             return failure.error;
         }
         let message = format!(
-            "the client needs {rights} on the collection {}; log in as a user with the role readWrite on {}, or name another \
-             database with database=",
+            "the client needs {rights} on the collection {}; log in as a user with the role readWrite on {}, or read if it only looks",
             self.namespace(),
             self.database
         );

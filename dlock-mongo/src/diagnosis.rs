@@ -85,7 +85,8 @@ fn rights(diagnosis: &mut Diagnosis, store: &StoreInner, status: &Document) {
     let missing = |collection: &Collection, needed: &[&str]| {
         let is_granted = |action| list("authenticatedUserPrivileges").any(|it| grants(it, collection, action));
         let missing: Vec<_> = needed.iter().copied().filter(|action| !is_granted(action)).collect();
-        (!missing.is_empty()).then(|| format!("the user lacks {} on {}", missing.join(" and "), collection.namespace()))
+        let list = missing.join(" and ").replacen(" and ", ", ", missing.len().saturating_sub(2));
+        (!missing.is_empty()).then(|| format!("the user lacks {list} on {}", collection.namespace()))
     };
     let to_write = ["find", "insert", "update"];
     let lacks = [

@@ -35,15 +35,28 @@ impl From<Failure> for Error {
 
 impl From<mongodb::error::Error> for Failure {
     fn from(error: mongodb::error::Error) -> Self {
-        let code = if let Cause::Command(refusal) = &*error.kind { Some(refusal.code) } else { None };
-        Self { code, error: explain(&error) }
+        Self { code: refusal_of(&error).map(|(code, _)| code), error: explain(&error) }
+    }
+}
+
+/// The code and the reason, if the server has refused a command.
+fn refusal_of(error: &mongodb::error::Error) -> Option<(i32, &str)> {
+    match &*error.kind {
+        Cause::Command(refusal) => Some((refusal.code, &refusal.message)),
+        // The server shortens the texts that it quotes. If it cuts a character in two, the driver can't decode the reply.
+        Cause::InvalidResponse { .. } => {
+            Some((error.server_response()?.get_i32("code").ok()?, "the reason is unreadable"))
+        }
+        _ => None,
     }
 }
 
 /// The effect is that of a write.
 pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
+    if let Some((code, reason)) = refusal_of(error) {
+        return refused(code, reason);
+    }
     let (kind, effect, message) = match &*error.kind {
-        Cause::Command(refusal) => return refused(refusal.code, &refusal.message),
         // The driver has no kind of error for a cargo feature that is off.
         Cause::InvalidArgument { message, .. } | Cause::Authentication { message, .. }
             if message.contains("feature flag") =>

@@ -66,9 +66,11 @@ pub(crate) const ALIASES: &[(&str, &str)] = &[
 
 /// The parameters that tune the application's own client. `op_timeout` replaces the time limits.
 pub(crate) const IGNORED: &[&str] = &[
+    "autoReconnect",
     "compressors",
     "connectTimeoutMS",
     "enableOverloadRetargeting",
+    "keepAlive",
     "localThresholdMS",
     "maxAdaptiveRetries",
     "maxConnecting",
@@ -76,7 +78,10 @@ pub(crate) const IGNORED: &[&str] = &[
     "maxPoolSize",
     "maxStalenessSeconds",
     "minPoolSize",
+    "poolSize",
     "readPreferenceTags",
+    "reconnectInterval",
+    "reconnectTries",
     "retryReads",
     "serverSelectionTimeoutMS",
     "serverSelectionTryOnce",
@@ -84,6 +89,8 @@ pub(crate) const IGNORED: &[&str] = &[
     "timeoutMS",
     "tlsDisableCertificateRevocationCheck",
     "tlsDisableOCSPEndpointCheck",
+    "useNewUrlParser",
+    "useUnifiedTopology",
     "uuidRepresentation",
     "waitQueueMultiple",
     "waitQueueTimeoutMS",

@@ -25,6 +25,12 @@ pub(crate) async fn unreachable_server_is_named() {
     assert_error(connect_in_time(&MongoServer::url_at(&address)).await, Unavailable, &address);
 }
 
+pub(crate) async fn replica_set_without_a_configuration_is_named() {
+    let server =
+        MongoServer::start_standalone(&MongoOptions { arguments: &["--replSet=tests"], ..MongoOptions::default() });
+    assert_error(connect(&MongoServer::url_of_set(&server.address())).await, Unavailable, "rs.initiate()");
+}
+
 pub(crate) async fn hanging_server_does_not_exhaust_the_pool() {
     let server = MongoServer::start_standalone(&MongoOptions::default());
     let relay = Relay::to(server.port());

@@ -45,6 +45,7 @@ fn own_tests() -> ExitCode {
         refusals::missing_rights_and_wrong_passwords_are_named,
         refusals::shard_key_must_be_the_id "full: starts a sharded cluster",
         failures::unreachable_server_is_named,
+        failures::replica_set_without_a_configuration_is_named,
         failures::hanging_server_does_not_exhaust_the_pool,
         failures::secondary_alone_and_arbiter_are_named "full: starts three servers",
         failures::cut_off_primary_neither_grants_nor_reports_a_free_lock "full: starts three servers",

@@ -47,6 +47,12 @@ pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
     add_user(&root, "reader", &["find"]).await;
     let reader = connect(&as_user(&url, "reader", SECRET)).await.unwrap();
     assert_error(use_lock(&reader, "one").await, Unauthorized, "insert and update on the collection test.dlock_locks");
+    // The server quotes the beginning of each text in its refusal, and cuts one of these keys within a character.
+    for start in ["", "a", "ab"] {
+        let key = format!("{start}{}", "€".repeat(80));
+        assert_error(use_lock(&reader, &key).await, Unauthorized, "insert and update");
+        assert!(!reader.inspect(&key).await.unwrap().is_held());
+    }
     assert_finding(&reader, "rights", Warning, "lacks insert and update on test.dlock_locks, so it can't").await;
     assert_finding(&reader, "eviction", Unknown, "listIndexes").await;
 
