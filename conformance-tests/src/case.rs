@@ -96,6 +96,10 @@ impl Requirement {
             Requirement::Records => (!has_session, NO_RECORDS),
             // `start` decides whether the harness lacks this fault, or can't have it.
             Requirement::Can(Fault::RecordStore) => (!has_session || faults.contains(&Fault::RecordStore), NO_RECORDS),
+            Requirement::Can(Fault::LateRequests) if !Fault::LateRequests.is_offered_by(faults) => {
+                let advice = "add Fault::Proxy to the harness; without a server, add Fault::LateRequests if a request can outlast its caller";
+                return Some((Gap::NotChecked, advice.to_owned()));
+            }
             Requirement::Can(fault) => {
                 return (!fault.is_offered_by(faults))
                     .then(|| (Gap::NotChecked, format!("add Fault::{fault:?} to the harness")));

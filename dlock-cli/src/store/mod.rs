@@ -5,7 +5,7 @@ mod url;
 pub(crate) use url::{given_url, has_url_option, known_url, read_ahead, url};
 
 use crate::cli::StoreArgs;
-use crate::exit::{Failure, UNAVAILABLE, print_message};
+use crate::exit::{Failure, print_message};
 use crate::messages;
 use dlocks::backend::{PathKind, locked};
 use dlocks::{Clock, Config, Locks, Moment, StoreUrl};
@@ -63,7 +63,7 @@ pub(crate) async fn connect_to_watch(store: &StoreArgs) -> Result<Locks, Failure
     let is_unused = given_url(store)?.is_none() && lacks_its_file(store)?;
     let mut config = config(url.read_only(), store);
     match connect_with(store, &config, messages::queue).await {
-        Err(failure) if failure.code == UNAVAILABLE || is_unused || awaits_first_lock(&url, &failure) => {
+        Err(failure) if failure.code == crate::exit::UNAVAILABLE || is_unused || awaits_first_lock(&url, &failure) => {
             config.lazy = Some(true);
             Ok(store.context.registry.connect_with(&config).await?)
         }
