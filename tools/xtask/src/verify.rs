@@ -6,7 +6,7 @@ use crate::package::{package, published, target_folder};
 use crate::pages;
 use crate::readme::readme;
 use crate::services::{Services, services};
-use crate::shell::{TaskResult, cargo, output, root, run};
+use crate::shell::{TaskResult, at, cargo, output, root, run};
 use dlock_fixtures::Store;
 use std::collections::{BTreeMap, HashSet};
 use std::process::Command;
@@ -54,9 +54,15 @@ pub(crate) fn lint() -> TaskResult {
     let mut clippy =
         cargo(&["clippy", "--quiet", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"]);
     run(clippy.env("CARGO_TARGET_DIR", &folder))?;
+    // rustdoc links to another crate only if that crate's folder exists. Cargo documents the crates in any order, and removes each folder
+    // until its crate is done. So all folders exist beforehand, and one rustdoc runs at a time.
+    for package in published()? {
+        let pages = folder.join("doc").join(package.name.replace('-', "_"));
+        std::fs::create_dir_all(&pages).map_err(at(&pages))?;
+    }
     // With the examples, the dependencies have the same features as for clippy, so cargo does not check them again.
     let mut doc = cargo(&["doc", "--quiet", "--workspace", "--no-deps", "--all-features", "--lib", "--examples"]);
-    run(doc.env("CARGO_TARGET_DIR", &folder).env("RUSTDOCFLAGS", "-D warnings"))?;
+    run(doc.arg("--jobs=1").env("CARGO_TARGET_DIR", &folder).env("RUSTDOCFLAGS", "-D warnings"))?;
     pages::check_rustdoc_in(&folder.join("doc"))
 }
 
