@@ -28,6 +28,7 @@ pub(super) struct Pair {
 
 /// When each store got the switch, as the client first saw it.
 #[derive(Debug)]
+#[cfg_attr(test, derive(Default))]
 pub(super) struct SeenSwitch {
     old: Option<Mark>,
     new: Option<Mark>,

@@ -15,8 +15,10 @@ pub(super) fn merge(old: LockInfo, new: LockInfo, switch: Option<&SeenSwitch>) -
             |other: &HolderInfo| holder.mode.zip(other.mode).is_some_and(|(own, other)| !own.is_compatible_with(other));
         match new.holders.iter().find(|other| other.id == holder.id) {
             Some(other) => merged.holders.push(merge_holder(holder, other, switch)),
-            // After the switch, all clients use the new store, so this one is on its way there.
-            None if is_switched && new.holders.iter().any(blocks) => between.push(holder.clone().into_waiter()),
+            // After the switch, all clients use the new store, so this one is on its way there. A ticket stays where it is (rule M4).
+            None if is_switched && !holder.is_ticket() && new.holders.iter().any(blocks) => {
+                between.push(holder.clone().into_waiter())
+            }
             None => merged.holders.push(holder.clone()),
         }
     }
@@ -73,6 +75,19 @@ mod tests {
         let waiters = |order: [&HolderInfo; 3]| Some(order.map(|holder| holder.clone().into_waiter()).to_vec());
         let new = LockInfo { waiters: waiters([&second, &stranger, &first]), ..free() };
         assert_eq!(merge(old, new, None).waiters, waiters([&first, &stranger, &second]));
+    }
+
+    #[test]
+    fn ticket_in_the_old_store_is_no_waiter_while_the_new_store_still_has_its_lease() {
+        let half = |label: &str| {
+            let mut info = LockInfo::free(LockKey::new("k").unwrap());
+            let (label, mode) = (Some(label.to_owned()), Some(crate::Mode::Exclusive));
+            info.holders.push(HolderInfo { label, mode, ..HolderInfo::new(HolderId::random()) });
+            info
+        };
+        for (label, holders) in [("[ticket] deploy", 2), ("deploy", 1)] {
+            assert_eq!(merge(half(label), half("deploy"), Some(&SeenSwitch::default())).holders.len(), holders);
+        }
     }
 
     #[test]
