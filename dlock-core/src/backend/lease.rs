@@ -7,7 +7,7 @@ use futures_util::future::select_all;
 use serde::Serialize;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, SetOnce};
 
@@ -188,6 +188,7 @@ struct Inner {
     at: AtomicU64,
     moved: Notify,
     cause: SetOnce<LostCause>,
+    is_given_up: AtomicBool,
     /// The lease also ends with these deadlines: that of its session, or those of its leases in two stores.
     others: Box<[Deadline]>,
 }
@@ -215,13 +216,30 @@ impl Deadline {
     }
 
     /// This deadline, and all those with which it ends.
+    /// Ends a session that the store still has, as far as the client knows.
+    pub(crate) fn give_up(&self) {
+        self.0.is_given_up.store(self.cause().is_none(), Ordering::Release);
+        self.end(LostCause::SessionEnded);
+    }
+
+    /// Whether the client itself has ended the lease's session.
+    pub(crate) fn was_given_up(&self) -> bool {
+        self.all().iter().any(|inner| inner.is_given_up.load(Ordering::Acquire))
+    }
+
     fn all(&self) -> Vec<&Inner> {
         std::iter::once(&*self.0).chain(self.0.others.iter().flat_map(Self::all)).collect()
     }
 
     fn with(at: Moment, others: Box<[Deadline]>) -> Self {
         let at = AtomicU64::new(at.as_nanos());
-        Self(Arc::new(Inner { at, moved: Notify::new(), cause: SetOnce::new(), others }))
+        Self(Arc::new(Inner {
+            at,
+            moved: Notify::new(),
+            cause: SetOnce::new(),
+            is_given_up: AtomicBool::new(false),
+            others,
+        }))
     }
 
     /// The deadline as a [`Moment`], or [`Moment::MIN`] if the store has ended the lease.

@@ -93,8 +93,8 @@ impl Ending {
         deadline.mark_gone(now);
         let is_explained = match deadline.cause() {
             Some(LostCause::Expired) => true,
-            // `close` ends the client's sessions.
-            Some(LostCause::SessionEnded) if store.is_closed() => true,
+            // The client itself ends its sessions: in `close`, and if it can't clean one up (rule R5).
+            Some(LostCause::SessionEnded) if store.is_closed() || deadline.was_given_up() => true,
             _ => now >= self.deadline,
         };
         (!is_explained).then(|| deadline.error())

@@ -19,7 +19,10 @@ pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, st
         cause = session.deadline.ended() => cause,
         () = session.store.ended(&session.handle) => LostCause::SessionEnded,
         () = renew(&session) => LostCause::Expired,
-        () = clean_up(&session) => LostCause::SessionEnded,
+        () = clean_up(&session) => {
+            session.deadline.give_up();
+            LostCause::SessionEnded
+        }
     };
     session.deadline.end(cause);
     tracing::debug!(session = ?session.handle, cause = cause.as_str(), "a session ended");
