@@ -1,6 +1,7 @@
 //! An operator who looks at the locks, and takes back the tickets that are left at the end.
 
 use super::chance::pick;
+use super::faults::Fault;
 use super::model::{Hold, Promise, Rule};
 use super::work::{KEYS, number_of};
 use super::world::{Process, TOKEN_OFFSET, World};
@@ -60,8 +61,10 @@ fn check_holder(world: &World, key: &LockKey, holder: &HolderInfo, asked: Moment
 /// Adopts a ticket that a program has received, and breaks one whose process has ended before it could take the ticket back.
 async fn take_back(world: &World, observer: &Process, lock: &LockInfo, holder: &HolderInfo) {
     let mut tickets = Vec::new();
+    let mut is_over = false;
     for issued in world.model().tickets.iter_mut().filter(|issued| *issued.ticket.holder() == holder.id) {
         issued.adopters += 1;
+        is_over |= issued.until < world.clock.now();
         tickets.push(issued.ticket.clone());
     }
     for ticket in tickets {
@@ -70,7 +73,9 @@ async fn take_back(world: &World, observer: &Process, lock: &LockInfo, holder: &
     let label = holder.label.as_deref().unwrap_or_default();
     let is_cut_off =
         |(number, process): &(usize, Process)| Some(*number) == number_of(label) && process.crashed.is_fired();
-    if locked(&world.cut_off).iter().any(is_cut_off) {
+    // After a step of the store's clock, an expired ticket may stay for its whole time again (rule C2), and nobody can adopt it (rule M5).
+    let is_distrusted = is_over && world.settings.faults.contains(&Fault::ClockStep);
+    if is_distrusted || locked(&world.cut_off).iter().any(is_cut_off) {
         // On a session store, the id may also be that of a later ticket, or of its adopter.
         world.model().broken.insert(holder.id.clone());
         observer.locks.break_lock(lock.key.as_str(), &holder.id).await.unwrap();
