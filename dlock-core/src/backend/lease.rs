@@ -215,7 +215,6 @@ impl Deadline {
         self.0.others.len() > 1
     }
 
-    /// This deadline, and all those with which it ends.
     /// Ends a session that the store still has, as far as the client knows.
     pub(crate) fn give_up(&self) {
         self.0.is_given_up.store(self.cause().is_none(), Ordering::Release);
@@ -227,6 +226,7 @@ impl Deadline {
         self.all().iter().any(|inner| inner.is_given_up.load(Ordering::Acquire))
     }
 
+    /// This deadline, and all those with which it ends.
     fn all(&self) -> Vec<&Inner> {
         std::iter::once(&*self.0).chain(self.0.others.iter().flat_map(Self::all)).collect()
     }
