@@ -267,7 +267,6 @@ impl<S: RecordStore> RecordStore for Erased<S> {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods)]
 impl<S: Purge> Purge for Erased<S> {
     fn scan_unused(
         &self,
