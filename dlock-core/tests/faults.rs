@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 // A dependency on the suite would compile all of it for every test of this crate.
+mod outages;
 #[path = "../../conformance-tests/src/refusals.rs"]
 #[allow(unreachable_pub)]
 mod refusals;

@@ -5,6 +5,8 @@ use super::options::{CheckedLock, LockOptions};
 use crate::client::call::Call;
 use crate::client::machine::timed_out;
 use crate::client::queue::Queue;
+pub(crate) use crate::client::retry::MAX_EXPIRED;
+use crate::client::retry::Stake;
 use crate::{BoxFuture, Error, ErrorKind, LockInfo, LostCause, Moment, Result};
 use std::fmt;
 use std::pin::Pin;
@@ -93,8 +95,6 @@ impl fmt::Debug for Acquire {
     }
 }
 
-pub(crate) const MAX_EXPIRED: usize = 3;
-
 pub(crate) fn expired_too_often() -> Error {
     let message =
         format!("the lease expired {MAX_EXPIRED} times before the caller received the lock; use a longer TTL");
@@ -142,29 +142,20 @@ async fn wait(lock: CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
 
 async fn wait_in_queue(lock: &CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
     let CheckedLock { queue, terms } = lock;
-    let clock = &queue.store.clock;
     let mut first_asked = None;
-    let mut expired_leases = 0;
+    let mut retry = queue.store.retry(Stake::Wait, Moment::MIN);
     loop {
         let mut waiting = queue.enter(terms.label.clone(), limit.is_some())?;
         let asked = *first_asked.get_or_insert(waiting.since);
-        let mut time_up = limit.map_or(Moment::MAX, |limit| asked + limit);
-        let mut claim = loop {
-            match clock.timeout_at(time_up, &mut waiting).await {
-                Some(claim) => break claim?,
-                None => time_up = waiting.time_up(),
-            }
-        };
+        let mut claim = waiting.claim_by(limit.map_or(Moment::MAX, |limit| asked + limit)).await?;
         // If the lock was lost before the task received its guard, the task waits again.
         match claim.start(asked, terms) {
             Ok(()) => return Ok(LockGuard::new(claim)),
             Err(LostCause::Released) if queue.store.check_open().is_ok() => {
                 tracing::warn!(key = %queue.settings.key, "the lock was released, because its acquire future was not polled for a second");
             }
-            Err(cause) => expired_leases += usize::from(cause == LostCause::Expired),
-        }
-        if expired_leases == MAX_EXPIRED {
-            return Err(expired_too_often());
+            Err(LostCause::Expired) if !retry.count_early_loss() => return Err(expired_too_often()),
+            Err(_) => {}
         }
     }
 }

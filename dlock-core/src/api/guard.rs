@@ -89,6 +89,7 @@ impl LockGuard {
     ///   the meantime.
     /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store did not reply within `op_timeout`. The client retries the
     ///   release in the background. With `at_least`, the error means that the store has not kept the lock.
+    /// - Any other error: the store has refused the request for three seconds. The client keeps trying in the background.
     pub fn release(mut self) -> ReleaseLock {
         let (lost, ending) = self.claim.end(None);
         if lost.is_none() && ending.is_none() {

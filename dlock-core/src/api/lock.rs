@@ -246,8 +246,9 @@ impl Lock {
     ///   in the store's queue, the time limit is [`LocksBuilder::outage`](crate::LocksBuilder::outage) instead.
     /// - [`InvalidKey`](crate::ErrorKind::InvalidKey), [`InvalidConfig`](crate::ErrorKind::InvalidConfig) and
     ///   [`Unsupported`](crate::ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support a setting.
-    /// - [`Unauthorized`](crate::ErrorKind::Unauthorized), [`Corrupt`](crate::ErrorKind::Corrupt) and [`Closed`](crate::ErrorKind::Closed): see
-    ///   [`ErrorKind`](crate::ErrorKind).
+    /// - [`Unauthorized`](crate::ErrorKind::Unauthorized): the store has refused the call. If it has served this client before, the
+    ///   call first tries again for three seconds.
+    /// - [`Corrupt`](crate::ErrorKind::Corrupt) and [`Closed`](crate::ErrorKind::Closed): see [`ErrorKind`](crate::ErrorKind).
     pub fn acquire(&self) -> Acquire {
         acquire::acquire(&self.0)
     }

@@ -202,6 +202,7 @@ impl Locks {
     /// Call `close` after your tasks have finished, because tasks that are still running lose their locks.
     ///
     /// `close` waits up to `op_timeout` for calls in flight. In an outage, it tries to keep a lock with `at_least` until the lease ends.
+    /// It then ends the releases that are still being repeated in the background, and logs a warning for each.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -26,6 +26,8 @@ pub(crate) struct LockOptions {
     pub(crate) owner: u64,
     /// See [`QueueSettings::is_open_ended`].
     pub(crate) is_open_ended: bool,
+    /// See [`QueueSettings::expects_refusal`].
+    pub(crate) expects_refusal: bool,
     /// See [`Terms::is_bulk`].
     pub(crate) is_bulk: bool,
 }
@@ -74,6 +76,7 @@ impl LockOptions {
             at_least: None,
             owner: 0,
             is_open_ended: false,
+            expects_refusal: false,
             is_bulk: false,
         }
     }
@@ -103,6 +106,7 @@ impl LockOptions {
             owner: self.owner,
             group: self.group,
             is_open_ended: self.is_open_ended,
+            expects_refusal: self.expects_refusal,
         })
     }
 

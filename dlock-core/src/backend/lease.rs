@@ -217,7 +217,7 @@ impl Deadline {
 
     /// Ends a session that the store still has, as far as the client knows.
     pub(crate) fn give_up(&self) {
-        self.0.is_given_up.store(self.cause().is_none(), Ordering::Release);
+        self.0.is_given_up.fetch_or(self.cause().is_none(), Ordering::Release);
         self.end(LostCause::SessionEnded);
     }
 

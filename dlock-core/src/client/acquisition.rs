@@ -3,9 +3,9 @@
 use super::admission::Slot;
 use super::machine::Progress;
 use super::metrics::ClientMetrics;
+use super::retry::{Stake, Verdict};
 use super::store::{Granted, Store};
 use crate::record::queue_ttl;
-use crate::time::backoff::backoff;
 use crate::{Attempt, Effect, Error, ErrorKind, Lease, Lifetime, Moment, Request, Result};
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -19,6 +19,8 @@ pub(super) struct Acquisition<'a, F> {
     pub(super) margin: Duration,
     /// Whether the tasks have already waited for an earlier lease. Their time limit is then `outage` instead of `op_timeout`.
     pub(super) was_waiting: bool,
+    /// See [`QueueSettings::expects_refusal`](super::queue::QueueSettings::expects_refusal).
+    pub(super) expects_refusal: bool,
     /// Receives each answer and each failure of the store.
     pub(super) report: F,
 }
@@ -44,13 +46,12 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
 
     async fn wait_in_store(&self, slot: &mut Option<Slot<'_>>) -> Option<Arc<dyn Lease>> {
         let Self { store, request, .. } = *self;
-        let outage = store.settings.outage.unwrap_or(request.ttl().get());
         let silent_slot = slot.as_ref().filter(|slot| slot.has_met_silence);
         let queued_by = silent_slot.map_or(store.clock.now() + request.op_timeout(), |slot| slot.answer_by);
         // The first attempt has a whole `op_timeout`, although the store has been silent for a part of it.
         let mut last_error = silent_slot.filter(|_| !self.was_waiting).map(|_| Error::no_answer(Effect::Unknown));
-        let mut pauses = backoff();
-        let mut failing_since = None;
+        let stake = if self.expects_refusal { Stake::Nothing } else { Stake::Wait };
+        let mut retry = store.retry(stake, Moment::MAX).in_outage_until(queued_by);
         let may_be_queued = loop {
             let (answer, was_confirmed) = tokio::select! {
                 biased;
@@ -78,24 +79,25 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
                 break true;
             }
             if was_confirmed {
-                (pauses, failing_since) = (backoff(), None);
+                retry.answered();
             }
-            let now = store.clock.now();
-            let since = *failing_since.get_or_insert(now);
-            let next_try = now + pauses.next().unwrap_or_default();
             let was_waiting = self.was_waiting || request.has_waited();
-            let limit = if was_waiting { since + outage } else { queued_by };
-            last_error = (!was_waiting).then(|| error.clone());
+            if was_waiting {
+                retry.set_stake(Stake::Place);
+                retry = retry.within_outage(store.outage(request.ttl().get()));
+            }
+            last_error = (!was_waiting && error.may_pass()).then(|| error.clone());
             tracing::debug!(key = %request.key(), error = %error.chain(), "could not wait for the lock in the store; trying again");
-            (self.report)(match (error.may_pass(), next_try >= limit) {
-                (true, false) => Progress::Failing(error),
-                (true, true) if was_waiting => Progress::Outage(error),
-                _ => self.not_queued_in_time(error),
+            (self.report)(match retry.judge(error) {
+                Verdict::Again(error) => Progress::Failing(error),
+                Verdict::TooLate(error) if was_waiting => Progress::Outage(error),
+                Verdict::TooLate(error) => self.not_queued_in_time(error),
+                Verdict::Final(error) => Progress::Failed(error),
             });
             tokio::select! {
                 biased;
                 () = request.cancel().fired() => break request.was_queued(),
-                () = store.clock.sleep_until(next_try) => {}
+                () = retry.sleep() => {}
             }
         };
         if may_be_queued || request.is_in_doubt() {
@@ -117,8 +119,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
     }
 
     fn not_queued_in_time(&self, error: Error) -> Progress {
-        let may_wait = self.store.settings.wait_through_outages && error.may_pass();
-        if may_wait { Progress::Outage(error) } else { Progress::Failed(error) }
+        if self.store.settings.wait_through_outages { Progress::Outage(error) } else { Progress::Failed(error) }
     }
 
     /// Calls the backend's `acquire` once. Also returns whether the store confirmed the queue entry during the call.
@@ -149,14 +150,13 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             return;
         }
         let left = || lease.deadline().at().since(store.clock.now());
-        let mut pauses = backoff();
+        let mut retry = store.retry(Stake::Hold, lease.deadline().at());
         while !left().is_zero() && left() < margin + queue_ttl(lease.ttl()) / 3 && !request.cancel().is_fired() {
-            match lease.renew(store.clock.now() + request.op_timeout().min(left() / 2)).await {
-                Err(error) if error.may_pass() => (self.report)(Progress::Failing(error)),
-                // If the lease is lost, its task notices that and waits again.
-                _ => return,
-            }
-            store.clock.sleep(pauses.next().unwrap_or_default()).await;
+            let renewed = lease.renew(store.clock.now() + request.op_timeout().min(left() / 2)).await;
+            // If the lease is lost, its task notices that and waits again.
+            let Some(Verdict::Again(error)) = renewed.err().map(|error| retry.judge(error)) else { return };
+            (self.report)(Progress::Failing(error));
+            retry.sleep().await;
         }
     }
 }

@@ -92,6 +92,11 @@ impl Admission {
         state.shortest_ttl = state.shortest_ttl.min(ttl);
     }
 
+    /// Whether any request has succeeded.
+    pub(super) fn has_answer(&self) -> bool {
+        locked(&self.state).last_answer > Moment::MIN
+    }
+
     /// Waits for a turn as long as the store answers other requests.
     ///
     /// If the store is silent, the request goes ahead without a turn, and so reports the outage in time.

@@ -109,7 +109,7 @@ pub(super) fn end_hold(
                 (None, None, Some(until)) => Some(Parking::job(store, request(label::FINISHED), hold.token, until)),
                 _ => None,
             };
-            Ending::new(store, granted, parking)
+            Ending::new(store, queue.settings.key.clone(), granted, parking)
         });
         (lost, ending)
     })

@@ -1,15 +1,17 @@
 //! [`Ending`]: releases or parks a lease whose hold is over, and decides what the holder is told (rules K4 and P3).
 
 use super::admission::Lane;
+use super::retry::Stake;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::{Effect, Error, ErrorKind, FencingToken, LostCause, Moment, Release, Request, Result};
+use crate::{Effect, Error, ErrorKind, FencingToken, LockKey, LostCause, Moment, Release, Request, Result};
 use std::convert::identity;
 use std::sync::Arc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// A lease that no task uses any more.
 pub(crate) struct Ending {
+    key: LockKey,
     granted: Granted,
     /// The lease's deadline when its hold ended.
     deadline: Moment,
@@ -54,8 +56,9 @@ impl Parking {
 }
 
 impl Ending {
-    pub(super) fn new(store: &Store, granted: Granted, parking: Option<Parking>) -> Self {
+    pub(super) fn new(store: &Store, key: LockKey, granted: Granted, parking: Option<Parking>) -> Self {
         Self {
+            key,
             deadline: granted.lease.deadline().at(),
             granted,
             parking: parking.map(Box::new),
@@ -70,17 +73,12 @@ impl Ending {
     /// Returns the name of the parked lock if the hold has become a ticket.
     pub(crate) async fn carry_out(mut self, store: Arc<Store>) -> Result<Option<Parked>> {
         match self.parking.take().map(|parking| *parking) {
-            None => match store.release(&self.granted).await? {
+            None => match store.release(&self.key, &self.granted).await? {
                 Release::Released => Ok(None),
                 Release::AlreadyLost => self.loss(&store).map_or(Ok(None), Err),
             },
             // Boxed to keep the future of a plain release small.
-            Some(Parking::Job(mut job)) => {
-                store.runtime().check()?;
-                let kept = Box::pin(self.keep_for_job(&store, &job)).await;
-                job.failure = kept.as_ref().err().cloned();
-                kept.map(|()| None)
-            }
+            Some(Parking::Job(job)) => Box::pin(self.keep_for_job(store, job)).await.map(|()| None),
             Some(Parking::Ticket(request)) => Box::pin(self.keep_for_ticket(&store, request)).await.map(Some),
         }
     }
@@ -100,37 +98,60 @@ impl Ending {
         (!is_explained).then(|| deadline.error())
     }
 
-    /// Tries for as long as the store may still have the lease.
-    async fn keep_for_job(&self, store: &Arc<Store>, job: &FinishedJob) -> Result<()> {
-        let FinishedJob { request, until, .. } = job;
-        let left = || until.since(store.clock.now());
-        let last = |answer_by| self.deadline.max(answer_by).min(*until);
+    /// Tries for as long as the store may still have the lease. After refusals, the caller gets its error earlier.
+    async fn keep_for_job(self, store: Arc<Store>, mut job: FinishedJob) -> Result<()> {
+        store.runtime().check()?;
+        let last = self.deadline.min(job.until);
+        match self.park_job(&store, &job, |answer_by| self.deadline.max(answer_by).min(job.until)).await {
+            Err(error) if error.has_lasted() && store.clock.now() < last => {
+                let failure = not_kept(Some(error.clone()));
+                job.failure = Some(failure.clone());
+                store.clone().try_later(async move {
+                    let park = || self.park_job(&store, &job, |_| Moment::MIN);
+                    let parked = store.retry(Stake::Background, last).resume(error, park).await;
+                    let _warned = self.settle_job(&store, job, parked);
+                });
+                Err(failure)
+            }
+            parked => self.settle_job(&store, job, parked),
+        }
+    }
+
+    /// `until` is as for [`Store::send`].
+    async fn park_job(
+        &self,
+        store: &Store,
+        job: &FinishedJob,
+        until: impl FnOnce(Moment) -> Moment,
+    ) -> Result<Option<Parked>> {
         let park = |attempt: Request| async move {
-            let parked = self.granted.lease.park(&attempt.with_ttl(store.parking_time(left()))).await;
-            parked.inspect_err(|error| request.record_effect(error))
+            let time = store.parking_time(job.until.since(store.clock.now()));
+            let parked = self.granted.lease.park(&attempt.with_ttl(time)).await;
+            parked.inspect_err(|error| job.request.record_effect(error))
         };
-        let parked = store.send(Lane::Expiring, request, last, park).await;
+        store.send(Lane::Expiring, Stake::Hold, &job.request, until, park).await
+    }
+
+    /// Releases a lease that was not parked, and decides whether that is a failure.
+    fn settle_job(&self, store: &Arc<Store>, mut job: FinishedJob, parked: Result<Option<Parked>>) -> Result<()> {
         if matches!(parked, Ok(Some(_))) {
+            job.failure = None;
             return Ok(());
         }
         // If an earlier attempt has parked the lock, it may have ended at its time.
-        let loss = if matches!(parked, Ok(None)) && !request.is_in_doubt() { self.loss(store) } else { None };
-        store.release_in_background(self.granted.clone());
-        let message = "the job may run again, because the store has not kept its lock";
-        let has_lasted = left().is_zero() && self.deadline.max(self.granted.lease.deadline().at()) >= *until;
-        match (loss, parked) {
-            (Some(loss), _) => Err(loss),
-            _ if has_lasted => Ok(()),
-            (None, Err(error)) => Err(Error::new(error.kind(), message).with_effect(error.effect()).with_source(error)),
-            (None, Ok(_)) => Err(Error::new(ErrorKind::Unavailable, message)),
-        }
+        let loss = if matches!(parked, Ok(None)) && !job.request.is_in_doubt() { self.loss(store) } else { None };
+        store.release_in_background(self.key.clone(), self.granted.clone());
+        let was_kept =
+            store.clock.now() >= job.until && self.deadline.max(self.granted.lease.deadline().at()) >= job.until;
+        job.failure = loss.or_else(|| (!was_kept).then(|| not_kept(parked.err())));
+        job.failure.clone().map_or(Ok(()), Err)
     }
 
     async fn keep_for_ticket(&self, store: &Arc<Store>, request: Request) -> Result<Parked> {
         store.runtime().check()?;
         let lease = &self.granted.lease;
         let park = |attempt: Request| async move { lease.park(&attempt).await };
-        match store.send(Lane::Expiring, &request, identity, park).await {
+        match store.send(Lane::Expiring, Stake::Hold, &request, identity, park).await {
             Ok(Some(parked)) => Ok(parked),
             Err(error) if error.effect() == Effect::Unknown => {
                 store.undo_parking(self.granted.clone(), request);
@@ -143,12 +164,20 @@ impl Ending {
                 let error = refused.err().unwrap_or_else(|| lease.deadline().error());
                 if error.may_pass() {
                     // During an outage, waiting for the release would only delay the error.
-                    store.release_in_background(self.granted.clone());
+                    store.release_in_background(self.key.clone(), self.granted.clone());
                 } else {
-                    let _ = store.release(&self.granted).await;
+                    let _ = store.release(&self.key, &self.granted).await;
                 }
                 Err(error)
             }
         }
+    }
+}
+
+fn not_kept(cause: Option<Error>) -> Error {
+    let message = "the job may run again, because the store has not kept its lock";
+    match cause {
+        Some(cause) => Error::new(cause.kind(), message).with_effect(cause.effect()).with_source(cause),
+        None => Error::new(ErrorKind::Unavailable, message),
     }
 }

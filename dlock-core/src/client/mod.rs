@@ -8,7 +8,8 @@
 //! | `queue` | runs the machine of one lock, and gives each task a claim |
 //! | `machine`, `hold` | the rules, without I/O |
 //! | `acquisition` | waits in the store's queue for one lease |
-//! | `store`, `admission` | send each request in its turn, and repeat it |
+//! | `store`, `admission` | send each request in its turn |
+//! | `retry` | decides whether a call tries again after an error |
 //! | `lazy` | connects the backend at its first use |
 //!
 //! The other modules end a hold, or serve several steps:
@@ -36,8 +37,11 @@ pub(crate) mod machine;
 pub(crate) mod metrics;
 mod parking;
 pub(crate) mod queue;
+pub(crate) mod retry;
 pub(crate) mod runtime;
 pub(crate) mod scopes;
+#[cfg(test)]
+mod session_ends;
 pub(crate) mod settings;
 pub(crate) mod store;
 mod waiting_task;
@@ -50,6 +54,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use lazy::LazyBackend;
 use queue::{Queue, QueueSettings, Queues};
+use retry::Stake;
 use runtime::ClientRuntime;
 use scopes::Scopes;
 use settings::Settings;
@@ -111,9 +116,8 @@ impl Client {
         };
         let Store { clock, settings, .. } = &*self.store;
         let asked = clock.now();
-        let connect = self
-            .store
-            .retry_until(if settings.wait_through_outages { asked + limit } else { asked }, || self.connect());
+        let until = if settings.wait_through_outages { asked + limit } else { asked };
+        let connect = self.store.retry(Stake::Nothing, until).run(|| self.connect());
         let too_late = || Err(Error::new(ErrorKind::Unavailable, "the client could not connect before the time limit"));
         clock.timeout_at(asked + limit.max(machine::FIRST_ANSWER), connect).await.unwrap_or_else(too_late)
     }
@@ -227,9 +231,16 @@ impl Client {
                 // The renewals need the connections, and closing a session would free its locks.
                 return Ok(());
             }
+            store.end_later_tries().await;
             let closed = store.backend.close().await;
             failed.map_or(closed.map_err(|error| error.with_backend(store.backend.name()).during("close", None)), Err)
         })
+    }
+}
+
+impl Drop for Client {
+    fn drop(&mut self) {
+        self.store.mark_abandoned();
     }
 }
 

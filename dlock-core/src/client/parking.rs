@@ -1,9 +1,10 @@
 //! The requests for parked locks, including retries. The store keeps a parked lock although no process renews it.
 
 use super::admission::Lane;
+use super::retry::Stake;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::{Effect, Error, ErrorKind, Lease, LockKey, Moment, Request, Result, Ttl, backoff};
+use crate::{Effect, Error, Lease, LockKey, Moment, Request, Result, Ttl};
 use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,8 @@ impl Store {
             let adopted = self.backend.adopt(&attempt.with_op_timeout(limit), parked).await;
             adopted.inspect_err(|error| request.record_effect(error))
         };
-        let adopted = self.send(Lane::Expiring, request, |answer_by| answer_by.min(latest), adopt).await;
+        let adopted =
+            self.send(Lane::Expiring, Stake::Nothing, request, |answer_by| answer_by.min(latest), adopt).await;
         if request.is_in_doubt() && !matches!(adopted, Ok(Some(_))) {
             self.withdraw(request);
         }
@@ -49,14 +51,14 @@ impl Store {
     pub(crate) async fn prolong(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
         let request = self.request_to_keep(key, time);
         let prolong = |attempt: Request| async move { self.backend.prolong(&attempt, parked).await };
-        self.send(Lane::Usual, &request, identity, prolong).await
+        self.send(Lane::Usual, Stake::Hold, &request, identity, prolong).await
     }
 
     /// Like [`prolong`](Self::prolong), but never shortens the time, and tries only once.
     pub(crate) async fn prolong_at_least(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
         let request = self.request_to_keep(key, time);
         let prolong = |attempt: Request| async move { self.backend.prolong_at_least(&attempt, parked).await };
-        self.send(Lane::Usual, &request, |_| Moment::MIN, prolong).await
+        self.send(Lane::Usual, Stake::Nothing, &request, |_| Moment::MIN, prolong).await
     }
 
     /// Frees a lock that `request` may have parked, although its caller has got an error.
@@ -66,7 +68,7 @@ impl Store {
         // If the repeated request parks the lock and the process then exits, the lock ends as after a crash.
         let request = request.with_ttl(self.parking_time(time.min(granted.lease.ttl())));
         self.runtime().spawn(self.calls.tracker.track_future(async move {
-            let _ = store.release(&granted).await;
+            let _ = store.release(request.key(), &granted).await;
             let undo = || async {
                 match store.in_turn(|_| granted.lease.park(&request)).await? {
                     Some(parked) => store.break_lock(request.key(), &parked.holder).await.map(drop),
@@ -88,15 +90,8 @@ impl Store {
     /// Repeats a request after every kind of error, until the time of a parked lock is over (rule P4).
     async fn persist<T, F: Future<Output = Result<T>>>(&self, key: &LockKey, time: Duration, request: impl Fn() -> F) {
         let last = self.clock.now() + self.backend.capabilities().expires_within(time);
-        for (attempt, pause) in backoff().enumerate() {
-            let Err(error) = request().await else { return };
-            if attempt == 0 {
-                tracing::warn!(%key, error = %error.chain(), "a ticket that nobody has received may hold the lock; if this process ends first, break the lock");
-            }
-            if error.kind() == ErrorKind::Closed || self.clock.now() >= last {
-                return;
-            }
-            self.clock.sleep(pause).await;
-        }
+        let Err(error) = request().await else { return };
+        tracing::warn!(%key, error = %error.chain(), "a ticket that nobody has received may hold the lock; if this process ends first, break the lock");
+        let _warned = self.retry(Stake::Duty, last).resume(error, request).await;
     }
 }

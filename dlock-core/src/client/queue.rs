@@ -35,6 +35,8 @@ pub(crate) struct QueueSettings {
     pub(crate) group: Option<&'static str>,
     /// Whether a hold may last for any time without being stuck, as a leader's does.
     pub(crate) is_open_ended: bool,
+    /// Whether the caller has a way without this lock if it lacks the right to it. A refusal then ends the wait at once.
+    pub(crate) expects_refusal: bool,
 }
 
 /// The settings in which the tasks of one queue may differ.
@@ -178,7 +180,7 @@ impl Queue {
             Action::Renew { id, lease, answer_by } => {
                 drop(store.runtime().spawn(self.clone().renew(id, lease, answer_by)))
             }
-            Action::Release(granted) => store.release_in_background(granted),
+            Action::Release(granted) => store.release_in_background(self.settings.key.clone(), granted),
             Action::Lasts { .. } if self.settings.is_open_ended => {}
             Action::Lasts { hold, since } => self.watch_for_stuck(hold, since),
             Action::Ended { hold, cause, held } => {
@@ -245,7 +247,10 @@ impl Queue {
             let acquired = AssertUnwindSafe(queue.acquire(&request, was_waiting)).catch_unwind().await;
             pending.queue.take();
             queue.handle(|machine, now| match acquired {
-                Ok(granted) => machine.request_ended(granted.map(|granted| grant(granted, label)), now),
+                Ok(granted) => {
+                    let follows_wait = request.has_waited();
+                    machine.request_ended(granted.map(|granted| Grant { follows_wait, ..grant(granted, label) }), now);
+                }
                 Err(_) => {
                     let error = Error::new(ErrorKind::Unexpected, "the backend panicked while it acquired the lock");
                     machine.request_aborted(&error, now);
@@ -276,6 +281,7 @@ impl Queue {
             metrics: self.metrics(),
             margin: self.settings.margin,
             was_waiting,
+            expects_refusal: self.settings.expects_refusal,
             report,
         }
         .run()
@@ -358,7 +364,17 @@ fn grant(granted: Granted, label: Arc<str>) -> Grant<Granted> {
     let lease = &granted.lease;
     let tokens = lease.token().0..=lease.last_token().0.max(lease.token().0);
     let deadline = lease.deadline().clone();
-    Grant { holder: lease.holder(), label, tokens, deadline, is_in_doubt: granted.in_doubt.is_some(), lease: granted }
+    let is_in_doubt = granted.in_doubt.is_some();
+    Grant {
+        holder: lease.holder(),
+        label,
+        tokens,
+        deadline,
+        ttl: lease.ttl(),
+        follows_wait: false,
+        is_in_doubt,
+        lease: granted,
+    }
 }
 
 /// Gives the machine its timer event. This runs on the timer thread, which only starts tasks on the client's runtime.

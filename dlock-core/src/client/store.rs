@@ -1,12 +1,12 @@
-//! [`Store`]: the requests that a client sends to its backend, including retries.
+//! [`Store`]: the requests that a client sends to its backend.
 
 use super::admission::{Admission, Lane, Slot};
 use super::call::Calls;
 use super::hold_times::HoldTimes;
 use super::metrics::ClientMetrics;
+use super::retry::Stake;
 use super::runtime::{ClientRuntime, stall_clock};
 use super::settings::Settings;
-use crate::time::backoff::backoff;
 use crate::{
     Attempt, Clock, Effect, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo, LockKey, LostCause, Moment,
     Release, Request, Result,
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// A client's backend, and all that is needed to call it. It knows nothing of the tasks that wait for locks.
@@ -31,8 +32,12 @@ pub(crate) struct Store {
     pub(super) finished_jobs: TaskTracker,
     /// Counts the calls whose locks `close` must not release yet.
     pub(crate) before_close: TaskTracker,
+    /// Counts the tasks of [`Store::try_later`].
+    later_tries: TaskTracker,
+    no_more_tries: CancellationToken,
     withdrawals: Semaphore,
     is_closed: AtomicBool,
+    is_abandoned: AtomicBool,
     /// The last field, so that the backend is dropped while its runtime still exists.
     pub(crate) calls: Calls,
 }
@@ -69,8 +74,11 @@ impl Store {
             admission: Admission::new(clock.clone(), op_timeout),
             finished_jobs: TaskTracker::new(),
             before_close: TaskTracker::new(),
+            later_tries: TaskTracker::new(),
+            no_more_tries: CancellationToken::new(),
             withdrawals: Semaphore::new(MAX_WITHDRAWALS),
             is_closed: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
             calls: Calls { runtime, tracker: TaskTracker::new(), op_timeout, stall_clock: stall_clock(&clock) },
             clock,
             backend,
@@ -95,6 +103,40 @@ impl Store {
 
     pub(super) fn mark_closed(&self) {
         self.is_closed.store(true, Ordering::Release);
+    }
+
+    /// Whether the program has dropped the client. Its guards and background tasks may still use the store.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Acquire)
+    }
+
+    pub(super) fn mark_abandoned(&self) {
+        self.is_abandoned.store(true, Ordering::Release);
+    }
+
+    /// Whether the store has ever carried out a request of this client.
+    pub(super) fn was_served(&self) -> bool {
+        self.admission.has_answer()
+    }
+
+    /// How long a queued call with this TTL and without a limit outlasts an outage.
+    pub(crate) fn outage(&self, ttl: Duration) -> Duration {
+        self.settings.outage.unwrap_or(ttl)
+    }
+
+    /// Runs the later tries of a holder's request in the background. `close` waits for them as for any call in flight, and then drops
+    /// them. So `tries` must log its warning when it is dropped.
+    pub(crate) fn try_later(&self, tries: impl Future<Output = ()> + Send + 'static) {
+        let no_more_tries = self.no_more_tries.clone();
+        let tries = async move { no_more_tries.run_until_cancelled(tries).await };
+        self.runtime().spawn(self.calls.tracker.track_future(self.later_tries.track_future(tries)));
+    }
+
+    /// Drops the tasks of [`try_later`](Self::try_later), and returns after their warnings.
+    pub(super) async fn end_later_tries(&self) {
+        self.no_more_tries.cancel();
+        self.later_tries.close();
+        self.later_tries.wait().await;
     }
 
     pub(crate) fn in_context(&self, error: Error, operation: &'static str, key: &LockKey) -> Error {
@@ -145,13 +187,14 @@ impl Store {
     pub(super) async fn send<T, F: Future<Output = Result<T>>>(
         &self,
         lane: Lane,
+        stake: Stake,
         request: &Request,
         until: impl FnOnce(Moment) -> Moment,
         attempt: impl Fn(Request) -> F,
     ) -> Result<T> {
         self.in_lane(lane, |answer_by| {
             let limit = answer_by.since(self.clock.now());
-            self.retry_until(until(answer_by), move || attempt(request.clone().with_op_timeout(limit)))
+            self.retry(stake, until(answer_by)).run(move || attempt(request.clone().with_op_timeout(limit)))
         })
         .await
     }
@@ -194,28 +237,12 @@ impl Store {
     }
 
     /// Repeats a step until it succeeds, its error is final, or `until` has passed. This takes no turn: the step or the caller does.
-    pub(crate) async fn retry_until<T, F: Future<Output = Result<T>>>(
+    pub(crate) fn retry_until<T, F: Future<Output = Result<T>>>(
         &self,
         until: Moment,
-        mut request: impl FnMut() -> F,
-    ) -> Result<T> {
-        let mut pauses = backoff();
-        let mut effect = Effect::NotApplied;
-        loop {
-            let error = match request().await {
-                Err(error) => error,
-                answer => return answer,
-            };
-            // An earlier attempt may have changed the store, even if the last attempt did not.
-            if error.effect() == Effect::Unknown {
-                effect = Effect::Unknown;
-            }
-            let next_try = self.clock.now() + pauses.next().unwrap_or_default();
-            if !error.may_pass() || next_try >= until {
-                return Err(error.with_effect(effect));
-            }
-            self.clock.sleep_until(next_try).await;
-        }
+        request: impl FnMut() -> F,
+    ) -> impl Future<Output = Result<T>> {
+        self.retry(Stake::Nothing, until).run(request)
     }
 
     /// Repeats the request with the same holder id until the store replies.
@@ -225,7 +252,8 @@ impl Store {
         // A last-moment retry would time out, and the timeout would hide the original, more helpful error.
         let last_retry = until - request.op_timeout() / 2;
         let answer = self
-            .retry_until(last_retry, || async {
+            .retry(Stake::Nothing, last_retry)
+            .run(|| async {
                 // `op_timeout` limits the total time of all attempts.
                 let asked = request.clone().with_op_timeout(until.since(self.clock.now()));
                 let answer = self.backend.try_acquire(&asked).await;
@@ -240,29 +268,23 @@ impl Store {
         answer
     }
 
-    /// If the store does not reply within `op_timeout`, the release continues in the background.
-    pub(super) async fn release(self: &Arc<Self>, granted: &Granted) -> Result<Release> {
+    /// After an outage of `op_timeout`, or after refusals, the release continues in the background.
+    pub(super) async fn release(self: &Arc<Self>, key: &LockKey, granted: &Granted) -> Result<Release> {
         if self.runtime().check().is_err() {
             // The backend may need the runtime's timers, which panic after it has shut down.
             let message = "the tokio runtime of this client has shut down; the lock ends when its TTL expires";
             return Err(Error::new(ErrorKind::Closed, message));
         }
         let lease = &granted.lease;
-        let op_timeout = self.settings.op_timeout;
         let released = match lease.deadline().cause() {
             // The store has already ended the lease, so there is nothing to release.
             Some(LostCause::Revoked | LostCause::SessionEnded) if !lease.deadline().is_joint() => {
                 Ok(Release::AlreadyLost)
             }
-            _ => self.in_turn(|until| self.retry_until(until, move || lease.release(until))).await,
+            _ => self.in_turn(|until| self.retry(Stake::Hold, until).run(move || lease.release(until))).await,
         };
-        if released.as_ref().is_err_and(Error::may_pass) {
-            let store = self.clone();
-            let lease = lease.clone();
-            self.calls.in_background(async move {
-                let last = store.clock.now() + lease.ttl() + op_timeout;
-                store.retry_until(last, || store.in_turn(|answer_by| lease.release(answer_by))).await
-            });
+        if let Some(error) = released.as_ref().err().filter(|error| error.may_pass_for_a_holder()) {
+            self.release_later(key, lease, error.clone());
         }
         if let Some(request) = &granted.in_doubt {
             // A request that is still in flight must not take the lock again (rule R3).
@@ -271,12 +293,25 @@ impl Store {
         released
     }
 
-    pub(super) fn release_in_background(self: &Arc<Self>, granted: Granted) {
+    fn release_later(self: &Arc<Self>, key: &LockKey, lease: &Arc<dyn Lease>, error: Error) {
         let store = self.clone();
-        self.calls.in_background(async move { store.release(&granted).await });
+        let mut unreleased =
+            Unreleased { clock: self.clock.clone(), key: key.clone(), lease: lease.clone(), why: Some(error.clone()) };
+        self.try_later(async move {
+            let lease = unreleased.lease.clone();
+            // A late renewal may have extended the lease in the store (rule V3).
+            let last = store.clock.now() + lease.ttl() + store.settings.op_timeout;
+            let release = || store.in_turn(|answer_by| lease.release(answer_by));
+            unreleased.settle(store.retry(Stake::Background, last).resume(error, release).await);
+        });
     }
 
-    /// Cancels an acquisition in the background. If the store does not reply, the client retries until the TTL has expired.
+    pub(super) fn release_in_background(self: &Arc<Self>, key: LockKey, granted: Granted) {
+        let store = self.clone();
+        self.calls.in_background(async move { store.release(&key, &granted).await });
+    }
+
+    /// Cancels an acquisition in the background. If that fails, the client retries until the TTL has expired.
     pub(super) fn withdraw(self: &Arc<Self>, request: &Request) {
         self.withdraw_id(request, request.holder());
     }
@@ -304,8 +339,31 @@ impl Store {
                 }
                 answer
             };
-            store.retry_until(last, withdraw).await
+            store.retry(Stake::Background, last).run(withdraw).await
         });
+    }
+}
+
+/// Warns if the tries to release a lease end while the lease still blocks others.
+struct Unreleased {
+    clock: Clock,
+    key: LockKey,
+    lease: Arc<dyn Lease>,
+    why: Option<Error>,
+}
+
+impl Unreleased {
+    fn settle(&mut self, released: Result<Release>) {
+        self.why = released.err().filter(|error| error.kind() != ErrorKind::LeaseLost);
+    }
+}
+
+impl Drop for Unreleased {
+    fn drop(&mut self) {
+        if let Some(error) = self.why.as_ref().filter(|_| self.clock.now() < self.lease.deadline().at()) {
+            let token = self.lease.token();
+            tracing::warn!(key = %self.key, %token, error = %error.chain(), "the lock was not released, so it may stay until its TTL has passed");
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
 
 impl Queue {
-    /// Adds a task to the queue. A task with a time limit must call [`WaitingTask::time_up`].
+    /// Adds a task to the queue. A task with a time limit must call [`WaitingTask::claim_by`].
     pub(crate) fn enter(self: &Arc<Self>, label: Arc<str>, has_limit: bool) -> Result<WaitingTask<'_>> {
         let (sender, reply) = oneshot::channel();
         // Check the client while the state is locked, so that `close` finds every waiter.
@@ -69,9 +69,15 @@ pub(crate) struct WaitingTask<'a> {
 }
 
 impl WaitingTask<'_> {
-    /// Reports that the task has reached its time limit. Returns when to report it again, if the task has no answer by then.
-    pub(crate) fn time_up(&self) -> Moment {
-        self.task.map_or(Moment::MAX, |task| self.queue.handle(|machine, now| machine.time_up(task, now)))
+    /// Waits for the hold. From `time_up` on, the machine decides when the wait ends, and with which error.
+    pub(crate) async fn claim_by(&mut self, mut time_up: Moment) -> Result<Claim> {
+        let queue = self.queue;
+        loop {
+            if let Some(claim) = queue.store.clock.timeout_at(time_up, &mut *self).await {
+                return claim;
+            }
+            time_up = self.task.map_or(Moment::MAX, |task| queue.handle(|machine, now| machine.time_up(task, now)));
+        }
     }
 }
 

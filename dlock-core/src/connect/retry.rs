@@ -1,10 +1,7 @@
 //! [`retry_connect`]: repeats a first connection that fails for a passing reason.
 
-use crate::{Clock, Error, Moment, Result, backoff};
-
-/// How often a connection is tried if the store does not say that the failure is temporary. The address may be wrong, and the user
-/// should not have to wait for that message.
-const QUICK_TRIES: usize = 3;
+use crate::client::retry::{Retry, Stake};
+use crate::{Clock, Error, Moment, Result};
 
 /// Repeats `attempt` after an [`Unavailable`](crate::ErrorKind::Unavailable) error. If `is_temporary` holds for the error, for example
 /// because the cluster is electing a leader, the attempts go on until shortly before `answer_by`. Otherwise, there are three attempts.
@@ -24,19 +21,15 @@ pub async fn retry_connect<T, F: Future<Output = Result<T>>>(
 ) -> Result<T> {
     // Leave time for the last attempt, so that the caller gets the store's error instead of a timeout.
     let last_try = clock.now() + answer_by.since(clock.now()) / 10 * 9;
-    let mut pauses = backoff();
-    let mut quick_tries = 0;
+    let mut retry = Retry::without_client(clock, Stake::Nothing, last_try);
     loop {
         let error = match attempt().await {
-            Err(error) if error.is_retryable() => error,
-            result => return result,
+            Err(error) => error,
+            connected => return connected,
         };
-        quick_tries += usize::from(!is_temporary(&error));
-        if quick_tries == QUICK_TRIES || clock.now() >= last_try {
-            return Err(error);
-        }
-        tracing::debug!(error = %error.chain(), "could not connect; trying again");
-        clock.sleep_until(last_try.min(clock.now() + pauses.next().unwrap_or_default())).await;
+        tracing::debug!(error = %error.chain(), "could not connect");
+        retry.set_stake(Stake::Connection { is_temporary: error.is_retryable() && is_temporary(&error) });
+        retry.after(error).await?;
     }
 }
 
@@ -44,6 +37,7 @@ pub async fn retry_connect<T, F: Future<Output = Result<T>>>(
 mod tests {
     use super::*;
     use crate::ErrorKind;
+    use crate::client::retry::QUICK_TRIES;
     use std::time::Duration;
 
     #[tokio::test]

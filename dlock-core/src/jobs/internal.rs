@@ -1,5 +1,7 @@
 //! What the command and the Python package need. This module is no API: any release may change it.
 
+pub use crate::client::retry::{Retry, Stake, Verdict};
+
 use crate::pieces::background::Work;
 use crate::types::ledger::{millis_at, time_at};
 use crate::{Held, Job, JobGuard, Period, Result, SpawnedJob};

@@ -4,6 +4,7 @@ use super::all_guard::release;
 use super::into_lock::{IntoLock, add_settings, check_client};
 use super::scope_wait::wait_inside;
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
+use crate::client::retry::Stake;
 use crate::client::watchdog::while_polled;
 use crate::{AllGuard, AllHeld, Error, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
 use futures_util::StreamExt;
@@ -303,9 +304,9 @@ impl Attempt {
                 }
             }
             match self.try_next(together).await {
-                Err(error) => return self.fail(error).await,
+                Err(error) if !self.waits_after(&error) => return self.fail(error).await,
                 Ok(true) if together > 0 => together = together.saturating_mul(GROWTH),
-                Ok(_) => {
+                _ => {
                     let mut next = self.plain(self.guards.len());
                     next.0.wait_at_most = time_up.map(|time_up| time_up.since(next.0.client.store.clock.now()));
                     match self.wait_for(&next).await {
@@ -316,6 +317,12 @@ impl Attempt {
                 }
             }
         }
+    }
+
+    /// Whether the call waits for the lock whose single attempt has failed. An outage has already had its `op_timeout`.
+    fn waits_after(&self, error: &Error) -> bool {
+        let store = &self.wanted[0].0.client.store;
+        !error.may_pass() && store.retry(Stake::Wait, Moment::MAX).outlasts(error)
     }
 
     async fn wait_for(&self, lock: &Lock) -> Result<LockGuard> {

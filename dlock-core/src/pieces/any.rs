@@ -2,6 +2,7 @@
 
 use super::into_lock::{IntoLock, add_settings, check_client};
 use crate::client::machine::FIRST_ANSWER;
+use crate::client::retry::Stake;
 use crate::client::watchdog::while_polled;
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, Locks, Moment, Result};
 use futures_util::future::select_all;
@@ -76,7 +77,9 @@ impl AnyLock {
             let tried_by = limit.map_or(Moment::MAX, |limit| asked + (limit / 2).max(FIRST_ANSWER));
             match clock.timeout_at(tried_by, this.try_acquire()).await {
                 Some(Ok(Some(guard))) => return Ok(guard),
-                Some(Err(error)) if !error.may_pass() => return Err(error),
+                Some(Err(error)) if !this.locks.0.store.retry(Stake::Wait, Moment::MAX).outlasts(&error) => {
+                    return Err(error);
+                }
                 _ => {}
             }
             // A limit of zero would mean one attempt, whose refusal could overtake a grant.

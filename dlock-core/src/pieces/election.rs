@@ -4,10 +4,11 @@ use crate::api::body::until_lost;
 use crate::backend::fork::Process;
 use crate::backend::random_id;
 use crate::client::metrics::ClientMetrics;
+use crate::client::retry::{Stake, Verdict};
 use crate::types::label;
 use crate::{
-    Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, LockKey, Locks, ReleaseLock, Request, Result,
-    backoff,
+    Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, LockKey, Locks, Moment, ReleaseLock, Request,
+    Result,
 };
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
@@ -106,7 +107,6 @@ impl Election {
     /// store has queued or elected this candidate, it logs each error and retries, until the client is closed. An address of more than
     /// [`Request::MAX_LABEL_BYTES`] bytes is [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub fn campaign<A: Into<String>>(&self, address: A) -> impl Future<Output = Result<Leadership>> + Send + use<A> {
-        let clock = self.locks.clock().clone();
         let has_campaigned = self.has_campaigned.clone();
         let mut lock = self.lock.clone().label(address);
         // Two candidates of one client must not share a lease, which has only one label.
@@ -118,24 +118,26 @@ impl Election {
                 let message = format!("the address has {bytes} bytes; use at most {}", Request::MAX_LABEL_BYTES);
                 return Err(Error::invalid_config(message));
             }
-            let mut pauses = backoff();
+            let mut retry = lock.0.client.store.retry(Stake::Wait, Moment::MAX);
             loop {
                 let mut acquire = lock.acquire();
                 let acquired = (&mut acquire).await;
                 has_campaigned.fetch_or(acquired.is_ok() || acquire.was_queued(), Ordering::Relaxed);
-                // A store that is closed for maintenance may answer with any error, even one about permissions.
-                let may_pass = |error: &Error| {
-                    has_campaigned.load(Ordering::Relaxed)
-                        && error.kind() != ErrorKind::Closed
-                        && lock.requested_ttl().is_ok()
+                let error = match acquired {
+                    Ok(guard) => return Ok(Leadership::begin(guard, &lock)),
+                    Err(error) => error,
                 };
-                match acquired {
-                    Err(error) if error.may_pass() || may_pass(&error) => {
-                        tracing::warn!(key = lock.0.key, error = %error.chain(), "could not campaign; trying again");
-                        clock.sleep(pauses.next().unwrap_or_default()).await;
-                    }
-                    acquired => return acquired.map(|guard| Leadership::begin(guard, &lock)),
+                // A store that is closed for maintenance may answer with any error, even one about permissions.
+                if has_campaigned.load(Ordering::Relaxed) && lock.requested_ttl().is_ok() {
+                    retry.set_stake(Stake::Duty);
                 }
+                match retry.judge(error) {
+                    Verdict::Again(error) => {
+                        tracing::warn!(key = lock.0.key, error = %error.chain(), "could not campaign; trying again");
+                    }
+                    Verdict::TooLate(error) | Verdict::Final(error) => return Err(error),
+                }
+                retry.sleep().await;
             }
         }
     }

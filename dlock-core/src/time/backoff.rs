@@ -2,11 +2,19 @@
 
 use std::time::Duration;
 
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
+pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+
 /// The pauses between retries, which double from 10 ms up to 1 s. Each pause is shortened by a random amount, so that clients do
 /// not all retry at the same time.
 pub fn backoff() -> impl Iterator<Item = Duration> + Send {
-    let longest = Duration::from_secs(1);
-    std::iter::successors(Some(Duration::from_millis(10)), move |pause| Some((*pause * 2).min(longest))).map(jitter)
+    std::iter::successors(Some(0u32), |failures| Some(failures.saturating_add(1)))
+        .map(|failures| pause_after(failures, LONGEST_PAUSE))
+}
+
+/// The pause after a failure that has this many failures in a row before it.
+pub(crate) fn pause_after(earlier_failures: u32, longest: Duration) -> Duration {
+    jitter(FIRST_PAUSE.saturating_mul(2u32.saturating_pow(earlier_failures)).min(longest))
 }
 
 /// Shortens a pause by up to a half, at random.

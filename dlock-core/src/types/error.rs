@@ -39,13 +39,6 @@ pub enum ErrorKind {
     OutOfAttempts,
 }
 
-impl ErrorKind {
-    /// Whether the client keeps trying. Gateways report their own outages with codes that no backend knows, so only a known error is final.
-    pub(crate) fn may_pass(self) -> bool {
-        matches!(self, Self::Unavailable | Self::Unexpected)
-    }
-}
-
 /// Whether the failed operation may have changed the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Effect {
@@ -78,6 +71,7 @@ struct Inner {
     info: Option<LockInfo>,
     lost: Option<LostCause>,
     is_not_set_up: bool,
+    has_lasted: bool,
 }
 
 impl Error {
@@ -97,6 +91,7 @@ impl Error {
             info: None,
             lost: None,
             is_not_set_up: false,
+            has_lasted: false,
         }))
     }
 
@@ -225,8 +220,14 @@ impl Error {
         self.0.kind == ErrorKind::Unavailable
     }
 
-    pub(crate) fn may_pass(&self) -> bool {
-        self.0.kind.may_pass()
+    /// Records that a call has already given this error its time to pass, so that an outer call does not wait for that time again.
+    pub(crate) fn lasted(mut self) -> Self {
+        self.0.has_lasted = true;
+        self
+    }
+
+    pub(crate) fn has_lasted(&self) -> bool {
+        self.0.has_lasted
     }
 
     /// The backend's name. During a move, this is the backend of the store that has failed.

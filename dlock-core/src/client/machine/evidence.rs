@@ -116,7 +116,8 @@ pub(crate) fn timed_out(info: Option<LockInfo>) -> Error {
         message = format!("{message} and {} more", info.holders.len() - names.len());
     }
     if info.holders.iter().any(|holder| holder.is_foreign_data) {
-        message += "; the key has another program's value without an expiry, so give the locks a prefix";
+        message += "; the key has another program's value without an expiry; if that is no lock, give all clients a prefix, \
+                    with which they no longer exclude that program";
     }
     Error::new(ErrorKind::TimedOut, message).with_lock_info(info)
 }

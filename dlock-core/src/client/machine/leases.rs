@@ -2,7 +2,7 @@
 
 use super::action::{Action, Grant, Rules};
 use crate::client::hold::{Hold, HoldState, LONGEST_HAND_OVER, LeaseId};
-use crate::{FencingToken, HolderInfo, Lifetime, LostCause, Mode, Moment};
+use crate::{FencingToken, HolderInfo, Lifetime, LostCause, Mode, Moment, valid_until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,6 +40,12 @@ struct User {
 /// The minimum and maximum pause between two attempts to renew a lease.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
+/// When a lease that has inherited the time of its queue entry gets its full TTL. Shorter holds don't pay for that write.
+const TOP_UP_AFTER: Duration = Duration::from_millis(500);
+
+/// A lease that lacks less than this of its TTL has only spent the time of its reply.
+const USUAL_REPLY: Duration = Duration::from_millis(100);
+
 impl<L: Clone> Leases<L> {
     pub(super) fn new() -> Self {
         Self { all: BTreeMap::new(), checks: BTreeSet::new(), next_id: 0, used_tokens: 0 }
@@ -71,7 +77,9 @@ impl<L: Clone> Leases<L> {
         // A request in flight could take the lock again, so the release that cancels it must not be put off (rule T1).
         let may_pass = rules.mode == Mode::Exclusive && !grant.is_in_doubt;
         let window = if may_pass { rules.local_window.min(valid_for / 3 * 2) } else { Duration::ZERO };
-        let renew_at = if rules.lifetime == Lifetime::Lease { aligned(now, valid_for / 3) } else { Moment::MAX };
+        let is_short = grant.follows_wait && grant.deadline.at() + USUAL_REPLY < valid_until(now, grant.ttl);
+        let first_pause = if is_short { TOP_UP_AFTER.min(valid_for / 3) } else { valid_for / 3 };
+        let renew_at = if rules.lifetime == Lifetime::Lease { aligned(now, first_pause) } else { Moment::MAX };
         let id = self.next_id;
         self.next_id += 1;
         self.used_tokens = 0;

@@ -234,8 +234,10 @@ impl World {
         let count = [wanted.into(), wanted.into(), 1, 2, 1024][self.random.random_range(0..5)];
         let tokens = self.last_granted + 1..=self.last_granted + count;
         self.last_granted += count;
-        let deadline = Deadline::new(valid_until(self.now, TTL));
-        self.leases.push(StoreLease { mode, deadline: deadline.clone(), expires: self.now + TTL, is_given_up: false });
+        let follows_wait = self.random.random_bool(0.3);
+        let time = if follows_wait { TTL * 9 / 10 } else { TTL };
+        let deadline = Deadline::new(valid_until(self.now, time));
+        self.leases.push(StoreLease { mode, deadline: deadline.clone(), expires: self.now + time, is_given_up: false });
         let is_in_doubt = self.random.random_bool(0.1);
         Grant {
             lease: self.leases.len() - 1,
@@ -243,6 +245,8 @@ impl World {
             label: "".into(),
             tokens,
             deadline,
+            ttl: TTL,
+            follows_wait,
             is_in_doubt,
         }
     }

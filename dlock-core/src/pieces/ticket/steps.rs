@@ -123,14 +123,25 @@ impl Locks {
     async fn stop_steps(&self, ticket: &Ticket, key: &str, limit: Option<Duration>) -> Result<Option<LockGuard>> {
         let mut steps = self.steps_of(ticket, key).label(ticket.label_of_release());
         steps.0.wait_at_most = limit;
+        steps.0.expects_refusal = true;
+        let take = async {
+            match steps.acquire().await {
+                // A store that refuses everything for a moment must not let the adopter start beside a step.
+                Err(error) if error.kind() == ErrorKind::Unauthorized => self.inspect(key).await.map(drop)?,
+                taken => return taken.map(Some),
+            }
+            match steps.acquire().await {
+                Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(None),
+                taken => taken.map(Some),
+            }
+        };
         let taken = tokio::select! {
             biased;
-            taken = steps.acquire() => taken,
+            taken = take => taken,
             () = self.keep_until_used_up(ticket) => Err(used_up()),
         };
         match taken {
-            Ok(alone) => Ok(Some(alone)),
-            Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(None),
+            Ok(alone) => Ok(alone),
             // The steps may be those of the next ticket.
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 Err(ticket.parked.holder_in(self.inspect(key).await?).map_or_else(used_up, |_| error))

@@ -1,0 +1,165 @@
+//! Holders while the store refuses, and after a wait.
+
+use super::store::Faulty;
+use super::{FOR_EVER, REFUSALS, assert_seconds, events};
+use crate::support::SECOND;
+use dlock_core::ErrorKind::{Unauthorized, Unavailable};
+use dlock_core::LockGuard;
+use std::time::Duration;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn is_held(store: &Faulty) -> bool {
+    store.healthy_client().inspect("a").await.unwrap().is_held()
+}
+
+fn has_warning(text: &str) -> bool {
+    events::warnings().iter().any(|warning| warning.contains(text))
+}
+
+#[tokio::test(start_paused = true)]
+async fn renewals_go_on_through_refusals() {
+    for kind in REFUSALS {
+        let store = Faulty::new();
+        let guard = store.new_client().lock("a").acquire().await.unwrap();
+        store.fail(kind, 25 * SECOND);
+        store.pass(MINUTE).await;
+        assert!(guard.is_valid(), "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_and_parking_succeed_after_a_short_refusal() {
+    for kind in REFUSALS {
+        let store = Faulty::new();
+        let locks = store.new_client();
+        let guard = locks.lock("a").acquire().await.unwrap();
+        store.fail(kind, 2 * SECOND);
+        store.timed(guard.release()).await.0.unwrap();
+        assert!(!is_held(&store).await);
+
+        let guard = locks.lock("a").acquire().await.unwrap();
+        store.fail(kind, 2 * SECOND);
+        let ticket = store.timed(guard.into_ticket(MINUTE)).await.0.unwrap();
+        store.fail(kind, 2 * SECOND);
+        store.timed(locks.renew_ticket(&ticket, MINUTE)).await.0.unwrap();
+        locks.adopt(&ticket).await.unwrap().release().await.unwrap();
+
+        let guard = locks.lock("a").at_least(5 * MINUTE).acquire().await.unwrap();
+        store.fail(kind, 2 * SECOND);
+        store.timed(guard.release()).await.0.unwrap();
+        store.pass(MINUTE).await;
+        assert!(is_held(&store).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_goes_on_in_the_background_after_a_long_refusal() {
+    let store = Faulty::new();
+    let guard = store.new_client().lock("a").ttl(10 * MINUTE).acquire().await.unwrap();
+    store.fail(Unauthorized, MINUTE);
+    let (released, time) = store.timed(guard.release()).await;
+    assert_eq!(released.unwrap_err().kind(), Unauthorized);
+    assert_seconds(time, 3.0..=3.2);
+    store.pass(MINUTE).await;
+    assert!(!is_held(&store).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn parking_goes_on_in_the_background_until_the_lease_ends() {
+    for (refusal, is_kept) in [(20 * SECOND, true), (40 * SECOND, false)] {
+        let store = Faulty::new();
+        let locks = store.new_client();
+        let guard = locks.lock("a").at_least(10 * MINUTE).acquire().await.unwrap();
+        events::take();
+        store.fail(Unauthorized, refusal);
+        let (released, time) = store.timed(guard.release()).await;
+        assert_eq!(released.unwrap_err().kind(), Unauthorized);
+        assert_seconds(time, 3.0..=3.2);
+        store.pass(2 * MINUTE).await;
+        assert_eq!((is_held(&store).await, has_warning("not kept for at_least")), (is_kept, !is_kept));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_frees_a_dropped_guard_through_a_short_refusal() {
+    let store = Faulty::new();
+    let locks = store.new_client();
+    let guard = locks.lock("a").acquire().await.unwrap();
+    store.fail(Unauthorized, 2 * SECOND);
+    drop(guard);
+    store.timed(locks.close()).await.0.unwrap();
+    assert!(!is_held(&store).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_ends_the_later_tries_with_a_warning() {
+    for (kind, at_least, seconds, warning) in [
+        (Unauthorized, Duration::ZERO, 0.0..=1.1, "was not released"),
+        (Unauthorized, 60 * MINUTE, 0.0..=4.2, "not kept for at_least"),
+        (Unavailable, Duration::ZERO, 5.0..=5.1, "was not released"),
+    ] {
+        let store = Faulty::new();
+        let locks = store.new_client();
+        let guard = locks.lock("a").ttl(10 * MINUTE).at_least(at_least).acquire().await.unwrap();
+        store.fail(kind, FOR_EVER);
+        assert_eq!(store.timed(guard.release()).await.0.unwrap_err().kind(), kind);
+        store.pass(10 * SECOND).await;
+        events::take();
+        assert_seconds(store.timed(locks.close()).await.1, seconds);
+        assert!(has_warning(warning), "{kind:?}: {warning}");
+        let requests = store.requests();
+        store.pass(MINUTE).await;
+        assert_eq!(store.requests(), requests, "{kind:?}: the tries go on");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoked_right_does_not_hang_the_close_of_a_holder() {
+    for (at_least, seconds) in [(Duration::ZERO, 3.0..=3.2), (60 * MINUTE, 3.0..=6.2)] {
+        let store = Faulty::new();
+        let locks = store.new_client();
+        let _guard = locks.lock("a").ttl(10 * MINUTE).at_least(at_least).acquire().await.unwrap();
+        store.fail(Unauthorized, FOR_EVER);
+        let (closed, time) = store.timed(locks.close()).await;
+        assert_eq!(closed.unwrap_err().kind(), Unauthorized);
+        assert_seconds(time, seconds);
+    }
+}
+
+async fn guard_after_a_wait(store: &Faulty, ttl: Duration) -> LockGuard {
+    let holder = store.healthy_client().lock("a").acquire().await.unwrap();
+    let waiting = tokio::spawn(store.new_client().lock("a").ttl(ttl).acquire());
+    store.pass(2 * SECOND).await;
+    holder.release().await.unwrap();
+    store.timed(waiting).await.0.unwrap().unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn lease_has_its_full_ttl_within_a_second_of_the_hand_over() {
+    for ttl in [10 * SECOND, 30 * SECOND, 10 * MINUTE] {
+        let store = Faulty::new();
+        let guard = guard_after_a_wait(&store, ttl).await;
+        assert!(guard.remaining() <= (ttl - SECOND).min(15 * SECOND), "the lease has not inherited its time");
+        store.pass(SECOND).await;
+        assert!(guard.remaining() >= ttl * 99 / 100 - SECOND, "{:?} of {ttl:?}", guard.remaining());
+        store.fail(Unavailable, ttl * 3 / 4);
+        store.pass(ttl).await;
+        assert!(guard.is_valid(), "{ttl:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_hold_that_goes_on_after_a_wait_pays_for_its_full_ttl() {
+    for (has_waited, hold, renewals) in [(true, SECOND * 2 / 5, 0), (true, MINUTE, 1), (false, MINUTE, 0)] {
+        let store = Faulty::new();
+        let guard = match has_waited {
+            true => guard_after_a_wait(&store, 10 * MINUTE).await,
+            false => store.new_client().lock("a").ttl(10 * MINUTE).acquire().await.unwrap(),
+        };
+        let writes = store.writes();
+        store.pass(hold).await;
+        assert_eq!(store.writes() - writes, renewals, "a hold of {hold:?}");
+        guard.release().await.unwrap();
+    }
+}
