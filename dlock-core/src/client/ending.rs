@@ -92,7 +92,7 @@ impl Ending {
         let is_explained = match deadline.cause() {
             Some(LostCause::Expired) => true,
             // The client itself ends its sessions: in `close`, and if it can't clean one up (rule R5).
-            Some(LostCause::SessionEnded) if store.is_closed() || deadline.was_given_up() => true,
+            Some(LostCause::SessionEnded) if deadline.was_given_up() => true,
             _ => now >= self.deadline,
         };
         (!is_explained).then(|| deadline.error())

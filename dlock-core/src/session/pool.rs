@@ -5,7 +5,7 @@ use super::keep_alive::keep_alive;
 use super::open_session::OpenSession;
 use crate::backend::SharedAttempt;
 use crate::types::mutex::locked;
-use crate::{BoxFuture, Cancel, Clock, Effect, Error, ErrorKind, LostCause, Moment, Result, Ttl};
+use crate::{BoxFuture, Cancel, Clock, Effect, Error, ErrorKind, Moment, Result, Ttl};
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use std::collections::BTreeMap;
@@ -124,7 +124,7 @@ impl<S: SessionStore> SessionPool<S> {
         let slots = std::mem::take(&mut *locked(&self.slots));
         let closed = join_all(slots.into_values().filter_map(|slot| slot.latest()).map(|slot| async move {
             let Some(Ok(session)) = self.clock.timeout_at(answer_by, slot).await else { return Ok(()) };
-            session.deadline.end(LostCause::SessionEnded);
+            session.deadline.give_up();
             session.call(answer_by, session.store.end(&session.handle)).await
         }));
         // Connections outside of sessions hold no locks, so it doesn't matter if closing them times out.
