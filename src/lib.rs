@@ -100,7 +100,7 @@ pub use dlock_core::*;
 pub use dlock_core::{
     Acquire, AllGuard, AllHeld, AllLocks, AnyLock, BreakLock, Candidate, Clock, Close, Config, Deadlock, Diagnosis,
     Effect, Election, Error, ErrorKind, FencingToken, Finding, Finished, Held, HolderId, HolderInfo, IntoLock, Job,
-    JobGuard, JobHistory, JobOutcome, JobRun, Leader, Leadership, Lock, LockGuard, LockInfo, LockKey, Locks,
+    JobGuard, JobHistory, JobOutcome, JobPause, JobRun, Leader, Leadership, Lock, LockGuard, LockInfo, LockKey, Locks,
     LocksBuilder, LostCause, Mode, Moment, Period, Registry, ReleaseLock, Result, RunState, Scope, ScopeWait,
     ScopedGuard, Severity, SpawnedJob, StoreMove, StoreUrl, Switch, Ticket, TryAcquire, Ttl, WaiterInfo, backend,
     memory,

@@ -54,7 +54,7 @@ pub use time::moment::Moment;
 pub use types::error::{Effect, Error, ErrorKind, Result};
 pub use types::holder_id::HolderId;
 pub use types::info::{HolderInfo, LockInfo, WaiterInfo};
-pub use types::job_run::{JobHistory, JobRun, RunState};
+pub use types::job_run::{JobHistory, JobPause, JobRun, RunState};
 pub use types::key::LockKey;
 pub use types::mode::Mode;
 pub use types::ttl::Ttl;

@@ -27,6 +27,29 @@ impl Held {
         locked(&self.0.purpose).resigning.clone().unwrap_or_default().cancelled_owned()
     }
 
+    /// Whether the work of a spawned job should save its progress and return an error: see [`SpawnedJob::stop`](crate::SpawnedJob::stop).
+    /// The lock is still held meanwhile. For a leader, this is [`is_resigning`](Self::is_resigning). Always `false` for other locks.
+    pub fn is_stopping(&self) -> bool {
+        self.stop_token().is_cancelled()
+    }
+
+    /// Waits until [`is_stopping`](Self::is_stopping) is `true`.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    pub fn stopping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+        self.stop_token().cancelled_owned()
+    }
+
+    fn stop_token(&self) -> CancellationToken {
+        let purpose = locked(&self.0.purpose);
+        purpose.stopping.as_ref().or(purpose.resigning.as_ref()).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn set_stopping(&self, token: CancellationToken) {
+        locked(&self.0.purpose).stopping = Some(token);
+    }
+
     pub(crate) fn set_scheduled_at(&self, time: Option<Millis>) {
         locked(&self.0.purpose).scheduled_at = time;
     }

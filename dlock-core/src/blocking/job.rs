@@ -31,6 +31,11 @@ impl Locks {
 pub struct Job(crate::Job);
 
 impl Job {
+    /// See [`crate::Job::schedule`].
+    pub fn schedule(self, times: impl Into<Period>) -> Self {
+        Self(self.0.schedule(times))
+    }
+
     /// See [`crate::Job::once_per`].
     pub fn once_per(self, period: impl Into<Period>) -> Self {
         Self(self.0.once_per(period))
@@ -66,6 +71,11 @@ impl Job {
         Self(self.0.force())
     }
 
+    /// See [`crate::Job::max_hold`].
+    pub fn max_hold(self, limit: Duration) -> Self {
+        Self(self.0.max_hold(limit))
+    }
+
     /// See [`crate::Job::max_hold_from_history`].
     pub fn max_hold_from_history(self) -> Self {
         Self(self.0.max_hold_from_history())
@@ -99,7 +109,7 @@ impl Job {
         Ok(begun.ran().map_or_else(|skipped| skipped, |guard| JobOutcome::Ran(JobGuard(guard))))
     }
 
-    /// Runs the job once in each period, until the client is closed: see [`crate::Job::spawn`]. Each run has a thread of its own.
+    /// Runs the job whenever it is due, until the client is closed: see [`crate::Job::spawn`]. Each run has a thread of its own.
     ///
     /// Nothing can stop `work` if the lock is lost, so it should call [`Held::check`] between its steps.
     ///
@@ -141,6 +151,34 @@ impl Job {
     pub fn history(&self) -> Result<JobHistory> {
         let job = self.0.clone();
         block_on(self.0.locks.runtime(), async move { job.history().await })
+    }
+
+    /// Lets no run begin on any machine: see [`crate::Job::pause`].
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Job::pause`].
+    pub fn pause(&self, reason: Option<&str>, until: Option<SystemTime>) -> Result<()> {
+        let job = self.0.clone();
+        let reason = reason.map(str::to_owned);
+        block_on(self.0.locks.runtime(), async move { job.pause(reason.as_deref(), until).await })
+    }
+
+    /// Ends a pause. Returns `false` if there was none.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Job::resume`].
+    pub fn resume(&self) -> Result<bool> {
+        let job = self.0.clone();
+        block_on(self.0.locks.runtime(), async move { job.resume().await })
+    }
+
+    /// Gives new attempts to work that has no success. Returns `false` if there is none.
+    ///
+    /// # Errors
+    /// The same errors as [`crate::Job::retry`].
+    pub fn retry(&self) -> Result<bool> {
+        let job = self.0.clone();
+        block_on(self.0.locks.runtime(), async move { job.retry().await })
     }
 
     /// Forgets all runs. Returns `false` if there were none.

@@ -27,6 +27,7 @@ pub(crate) struct Purpose {
     /// In milliseconds since the Unix epoch.
     pub(crate) scheduled_at: Option<u64>,
     pub(crate) resigning: Option<CancellationToken>,
+    pub(crate) stopping: Option<CancellationToken>,
 }
 
 impl HoldRef {

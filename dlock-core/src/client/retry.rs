@@ -96,7 +96,7 @@ impl ErrorKind {
             }
             Self::LeaseLost => Sort::Loss,
             Self::Closed => Sort::Closed,
-            Self::TimedOut | Self::Deadlock | Self::OutOfAttempts => Sort::Other,
+            Self::TimedOut | Self::Deadlock | Self::OutOfAttempts | Self::Paused => Sort::Other,
         }
     }
 

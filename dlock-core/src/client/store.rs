@@ -7,6 +7,7 @@ use super::metrics::ClientMetrics;
 use super::retry::Stake;
 use super::runtime::{ClientRuntime, stall_clock};
 use super::settings::Settings;
+use crate::jobs::shared::SharedJobs;
 use crate::{
     Attempt, Clock, Effect, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo, LockKey, LostCause, Moment,
     Release, Request, Result,
@@ -26,6 +27,7 @@ pub(crate) struct Store {
     pub(crate) clock: Clock,
     pub(crate) settings: Settings,
     pub(crate) metrics: ClientMetrics,
+    pub(crate) jobs: SharedJobs,
     pub(super) hold_times: HoldTimes,
     pub(super) admission: Admission,
     /// Counts the finished jobs that the client is parking.
@@ -70,6 +72,7 @@ impl Store {
         let op_timeout = settings.op_timeout;
         Self {
             metrics: ClientMetrics::new(backend.name()),
+            jobs: SharedJobs::default(),
             hold_times: HoldTimes::new(),
             admission: Admission::new(clock.clone(), op_timeout),
             finished_jobs: TaskTracker::new(),
@@ -234,15 +237,6 @@ impl Store {
     pub(crate) async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
         self.in_turn(|answer_by| self.clock.reply_by(answer_by, Effect::Unknown, self.backend.break_lock(key, holder)))
             .await
-    }
-
-    /// Repeats a step until it succeeds, its error is final, or `until` has passed. This takes no turn: the step or the caller does.
-    pub(crate) fn retry_until<T, F: Future<Output = Result<T>>>(
-        &self,
-        until: Moment,
-        request: impl FnMut() -> F,
-    ) -> impl Future<Output = Result<T>> {
-        self.retry(Stake::Nothing, until).run(request)
     }
 
     /// Repeats the request with the same holder id until the store replies.

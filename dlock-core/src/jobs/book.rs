@@ -1,10 +1,15 @@
-//! [`Book`]: reads and changes the note of one job.
+//! [`Book`]: reads and changes the two notes of one job: its runs, and its orders.
 
 use crate::backend::{Note, NoteStore};
+use crate::client::retry::Stake;
 use crate::client::store::Store;
 use crate::types::ledger::Ledger;
+use crate::types::orders::Orders;
 use crate::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use std::sync::Arc;
+
+/// The name of the orders begins like that of the job, so that the same rights and the same listings cover both.
+const ORDERS: &str = "/dlock-orders";
 
 #[derive(Clone)]
 pub(super) struct Book {
@@ -24,46 +29,94 @@ pub(super) fn notes_of(store: &Store) -> Result<&dyn NoteStore> {
     store.backend.notes().ok_or_else(|| Error::new(ErrorKind::Unsupported, message))
 }
 
+/// FNV-1a. The result is stored, so it must never change.
+pub(super) fn stable_hash(text: &str) -> u64 {
+    text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
+}
+
 impl Book {
     pub(super) fn in_op_timeout(&self) -> Moment {
         self.store.clock.now() + self.store.settings.op_timeout
+    }
+
+    /// Whether the name of the orders has a hash in place of the end of the job's name.
+    pub(super) fn has_long_name(&self) -> bool {
+        self.name.as_str().len() + ORDERS.len() > Note::MAX_NAME_BYTES
+    }
+
+    fn of_orders(&self) -> Result<Self> {
+        let name = self.name.as_str();
+        let end = if self.has_long_name() { format!("~{:016x}{ORDERS}", stable_hash(name)) } else { ORDERS.to_owned() };
+        let kept = (0..=Note::MAX_NAME_BYTES - end.len()).rev().find_map(|length| name.get(..length));
+        Ok(Self { store: self.store.clone(), name: LockKey::new(format!("{}{end}", kept.unwrap_or_default()))? })
     }
 
     async fn ask<T>(&self, effect: Effect, request: impl Future<Output = Result<T>>) -> Result<T> {
         self.store.in_turn(|answer_by| self.store.clock.reply_by(answer_by, effect, request)).await
     }
 
-    async fn note(&self) -> Result<Option<Note>> {
-        self.ask(Effect::NotApplied, notes_of(&self.store)?.read_note(&self.name)).await
+    async fn try_read(&self) -> Result<(Option<Note>, Ledger)> {
+        let note = self.ask(Effect::NotApplied, notes_of(&self.store)?.read_note(&self.name)).await?;
+        let mut ledger = Ledger::of(note.as_ref())?;
+        self.store.jobs.complete(&self.name, &mut ledger);
+        Ok((note, ledger))
+    }
+
+    async fn read_note(self) -> Result<Ledger> {
+        let calls = self.store.calls.clone();
+        let read = calls.call(async move {
+            let last_retry = self.in_op_timeout() - self.store.settings.op_timeout / 2;
+            Ok(self.store.retry(Stake::Nothing, last_retry).run(|| self.try_read()).await?.1)
+        });
+        read.await
     }
 
     pub(super) async fn read(&self) -> Result<Ledger> {
-        let this = self.clone();
-        let read = self.store.calls.call(async move {
-            let last_retry = this.in_op_timeout() - this.store.settings.op_timeout / 2;
-            Ledger::of(this.store.retry_until(last_retry, || this.note()).await?.as_ref())
-        });
-        read.await.map_err(|error| self.store.in_context(error, "read the runs of", &self.name))
+        self.clone().read_note().await.map_err(|error| self.store.in_context(error, "read the runs of", &self.name))
     }
 
-    /// Reads, decides and writes until the store confirms a write. After a lost reply, `decide` may see its own change.
+    pub(super) async fn read_orders(&self) -> Result<Orders> {
+        let ledger = self.of_orders()?.read_note().await;
+        Ok(ledger
+            .map_err(|error| self.store.in_context(error, "read the runs of", &self.name))?
+            .orders
+            .unwrap_or_default())
+    }
+
+    /// Reads the orders once.
+    pub(super) async fn try_read_orders(&self) -> Result<Orders> {
+        Ok(self.of_orders()?.try_read().await?.1.orders.unwrap_or_default())
+    }
+
+    /// Reads, decides and writes once. After a lost reply, the next `decide` may see its own change.
+    pub(super) async fn try_change<T: Send>(
+        &self,
+        decide: impl FnOnce(&mut Ledger) -> Result<Decision<T>> + Send,
+    ) -> Result<T> {
+        let (note, mut ledger) = self.try_read().await?;
+        let answer = match decide(&mut ledger)? {
+            Decision::Leave(answer) => return Ok(answer),
+            Decision::Write(answer) => answer,
+        };
+        let text = ledger.into_text();
+        let swap = notes_of(&self.store)?.swap_note(&self.name, note.as_ref(), &text);
+        let conflict = || Error::new(ErrorKind::Unavailable, "other clients kept changing the job's note");
+        self.ask(Effect::Unknown, swap).await?.then_some(answer).ok_or_else(conflict)
+    }
+
+    /// Repeats [`try_change`](Self::try_change) for up to `op_timeout`.
     pub(super) async fn change<T: Send>(
         &self,
-        until: Moment,
         decide: impl Fn(&mut Ledger) -> Result<Decision<T>> + Send + Sync,
     ) -> Result<T> {
-        let attempt = || async {
-            let note = self.note().await?;
-            let mut ledger = Ledger::of(note.as_ref())?;
-            let answer = match decide(&mut ledger)? {
-                Decision::Leave(answer) => return Ok(answer),
-                Decision::Write(answer) => answer,
-            };
-            let text = ledger.into_text();
-            let swap = notes_of(&self.store)?.swap_note(&self.name, note.as_ref(), &text);
-            let conflict = || Error::new(ErrorKind::Unavailable, "other clients kept changing the job's note");
-            self.ask(Effect::Unknown, swap).await?.then_some(answer).ok_or_else(conflict)
-        };
-        self.store.retry_until(until, attempt).await
+        self.store.retry(Stake::Nothing, self.in_op_timeout()).run(|| self.try_change(&decide)).await
+    }
+
+    pub(super) async fn change_orders<T: Send>(
+        &self,
+        decide: impl Fn(&mut Orders) -> Result<Decision<T>> + Send + Sync,
+    ) -> Result<T> {
+        let new = || Orders::for_job(&self.name);
+        self.of_orders()?.change(|ledger| decide(ledger.orders.get_or_insert_with(new))).await
     }
 }

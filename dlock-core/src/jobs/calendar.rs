@@ -6,23 +6,41 @@ use crate::{Error, Result};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan, ZonedDateTime};
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Eq)]
 pub(super) enum Unit {
     Hour,
     Day,
     Week,
+    /// From `@weekly`, which is a week for `once_per`, and cron's Sunday for `schedule`.
+    CronWeek,
     /// This many months, counted from January 1970.
     Months(u8),
+}
+
+impl PartialEq for Unit {
+    fn eq(&self, other: &Self) -> bool {
+        self.name() == other.name()
+    }
 }
 
 const HOUR_MILLIS: i64 = 3_600_000;
 
 impl Unit {
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Hour => "hour".to_owned(),
+            Self::Day => "day".to_owned(),
+            Self::Week | Self::CronWeek => "week".to_owned(),
+            Self::Months(months) => format!("{months}months"),
+        }
+    }
+
     /// Also accepts the words of cron and systemd.
     pub(super) fn named(text: &str) -> Option<Self> {
         match text.trim_start_matches('@').to_ascii_lowercase().as_str() {
             "hour" | "hourly" => Some(Self::Hour),
             "day" | "daily" | "midnight" => Some(Self::Day),
+            "weekly" if text.starts_with('@') => Some(Self::CronWeek),
             "week" | "weekly" => Some(Self::Week),
             "month" | "monthly" => Some(Self::Months(1)),
             "year" | "yearly" | "annually" => Some(Self::Months(12)),
@@ -49,13 +67,11 @@ impl Unit {
     fn start(self, time: &ZonedDateTime, later: i64) -> Result<i64, jiff::Error> {
         let date = time.date();
         let first_day = match self {
-            Self::Hour => {
-                let millis = time.timestamp().as_millisecond();
-                let past = (millis + i64::from(time.offset().seconds()) * 1000).rem_euclid(HOUR_MILLIS);
-                return Ok(millis - past + later * HOUR_MILLIS);
-            }
+            Self::Hour => return full_hour(time, later),
             Self::Day => date.checked_add(later.days()),
-            Self::Week => date.checked_add((later * 7 - i64::from(date.weekday().to_monday_zero_offset())).days()),
+            Self::Week | Self::CronWeek => {
+                date.checked_add((later * 7 - i64::from(date.weekday().to_monday_zero_offset())).days())
+            }
             Self::Months(length) => {
                 let length = i64::from(length);
                 let past = ((i64::from(date.year()) - 1970) * 12 + i64::from(date.month()) - 1).rem_euclid(length);
@@ -64,6 +80,25 @@ impl Unit {
         };
         Ok(first_day?.to_zoned_datetime(time.time_zone().clone())?.timestamp().as_millisecond())
     }
+}
+
+/// The full hour that comes `later` hours after the last one. Clocks that change by half an hour make one period longer.
+fn full_hour(time: &ZonedDateTime, later: i64) -> Result<i64, jiff::Error> {
+    let past = |millis: i64| {
+        let offset = Timestamp::from_millisecond(millis)?.to_zoned_datetime(time.time_zone().clone()).offset();
+        Ok::<_, jiff::Error>((millis + i64::from(offset.seconds()) * 1000).rem_euclid(HOUR_MILLIS))
+    };
+    let mut hour = time.timestamp().as_millisecond();
+    while past(hour)? != 0 {
+        hour -= past(hour)?;
+    }
+    for _ in 0..later {
+        hour += HOUR_MILLIS;
+        while past(hour)? != 0 {
+            hour += HOUR_MILLIS - past(hour)?;
+        }
+    }
+    Ok(hour)
 }
 
 pub(super) fn zoned(time: Millis, zone: TimeZone) -> Result<ZonedDateTime> {
@@ -84,6 +119,14 @@ pub(super) fn named_zone(name: &str) -> Result<TimeZone> {
     TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
         Error::invalid_config(format!("the time zone {name:?} is unknown; write a name such as Europe/Berlin or UTC"))
     })
+}
+
+/// Reads a zone's name, or the offset in seconds that stands for a zone without a name.
+pub(super) fn stored_zone(text: &str) -> Option<TimeZone> {
+    match text.parse() {
+        Ok(seconds) => jiff::tz::Offset::from_seconds(seconds).ok().map(TimeZone::fixed),
+        Err(_) => named_zone(text).ok(),
+    }
 }
 
 /// A machine without a time zone, such as a small container, has UTC.
@@ -117,6 +160,15 @@ mod tests {
             let period = unit.around(at(time), named_zone(zone).unwrap()).unwrap();
             let Occasion::Period { start, end, .. } = period else { panic!("{period:?}") };
             assert_eq!((start, end - start), (at(first), hours * 3_600_000), "{unit:?} of {time}");
+        }
+        for day in ["2026-04-04T13:00Z", "2026-10-03T13:00Z"] {
+            let hour =
+                |time| Unit::Hour.around(time, named_zone("Australia/Lord_Howe").unwrap()).unwrap().period().unwrap();
+            for time in (0..30).map(|step| at(day) + step * 600_000) {
+                let [start, end, next_end] = hour(time);
+                assert_eq!([hour(start), hour(end - 1)], [[start, end, next_end]; 2], "{time}");
+                assert_eq!(hour(end)[..2], [end, next_end], "{time}");
+            }
         }
         assert!(named_zone("Mars/Olympus").unwrap_err().to_string().contains("\"Mars/Olympus\" is unknown"));
     }

@@ -1,16 +1,21 @@
 //! [`JobGuard`]: records the beginning and the end of one run.
 
+use super::attempts::{Allowance, tally};
 use super::book::{Book, Decision};
 use super::report::Report;
 use super::start::Begun;
+use super::timetable;
 use super::turn::Turn;
 use crate::client::call::Call;
+use crate::client::retry::Stake;
 use crate::types::label;
-use crate::types::ledger::{Run, millis};
-use crate::{Error, ErrorKind, Held, LockGuard, LostCause, Moment, Request, Result, RunState};
+use crate::types::ledger::{Ledger, Run, millis};
+use crate::types::orders::Orders;
+use crate::{Error, ErrorKind, Held, JobHistory, LockGuard, LostCause, Moment, Request, Result, RunState};
 use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// A run that has begun: see [`Job::begin`](crate::Job::begin). Dropping this value records the run as cancelled, in the background.
 #[must_use = "call `succeed` or `fail`; dropping the guard cancels the run"]
@@ -31,12 +36,14 @@ struct OpenRun {
     error: Option<String>,
     /// `None` if the caller releases the lock.
     lock: Option<LockGuard>,
+    /// The limit that the history has set.
+    max_hold: Option<Duration>,
 }
 
 impl JobGuard {
     /// Looks whether the work is done, and otherwise records that it begins. The caller must not drop this future.
     pub(super) async fn begin(turn: Turn, held: Held, lock: Option<LockGuard>, until: Moment) -> Result<Begun> {
-        let Turn { book, report, .. } = &turn;
+        let Turn { book, report, allowance, .. } = &turn;
         let run = Run {
             number: 0,
             attempt: turn.id,
@@ -46,25 +53,46 @@ impl JobGuard {
             occasion: turn.occasion.clone(),
             duration: None,
             holder: Some(held.holder()),
-            label: Some(label::cut(&label::unescape(&turn.label), Request::MAX_LABEL_BYTES)),
+            label: Some(turn.label.clone()),
             detail: None,
             count: None,
+            before: None,
+            interrupted_after: None,
+            times: turn.times.clone(),
         };
         let may_be_written = AtomicBool::new(false);
-        let decided = book.change(until, |ledger| {
-            if let Some(skip) = turn.skip(ledger, true) {
+        let decide = |ledger: &mut Ledger, orders: Orders| {
+            if let Some(skip) = turn.skip(ledger, &orders, true) {
                 return Ok(Decision::Leave(Err(skip)));
             }
             // The note was read under the lock, so the write fails once a later holder has written (rule N2).
             held.check()?;
             may_be_written.store(true, Ordering::Relaxed);
-            let count = turn.attempts.map(|_| turn.used(ledger).saturating_add(1));
-            ledger.begin(&Run { count, ..run.clone() });
-            Ok(Decision::Write(Ok((count, ledger.clone()))))
+            let tried = turn.tried(ledger, &orders);
+            let is_first = tried.is_empty();
+            let count = matches!(allowance, Allowance::Starts(_)).then(|| allowance.used(&tried).saturating_add(1));
+            let run = Run { count, before: allowance.excuses_interruptions().then(|| tally(&tried)), ..run.clone() };
+            ledger.begin(&run);
+            ledger.excuse_crashes(|earlier| allowance.excuses_interruptions() && turn.is_for(earlier));
+            Ok(Decision::Write(Ok((run, is_first, ledger.clone(), orders))))
+        };
+        let begin = || async {
+            // A standby has read the orders before its wait, and must not take over a run that was paused and broken since.
+            let orders = if turn.is_forced { Orders::default() } else { book.try_read_orders().await? };
+            book.try_change(|ledger| decide(ledger, orders)).await
+        };
+        let decided = book.store.retry(Stake::Nothing, until).run(begin).await;
+        let decided = decided.map_err(|error| book.store.in_context(error, "begin", &book.name));
+        let run = if let Ok(Ok((begun, ..))) = &decided { begun.clone() } else { run.clone() };
+        let mut open = Box::new(OpenRun {
+            book: book.clone(),
+            run,
+            report: report.clone(),
+            began: None,
+            error: None,
+            lock,
+            max_hold: None,
         });
-        let decided = decided.await.map_err(|error| book.store.in_context(error, "begin", &book.name));
-        let mut open =
-            Box::new(OpenRun { book: book.clone(), run, report: report.clone(), began: None, error: None, lock });
         let decided = match decided {
             Ok(Err(skip)) if !may_be_written.load(Ordering::Relaxed) => {
                 open.release().await;
@@ -74,26 +102,35 @@ impl JobGuard {
             Err(error) if !may_be_written.load(Ordering::Relaxed) && held.is_valid() => return Err(error),
             decided => decided,
         };
-        open.run.count = decided.as_ref().ok().and_then(|begun| begun.as_ref().ok()?.0);
-        let guard = Self { held, open: Some(open) };
+        let mut guard = Self { held, open: Some(open) };
         // The reply may have come late, after another holder has done the work.
         if let Err(loss) = guard.check() {
             let _only_history = guard.cancel().await;
             return Err(loss);
         }
-        Ok(decided?.map(|(count, ledger)| {
+        Ok(decided?.map(|(_, is_first, ledger, orders)| {
             let now = book.store.clock.wall();
             let history = ledger.history(book.name.clone(), true, now);
-            if let Some(crashed) = ledger.runs().get(1).filter(|run| run.state == RunState::Running) {
-                report.took_over(crashed);
+            if history.runs.get(1).is_some_and(|run| run.state == RunState::NeverEnded) {
+                report.took_over(&ledger.runs()[1]);
             }
-            if turn.paused_after.is_some() && count == Some(1) && history.overdue_at.is_some_and(|at| at <= now) {
+            let is_overdue = |history: &JobHistory| history.overdue_at.is_some_and(|at| at <= now);
+            // A pause or a longer period may excuse that.
+            let with_orders = || timetable::history(book.name.clone(), &ledger, &orders, true, now);
+            if turn.spawned.is_some() && is_first && is_overdue(&history) && is_overdue(&with_orders()) {
                 report.overdue();
             }
-            guard.start_max_hold(history.usual_max_hold().filter(|_| turn.has_max_hold_from_history));
+            let max_hold =
+                history.usual_max_hold().zip(turn.max_hold_from_history).map(|(usual, least)| usual.max(least));
+            guard.open.iter_mut().for_each(|open| open.max_hold = max_hold);
+            guard.start_max_hold(max_hold);
             guard.set_scheduled_at(turn.bounds().map(|[start, _]| start));
             guard
         }))
+    }
+
+    pub(super) fn take_lock(&mut self) -> Option<(LockGuard, Option<Duration>)> {
+        self.open.as_mut().and_then(|open| Some((open.lock.take()?, open.max_hold)))
     }
 
     /// Call this when the work or the user gets the guard. From then on, the run uses an attempt however it ends (rule N5).
@@ -123,7 +160,8 @@ impl JobGuard {
         self.held.clone()
     }
 
-    /// Records that the work is done, and releases the lock. If the store is away, the call keeps trying until the lease ends.
+    /// Records that the work is done, and releases the lock. If the store is away, the call keeps trying until the lease ends. After
+    /// that, or after a few seconds of refusals, it fails, and the client goes on trying until it is closed.
     ///
     /// # Cancel safety
     /// Cancel-safe: the call is completed in the background.
@@ -177,29 +215,71 @@ impl JobGuard {
         };
         open.run.state = state;
         open.run.detail = Some(detail).filter(|detail| !detail.is_empty());
-        open.run.duration = open.began.map(|began| millis(store.clock.now().since(began)));
-        open.run.count.take_if(|_| state == RunState::Succeeded);
+        let took = open.began.map(|began| millis(store.clock.now().since(began)));
+        let has_lost_its_lock = lost.is_some_and(|cause| cause != LostCause::MaxHold);
+        if open.run.before.is_some() && (state == RunState::Cancelled || has_lost_its_lock) {
+            open.run.interrupted_after = took;
+        } else {
+            open.run.duration = took;
+        }
+        if state == RunState::Succeeded {
+            open.run.count = None;
+            open.run.before = None;
+        }
         open.report.ended(&open.run, open.error.as_deref());
         let is_success = claimed == RunState::Succeeded;
-        let until = open.book.in_op_timeout().max(if is_success { self.held.valid_until() } else { Moment::MIN });
-        let mut unrecorded =
-            Unrecorded { held: self.held(), why: is_success.then(crate::client::runtime::runtime_is_gone) };
+        let lease_end = self.held.valid_until();
+        let until = open.book.in_op_timeout().max(if is_success { lease_end } else { Moment::MIN });
+        let mut unrecorded = Unrecorded {
+            held: self.held(),
+            why: is_success.then(crate::client::runtime::runtime_is_gone),
+            success: None,
+        };
         let in_flight = is_success.then(|| store.before_close.token());
         let end = async move {
-            let recorded = open.record(until).await;
+            let Book { store, name } = open.book.clone();
+            let recorded = store.retry(Stake::Hold, until).run(|| open.record()).await;
+            let later = recorded.clone().err().filter(|error| error.may_pass_for_a_holder() && open.run.has_started());
             let recorded = lost.filter(|_| is_success).map_or(recorded, |cause| Err(Error::lost(cause)));
             unrecorded.settle(&recorded);
             drop(in_flight);
-            open.release().await;
-            recorded.map_err(|error| open.book.store.in_context(error, "record the run of", &open.book.name))
+            match later.filter(|_| state == RunState::Succeeded || store.clock.now() < lease_end) {
+                Some(error) => {
+                    if state == RunState::Succeeded {
+                        unrecorded.go_on_with(&open.run);
+                    }
+                    store.try_later(open.record_later(error, lease_end, unrecorded));
+                }
+                None => {
+                    drop(unrecorded);
+                    open.release().await;
+                }
+            }
+            recorded.map_err(|error| store.in_context(error, "record the run of", &name))
         };
         store.calls.call(end).begin().spawn()
     }
 }
 
 impl OpenRun {
-    async fn record(&self, until: Moment) -> Result<()> {
-        let change = self.book.change(until, |ledger| {
+    /// Keeps trying, and keeps the lock, until the lease ends. A success is recorded even later, until a newer run begins (rule N2).
+    async fn record_later(mut self: Box<Self>, error: Error, lease_end: Moment, mut unrecorded: Unrecorded) {
+        let store = self.book.store.clone();
+        let mut recorded = store.retry(Stake::Background, lease_end).resume(error, || self.record()).await;
+        self.release().await;
+        if self.run.state == RunState::Succeeded {
+            if let Err(error) = recorded {
+                recorded = store.retry(Stake::Background, Moment::MAX).resume(error, || self.record()).await;
+            }
+            if recorded.is_ok() {
+                tracing::info!(key = %self.book.name, token = %self.run.token, "the success of the job is now recorded");
+            }
+            unrecorded.settle(&recorded);
+        }
+    }
+
+    async fn record(&self) -> Result<()> {
+        let change = self.book.try_change(|ledger| {
             // Also if the end is there already: only a confirmed write is in all replicas, and in both stores of a move.
             if ledger.end(&self.run) {
                 Ok(Decision::Write(()))
@@ -229,16 +309,29 @@ impl OpenRun {
 struct Unrecorded {
     held: Held,
     why: Option<Error>,
+    /// The success that this client treats as recorded meanwhile.
+    success: Option<Run>,
 }
 
 impl Unrecorded {
     fn settle(&mut self, recorded: &Result<()>) {
         self.why = recorded.clone().err();
     }
+
+    fn go_on_with(&mut self, success: &Run) {
+        let key = self.held.key();
+        let error = self.why.as_ref().map(Error::chain);
+        tracing::warn!(%key, token = %success.token, error, "the outcome of the job was not recorded yet, so it may run again; still trying");
+        self.held.store().jobs.remember(key, success);
+        self.success = Some(success.clone());
+    }
 }
 
 impl Drop for Unrecorded {
     fn drop(&mut self) {
+        if let Some(success) = &self.success {
+            self.held.store().jobs.forget(self.held.key(), success);
+        }
         if let Some(error) = &self.why {
             let key = self.held.key();
             let token = self.held.token();

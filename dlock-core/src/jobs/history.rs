@@ -1,15 +1,18 @@
-//! Shows and forgets the runs of jobs.
+//! Shows the runs and the coming times of jobs.
 
-use super::book::{Book, Decision, notes_of};
+use super::book::{Book, notes_of};
+use super::timetable;
 use crate::types::ledger::Ledger;
 use crate::types::note::{MOVE_KEYS, decode};
+use crate::types::orders::Orders;
 use crate::{Job, JobHistory, LockKey, Locks, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
+use std::future::ready;
 
 impl Job {
-    /// Reads the job's last runs.
+    /// Reads the job's last runs, its next time and its pause.
     ///
     /// # Cancel safety
     /// Cancel-safe.
@@ -19,35 +22,13 @@ impl Job {
     pub async fn history(&self) -> Result<JobHistory> {
         let book = self.book()?;
         self.locks.0.connect().await?;
-        history(&self.locks, &book, book.read().await?).await
-    }
-
-    /// Forgets all runs, so that the next call runs the work, and no alert waits for it. Returns `false` if there were none. A run in
-    /// progress goes on, but is not recorded.
-    ///
-    /// # Cancel safety
-    /// Cancel-safe: a call that has started is completed in the background.
-    ///
-    /// # Errors
-    /// The same errors as [`Locks::inspect`].
-    pub async fn forget(&self) -> Result<bool> {
-        let book = self.book()?;
-        self.locks.0.connect().await?;
-        let forget = async move {
-            let had_runs = AtomicBool::new(false);
-            let forgotten = book.change(book.in_op_timeout(), |ledger| {
-                had_runs.fetch_or(!ledger.is_empty(), Ordering::Relaxed);
-                ledger.forget();
-                Ok(if had_runs.load(Ordering::Relaxed) { Decision::Write(true) } else { Decision::Leave(false) })
-            });
-            forgotten.await.map_err(|error| book.store.in_context(error, "forget", &book.name))
-        };
-        self.locks.0.store.calls.call(forget).await
+        let ledger = book.read().await?;
+        history(&self.locks, &book, ledger, &book.read_orders().await?).await
     }
 }
 
 impl Locks {
-    /// Lists the jobs whose keys begin with `prefix`, in any order.
+    /// Lists the jobs whose keys begin with `prefix`, in any order. A spawned job appears before its first run.
     ///
     /// # Cancel safety
     /// Dropping the stream stops the listing.
@@ -55,35 +36,74 @@ impl Locks {
     /// # Errors
     /// The same errors as [`Locks::list`].
     pub fn jobs(&self, prefix: &str) -> BoxStream<'static, Result<JobHistory>> {
-        let client = self.0.clone();
-        let prefix = prefix.to_owned();
-        let notes = stream::once(async move {
-            client.connect().await?;
-            notes_of(&client.store).map(|notes| client.listing(&prefix, |prefix| notes.list_notes(prefix)))
-        });
         let locks = self.clone();
-        notes.try_flatten().try_filter_map(move |(name, text)| listed(locks.clone(), name, text)).boxed()
+        let notes = stream::once(all_notes(self.clone(), prefix.to_owned())).map_ok(stream::iter).try_flatten();
+        notes.try_filter_map(move |(name, notes)| listed(locks.clone(), name, notes)).boxed()
     }
 }
 
-async fn listed(locks: Locks, name: LockKey, text: String) -> Result<Option<JobHistory>> {
-    if name.as_str().starts_with(MOVE_KEYS) {
-        return Ok(None);
+/// The two notes of a job.
+#[derive(Default)]
+struct Notes {
+    ledger: Ledger,
+    orders: Option<Orders>,
+}
+
+/// A store lists in any order, so no job is complete before the end of the listing.
+async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, Notes)>>> {
+    let client = &locks.0;
+    client.connect().await?;
+    let store = &client.store;
+    let notes = notes_of(store)?;
+    let texts = client.listing(&prefix, |prefix| notes.list_notes(prefix));
+    let mut texts = texts.try_filter(|(name, _)| ready(!name.as_str().starts_with(MOVE_KEYS)));
+    let mut jobs = BTreeMap::<LockKey, Notes>::new();
+    let mut errors = Vec::new();
+    while let Some(text) = texts.next().await {
+        let added = text.and_then(|(name, text)| {
+            let mut ledger: Ledger =
+                decode(&text).map_err(|error| store.in_context(error, "read the runs of", &name))?;
+            let job = ledger.orders.as_ref().map(|orders| LockKey::new(&orders.job)).transpose()?;
+            match job {
+                Some(job) => jobs.entry(job).or_default().orders = ledger.orders.take(),
+                None => jobs.entry(name).or_default().ledger = ledger,
+            }
+            Ok(())
+        });
+        match added {
+            // The job might look missed or unpaused, because one of its notes is not listed.
+            Err(error) if !error.concerns_one_lock() => return Err(error),
+            added => errors.extend(added.err()),
+        }
     }
+    // The orders of the job `a` are listed under `a/`.
+    let has_prefix = |name: &LockKey| {
+        let own = store.name_of(name);
+        own.starts_with(&prefix) && (store.settings.prefix.is_empty() || own != name.as_str())
+    };
+    Ok(jobs.into_iter().filter(|(name, _)| has_prefix(name)).map(Ok).chain(errors.into_iter().map(Err)).collect())
+}
+
+async fn listed(locks: Locks, name: LockKey, notes: Notes) -> Result<Option<JobHistory>> {
     let book = Book { store: locks.0.store.clone(), name };
-    let ledger = decode(&text).map_err(|error| book.store.in_context(error, "read the runs of", &book.name))?;
-    Ok(Some(history(&locks, &book, ledger).await?).filter(|history| !history.runs.is_empty()))
+    let orders = match notes.orders {
+        None if book.has_long_name() => book.read_orders().await?,
+        orders => orders.unwrap_or_default(),
+    };
+    let history = history(&locks, &book, notes.ledger, &orders).await?;
+    let is_known = !history.runs.is_empty() || history.pause.is_some() || orders.active_plan().is_some();
+    Ok(is_known.then_some(history))
 }
 
 /// A run without an end is still running only if it holds the lock.
-async fn history(locks: &Locks, book: &Book, ledger: Ledger) -> Result<JobHistory> {
+async fn history(locks: &Locks, book: &Book, ledger: Ledger, orders: &Orders) -> Result<JobHistory> {
     let key = LockKey::new(book.store.name_of(&book.name))?;
     let now = book.store.clock.wall();
-    let Some(holder) = ledger.running() else { return Ok(ledger.history(key, false, now)) };
+    let Some(holder) = ledger.running() else { return Ok(timetable::history(key, &ledger, orders, false, now)) };
     if locks.inspect(key.as_str()).await?.holders.iter().any(|other| other.id == *holder) {
-        return Ok(ledger.history(key, true, now));
+        return Ok(timetable::history(key, &ledger, orders, true, now));
     }
     // The run may have ended between the two reads.
     let later = book.read().await?;
-    Ok(later.history(key, later.running() != Some(holder), now))
+    Ok(timetable::history(key, &later, orders, later.running() != Some(holder), now))
 }

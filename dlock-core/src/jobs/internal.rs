@@ -1,16 +1,62 @@
 //! What the command and the Python package need. This module is no API: any release may change it.
 
 pub use crate::client::retry::{Retry, Stake, Verdict};
+pub use crate::pieces::background::End;
 
+use super::start::Command;
 use crate::pieces::background::Work;
 use crate::types::ledger::{millis_at, time_at};
-use crate::{Held, Job, JobGuard, Period, Result, SpawnedJob};
+use crate::{Held, HolderId, Job, JobGuard, LockGuard, Period, Result, RunState, SpawnedJob};
 use std::fmt::Display;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-/// The beginning of the period for which a call at this time counts.
-pub fn period_start(period: &Period, due: SystemTime) -> Option<SystemTime> {
-    period.for_call_at(millis_at(due)).ok()?.period().map(|[start, ..]| time_at(start))
+/// The first time after `after` at which a job with this [`schedule`](Job::schedule) is due.
+pub fn next_time(period: &Period, after: SystemTime) -> Result<SystemTime> {
+    period.clone().for_schedule().bounds_around(millis_at(after)).map(|[_, end]| time_at(end))
+}
+
+/// All times of these schedules.
+pub fn union(schedules: &[Period]) -> Result<Period> {
+    Period::union(schedules)
+}
+
+/// The offset of the period's time zone at this time, in seconds.
+pub fn utc_offset(period: &Period, time: SystemTime) -> Option<i32> {
+    period.utc_offset(millis_at(time))
+}
+
+/// The name of the period's time zone.
+pub fn zone_name(period: &Period) -> Option<String> {
+    period.zone_name()
+}
+
+/// Makes the calls of a job those of `dlock run`, under the holders `outer` of the commands around it. The history sets no limit below
+/// `shortest_max_hold`.
+pub fn as_command(mut job: Job, outer: Vec<HolderId>, shortest_max_hold: Duration) -> Job {
+    job.command = Some(Command { outer });
+    job.max_hold_from_history = job.max_hold_from_history.map(|_| shortest_max_hold);
+    job
+}
+
+/// Without `attempts`, a failure of the spawned job is final for its time. A failure after `stop` stays a failure.
+pub fn as_crontab_line(mut job: Job) -> Job {
+    job.is_crontab_line = true;
+    job
+}
+
+/// The job has left this replica. No alert waits for it, until a replica that still has it runs or spawns it.
+pub async fn retire(job: &Job) -> Result<()> {
+    job.retire().await
+}
+
+/// Takes the lock out of a run, so that the caller releases it after the run's end. Also returns the limit that the history has set.
+pub fn take_lock(guard: &mut JobGuard) -> Option<(LockGuard, Option<Duration>)> {
+    guard.take_lock()
+}
+
+/// Like [`JobGuard::succeed`], with a text for the history.
+pub fn succeed_with(mut guard: JobGuard, detail: &str) -> impl Future<Output = Result<()>> + Send + use<> {
+    guard.end(RunState::Succeeded, detail)
 }
 
 /// Says that the work of this run has not started, so that its end uses no attempt.
@@ -27,4 +73,13 @@ where
     E: Display + 'static,
 {
     job.spawn_work(Work::new(work).uninterrupted())
+}
+
+/// Like [`spawn_uninterrupted`], for work that says how it has ended.
+pub fn spawn_reporting<F, Fut>(job: &Job, work: F) -> Result<SpawnedJob>
+where
+    F: FnMut(Held) -> Fut + Send + 'static,
+    Fut: Future<Output = End> + Send + 'static,
+{
+    job.spawn_work(Work::reporting(work).uninterrupted())
 }

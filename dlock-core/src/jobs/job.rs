@@ -1,17 +1,20 @@
 //! [`Job`]: the settings of a job, and its calls.
 
+use super::attempts::Allowance;
 use super::book::Book;
 use super::report::Report;
-use super::turn::Turn;
+use super::start::Command;
+use super::turn::{Spawned, Turn};
 use crate::api::body::until_lost;
 use crate::backend::{Note, random_id};
 use crate::pieces::into_lock::check_client;
 use crate::reading::bare;
+use crate::types::label;
 use crate::types::ledger::{self, Millis, Occasion, millis_at};
 use crate::types::note::MOVE_KEYS;
 use crate::{
     BoxFuture, Error, ErrorKind, Held, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode, Moment,
-    Period, Result, RunState,
+    Period, Request, Result, RunState,
 };
 use futures_util::TryFutureExt;
 use std::panic::resume_unwind;
@@ -43,11 +46,14 @@ impl Locks {
             waits: lock.0.wait_at_most.is_some(),
             lock,
             period: None,
+            schedule: None,
             id: None,
             due_at: None,
             attempts: None,
             is_forced: false,
-            has_max_hold_from_history: false,
+            max_hold_from_history: None,
+            command: None,
+            is_crontab_line: false,
         }
     }
 }
@@ -55,7 +61,7 @@ impl Locks {
 /// Work whose runs the store records: see [`Locks::job`]. Without a period or an id, each call runs it.
 ///
 /// The history has the last 20 runs, or fewer if long labels and ids fill its 8 kB. The attempts of up to 32 further ids stay while they
-/// fit. Even a [forgotten](Self::forget) job leaves up to 1 kB in the store, so don't create a job per request.
+/// fit. Even a [forgotten](Self::forget) job leaves up to 2 kB in the store, so don't create a job per request.
 #[derive(Clone, Debug)]
 #[must_use = "a `Job` does nothing until you run it"]
 #[non_exhaustive]
@@ -63,12 +69,16 @@ pub struct Job {
     pub(crate) locks: Locks,
     pub(super) lock: Lock,
     pub(super) period: Option<Period>,
+    pub(super) schedule: Option<Period>,
     pub(super) id: Option<String>,
     pub(super) due_at: Option<SystemTime>,
     pub(super) attempts: Option<u32>,
     pub(super) waits: bool,
     pub(super) is_forced: bool,
-    has_max_hold_from_history: bool,
+    /// The shortest limit that the history may set. `None` if it sets no limit.
+    pub(super) max_hold_from_history: Option<Duration>,
+    pub(super) command: Option<Command>,
+    pub(super) is_crontab_line: bool,
 }
 
 /// What a call of a [`Job`] has done.
@@ -112,15 +122,29 @@ impl Job {
     /// A job remembers the last this many ids that have succeeded. An older id runs again.
     pub const REMEMBERED_IDS: usize = ledger::REMEMBERED_IDS;
 
+    /// Makes the work due at these times: those of a cron schedule, or the beginnings of another [`Period`]. Use it with
+    /// [`spawn`](Self::spawn). The work finds its time in [`Held::scheduled_at`].
+    ///
+    /// - A time is due only if the job had this schedule then, so a new job waits for its first time. If no replica was running at
+    ///   the last time, that time is made up for.
+    /// - A changed schedule repeats nothing: a success under the old one counts for the nearest time of the new one. If the change
+    ///   drops a time, the work runs at that time once more, or the time is reported as missed.
+    /// - Runs from [`once_per`](Self::once_per) or `dlock run` count too, so a fleet can switch one machine at a time.
+    ///
+    /// A call of [`run`](Self::run) or [`begin`](Self::begin) counts for the last scheduled time, as with `once_per`.
+    pub fn schedule(mut self, times: impl Into<Period>) -> Self {
+        self.schedule = Some(times.into().for_schedule());
+        self
+    }
+
     /// Runs the work unless it has succeeded in the present [`Period`] or in a later one. The caller's wall clock selects the period.
     /// The work finds the period's beginning in [`Held::scheduled_at`].
     ///
     /// A success from a clock that is far ahead makes all callers skip the job. They log a warning, and the job becomes overdue until you
     /// [forget](Self::forget) it.
     ///
-    /// Give all callers of a key the same period. A caller warns if it skips the work because of a period of another length. After a change
-    /// to a longer period, the job looks overdue until its next run. After a change to a shorter period, it may run again at once. You can
-    /// change from `day` to the job's schedule one machine at a time.
+    /// For work at a time of day, use [`schedule`](Self::schedule): a new job with `once_per` runs at once. With either, you can change the
+    /// period one machine at a time. A caller warns if it skips the work because of a period of another length.
     pub fn once_per(mut self, period: impl Into<Period>) -> Self {
         self.period = Some(period.into());
         self
@@ -141,7 +165,8 @@ impl Job {
         self
     }
 
-    /// Waits while the job runs elsewhere, and takes over if that run does not succeed.
+    /// Waits while the job runs elsewhere, and takes over if that run does not succeed. The call outlasts an outage of the store for
+    /// the time in [`outage`](crate::LocksBuilder::outage).
     pub fn wait(mut self) -> Self {
         self.waits = true;
         self
@@ -158,7 +183,7 @@ impl Job {
     /// [`OutOfAttempts`](ErrorKind::OutOfAttempts). A run that has crashed or was cancelled counts, so one attempt suits work that must
     /// not be repeated. A run does not count if its client knows that the work never started.
     ///
-    /// The default is three for [`spawn`](Self::spawn), and no limit for other calls. `u32::MAX` means no limit.
+    /// Without this setting, [`spawn`](Self::spawn) counts only failures, and other calls have no limit. `u32::MAX` means no limit.
     pub fn attempts(mut self, limit: u32) -> Self {
         self.attempts = Some(limit);
         self
@@ -170,9 +195,15 @@ impl Job {
         self
     }
 
-    /// Stops a run after [`usual_max_hold`](crate::JobHistory::usual_max_hold). The lock's own [`max_hold`](Lock::max_hold) applies too.
+    /// Stops a run after this time, and records it as failed: see [`Lock::max_hold`].
+    pub fn max_hold(mut self, limit: Duration) -> Self {
+        self.lock = self.lock.max_hold(limit);
+        self
+    }
+
+    /// Stops a run after [`usual_max_hold`](crate::JobHistory::usual_max_hold). [`max_hold`](Self::max_hold) applies too.
     pub fn max_hold_from_history(mut self) -> Self {
-        self.has_max_hold_from_history = true;
+        self.max_hold_from_history = Some(Duration::ZERO);
         self
     }
 
@@ -228,7 +259,8 @@ impl Job {
     /// Cancel-safe: a dropped future leaves no lock behind. The history may show a cancelled run.
     ///
     /// # Errors
-    /// The errors of [`Lock::acquire`] and [`check`](Self::check), and [`OutOfAttempts`](ErrorKind::OutOfAttempts).
+    /// The errors of [`Lock::acquire`] and [`check`](Self::check), [`OutOfAttempts`](ErrorKind::OutOfAttempts) and
+    /// [`Paused`](ErrorKind::Paused).
     pub fn begin(&self) -> impl Future<Output = Result<JobOutcome<JobGuard>>> + Send + use<> {
         self.begin_unstarted().map_ok(JobOutcome::started)
     }
@@ -255,6 +287,7 @@ impl Job {
         if held.key() != name || held.mode() != Mode::Exclusive || !Arc::ptr_eq(held.store(), store) {
             return Err(Error::invalid_config(format!("the job needs the exclusive lock {name:?} of its own client")));
         }
+        self.warn_of_monday(&turn.report);
         turn.wait_for_period().await;
         let limit = self.time_limit().map_or(Moment::MIN, |limit| limit.min(held.valid_until()));
         let begin = JobGuard::begin(turn.clone(), held.clone(), None, limit.max(turn.book.in_op_timeout()));
@@ -271,7 +304,7 @@ impl Job {
     /// The errors of [`Locks::inspect`] and [`check`](Self::check).
     pub async fn done(&self) -> Result<Option<JobRun>> {
         let turn = self.turn()?;
-        Ok(turn.done_in(&self.look(&turn).await?))
+        Ok(turn.done_in(&self.read_runs(&turn).await?))
     }
 
     pub(super) fn book(&self) -> Result<Book> {
@@ -286,9 +319,25 @@ impl Job {
         self.turn_with(self.due_at.unwrap_or(self.locks.clock().wall()), Period::for_call_at)
     }
 
-    /// A call for the period that contains this time.
-    pub(super) fn turn_at(&self, time: SystemTime) -> Result<Turn> {
-        self.turn_with(time, Period::around)
+    /// A call of a spawned job, for the period that contains this time.
+    pub(super) fn spawned_turn(&self, time: SystemTime, spawned: Spawned) -> Result<Turn> {
+        let default = match self.schedule {
+            _ if self.is_crontab_line => Allowance::OF_CRONTAB,
+            Some(_) => Allowance::OF_SCHEDULE,
+            None => Allowance::OF_PERIOD,
+        };
+        let allowance = self.attempts.map_or(default, Allowance::Starts);
+        Ok(Turn { allowance, spawned: Some(spawned), ..self.turn_with(time, Period::around)? })
+    }
+
+    pub(super) fn warn_of_monday(&self, report: &Report) {
+        if self.period.as_ref().is_some_and(Period::is_cron_week) {
+            report.week_begins_on_monday();
+        }
+    }
+
+    pub(super) fn stored_label(&self) -> String {
+        label::cut(&label::unescape(&self.lock.0.label()), Request::MAX_LABEL_BYTES)
     }
 
     fn turn_with(&self, time: SystemTime, select: fn(&Period, Millis) -> Result<Occasion>) -> Result<Turn> {
@@ -296,7 +345,11 @@ impl Job {
         if self.lock.0.mode != Some(Mode::Exclusive) || self.lock.0.at_least.is_some_and(|time| !time.is_zero()) {
             return Err(Error::invalid_config("a job needs an exclusive lock without at_least; remove that setting"));
         }
-        let occasion = match (&self.period, &self.id) {
+        if self.period.is_some() && self.schedule.is_some() {
+            return Err(Error::invalid_config("the job has a schedule and once_per; use one of them"));
+        }
+        let period = self.schedule.as_ref().or(self.period.as_ref());
+        let occasion = match (period, &self.id) {
             (Some(_), Some(_)) => return Err(Error::invalid_config("the job has a period and an id; use one of them")),
             (Some(period), None) => Some(select(period, millis_at(time))?),
             (None, Some(id)) => Some(checked_id(id)?),
@@ -312,13 +365,14 @@ impl Job {
             report: Report::new(book.name.clone(), occasion.as_ref(), book.store.metrics.of_group(self.lock.0.group)),
             book,
             id: u32::try_from(random_id() >> 32).unwrap_or_default(),
-            period: self.period.clone(),
+            period: period.cloned(),
+            times: period.map(|period| period.to_text(millis_at(time))),
             occasion,
-            label: self.lock.0.label(),
-            attempts: self.attempts,
+            label: self.stored_label(),
+            allowance: self.attempts.map_or(Allowance::Unlimited, Allowance::Starts),
             is_forced: self.is_forced,
-            has_max_hold_from_history: self.has_max_hold_from_history,
-            paused_after: None,
+            max_hold_from_history: self.max_hold_from_history,
+            spawned: None,
         })
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// | text | a period lasts |
 /// |---|---|
 /// | `0 22 * * 1-5` | from one scheduled time to the next. The five fields are those of crontab; with six, seconds come first. |
-/// | `hour`, `day`, `week`, `month`, `year`, or `@daily` and its like | for that unit of the calendar. Weeks begin on Monday, also for `@weekly`. |
+/// | `hour`, `day`, `week`, `month`, `year`, or `@daily` and its like | for that unit of the calendar. Weeks begin on Monday. Only [`schedule`](crate::Job::schedule) reads `@weekly` as cron's Sunday. |
 /// | `3months`, `2years` | for that many months of the calendar, counted from January 1970 |
 /// | `15m`, `24h` | for that time, counted from the Unix epoch. Periods of 24 h begin at midnight UTC. |
 ///
@@ -46,6 +46,8 @@ enum Length {
     Calendar(Unit, Option<jiff::tz::TimeZone>),
     #[cfg(feature = "calendar")]
     Schedule(Schedule, Option<jiff::tz::TimeZone>),
+    /// The times of several lines of a crontab.
+    Union(Vec<Period>),
 }
 
 /// How early a timer may fire.
@@ -55,6 +57,9 @@ pub(super) const LONGEST_LEAD: Duration = Duration::from_secs(5);
 pub(super) fn lead(length: Millis) -> Millis {
     millis(LONGEST_LEAD).min(length / 12)
 }
+
+/// A longer text would crowd the runs out of their note.
+const MAX_TEXT_BYTES: usize = 1_000;
 
 const SHORTEST: Duration = Duration::from_millis(1);
 const LONGEST: Duration = Duration::from_secs(3_660 * 24 * 60 * 60);
@@ -80,6 +85,9 @@ impl Period {
             Length::Fixed(_) => {
                 Err(Error::invalid_config("a duration has no time zone; use a schedule, or hour, day, week or month"))
             }
+            Length::Union(all) => {
+                all.into_iter().map(|one| one.in_time_zone(name)).collect::<Result<_>>().map(Length::Union).map(Self)
+            }
             Length::Calendar(unit, _) => Ok(Self(Length::Calendar(unit, zone()?))),
             Length::Schedule(schedule, _) => Ok(Self(Length::Schedule(schedule, zone()?))),
         }
@@ -92,7 +100,100 @@ impl Period {
         if let Length::Schedule(..) = self.0 {
             return true;
         }
+        matches!(self.0, Length::Union(_))
+    }
+
+    /// Whether the user wrote `@weekly`.
+    pub(super) fn is_cron_week(&self) -> bool {
+        #[cfg(feature = "calendar")]
+        if let Length::Calendar(Unit::CronWeek, _) = self.0 {
+            return true;
+        }
         false
+    }
+
+    /// The period as [`Job::schedule`](crate::Job::schedule) reads it.
+    pub(super) fn for_schedule(self) -> Self {
+        #[cfg(feature = "calendar")]
+        if let Length::Calendar(Unit::CronWeek, zone) = &self.0
+            && let Ok(sunday) = Schedule::parse("0 0 * * 0")
+        {
+            return Self(Length::Schedule(sunday, zone.clone()));
+        }
+        self
+    }
+
+    pub(super) fn union(all: &[Self]) -> Result<Self> {
+        match all {
+            [] => Err(Error::invalid_config("the job has no schedule; give it at least one")),
+            [only] => Ok(only.clone()),
+            _ => Ok(Self(Length::Union(all.iter().cloned().map(Self::for_schedule).collect()))),
+        }
+    }
+
+    #[cfg(feature = "calendar")]
+    fn zone(&self) -> Option<jiff::tz::TimeZone> {
+        match &self.0 {
+            Length::Fixed(_) => None,
+            Length::Calendar(_, zone) | Length::Schedule(_, zone) => {
+                zone.clone().or_else(|| calendar::local_zone().ok())
+            }
+            Length::Union(all) => all.first()?.zone(),
+        }
+    }
+
+    pub(super) fn zone_name(&self) -> Option<String> {
+        #[cfg(feature = "calendar")]
+        if let Some(zone) = self.zone() {
+            return zone.iana_name().map(str::to_owned);
+        }
+        None
+    }
+
+    #[cfg_attr(not(feature = "calendar"), expect(unused_variables))]
+    pub(super) fn utc_offset(&self, time: Millis) -> Option<i32> {
+        #[cfg(feature = "calendar")]
+        if let Some(zone) = self.zone() {
+            return calendar::zoned(time, zone).ok().map(|time| time.offset().seconds());
+        }
+        None
+    }
+
+    /// The stored form, from which other machines compute the job's times: `TIMES|ZONE`, or several of those with `;` in between.
+    pub(super) fn to_text(&self, now: Millis) -> String {
+        let times = match &self.0 {
+            Length::Fixed(length) => format!("{}ms", millis(*length)),
+            #[cfg(feature = "calendar")]
+            Length::Calendar(unit, _) => unit.name(),
+            #[cfg(feature = "calendar")]
+            Length::Schedule(schedule, _) => schedule.text.to_string(),
+            Length::Union(all) => {
+                let texts: std::collections::BTreeSet<_> = all.iter().map(|one| one.to_text(now)).collect();
+                return shortened(Vec::from_iter(texts).join(";"));
+            }
+        };
+        let zone = self.zone_name().or_else(|| self.utc_offset(now).map(|seconds| seconds.to_string()));
+        shortened(format!("{times}|{}", zone.unwrap_or_default()))
+    }
+
+    /// `None` if this machine lacks the zone or the cargo feature, or if the text was too long to store.
+    pub(super) fn from_text(text: &str) -> Option<Self> {
+        let one = |text: &str| {
+            let (times, zone) = text.split_once('|')?;
+            match times.parse::<Self>().ok()?.0 {
+                #[cfg(feature = "calendar")]
+                Length::Calendar(unit, _) => Some(Length::Calendar(unit, Some(calendar::stored_zone(zone)?))),
+                #[cfg(feature = "calendar")]
+                Length::Schedule(schedule, _) => Some(Length::Schedule(schedule, Some(calendar::stored_zone(zone)?))),
+                length => zone.is_empty().then_some(length),
+            }
+        };
+        Self::union(&text.split(';').map(|text| one(text).map(Self)).collect::<Option<Vec<_>>>()?).ok()
+    }
+
+    /// The beginning and the end of the period that contains a time.
+    pub(super) fn bounds_around(&self, time: Millis) -> Result<[Millis; 2]> {
+        Ok(self.around(time)?.period().map_or([time, time], |[start, end, _]| [start, end]))
     }
 
     /// The period for which a call at this time counts (rule N3).
@@ -124,8 +225,21 @@ impl Period {
             Length::Schedule(schedule, zone) => {
                 schedule.around(time, zone.clone().map_or_else(calendar::local_zone, Ok)?)
             }
+            Length::Union(all) => {
+                let overlap = |time| {
+                    all.iter().try_fold([0, Millis::MAX], |[start, end], one| {
+                        one.bounds_around(time).map(|own| [start.max(own[0]), end.min(own[1])])
+                    })
+                };
+                let [start, end] = overlap(time)?;
+                Ok(Occasion::Period { start, end, next_end: overlap(end)?[1] })
+            }
         }
     }
+}
+
+fn shortened(text: String) -> String {
+    if text.len() > MAX_TEXT_BYTES { format!("{:016x}", super::book::stable_hash(&text)) } else { text }
 }
 
 fn checked(length: Duration) -> Result<Duration> {

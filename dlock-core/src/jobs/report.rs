@@ -23,7 +23,7 @@ macro_rules! event {
 
 impl Report {
     pub(super) fn new(key: LockKey, occasion: Option<&Occasion>, metrics: ClientMetrics) -> Self {
-        let id = if let Some(Occasion::Id(id)) = occasion { Some(id.clone()) } else { None };
+        let id = occasion.and_then(Occasion::id).map(str::to_owned);
         let period = occasion.and_then(Occasion::period).map(|[start, ..]| rfc3339(start));
         Self { key, id, period, metrics }
     }
@@ -35,7 +35,7 @@ impl Report {
     /// `error` is for the log alone, because it may contain secrets.
     pub(super) fn ended(&self, run: &Run, error: Option<&str>) {
         let token = run.token;
-        let took = Duration::from_millis(run.duration.unwrap_or_default());
+        let took = Duration::from_millis(run.took().unwrap_or_default());
         let error = error.or(run.detail.as_deref());
         match run.state {
             RunState::Succeeded => {
@@ -48,7 +48,7 @@ impl Report {
             }
             _ if run.has_started() => {
                 self.metrics.job("cancelled");
-                event!(warn, self, %token, ?took, "the job was cancelled");
+                event!(warn, self, %token, ?took, error, "the job was cancelled");
             }
             _ => event!(debug, self, %token, "the job was cancelled before its work began"),
         }
@@ -69,7 +69,19 @@ impl Report {
                 self.metrics.job("out_of_attempts");
                 event!(warn, self, error = error.message(), "the job is given up");
             }
-            Skip::Pause { time, .. } => event!(info, self, ?time, "the job pauses after a failure"),
+            Skip::Paused(error) => {
+                self.metrics.job("paused");
+                event!(warn, self, error = error.message(), "the job is paused");
+            }
+            Skip::Covered => event!(info, self, "the job is skipped, because a pause has covered its time"),
+            Skip::NotBefore(due) => event!(info, self, due = rfc3339(*due), "the job waits for its first time"),
+            Skip::Wait { time, is_brake: false, .. } => event!(info, self, ?time, "the job pauses after a failure"),
+            Skip::Wait { time, is_brake: true, .. } => event!(
+                warn,
+                self,
+                ?time,
+                "the job is slowed down, because its runs are interrupted again and again; check whether the work ends its own process"
+            ),
         }
     }
 
@@ -101,8 +113,55 @@ impl Report {
         );
     }
 
-    pub(super) fn blocked_by_an_earlier_period(&self) {
-        event!(warn, self, "the job is skipped, because an earlier run still holds its lock");
+    pub(super) fn skipped_for_another_schedule(&self, done: &Run) {
+        event!(
+            warn,
+            self,
+            by = done.label.as_deref(),
+            began = rfc3339(done.started),
+            "the job is skipped, because a success under another schedule counts for this time"
+        );
+    }
+
+    pub(super) fn dropped(&self, time: u64) {
+        event!(warn, self, missed = rfc3339(time), "the job has missed a time of its earlier schedule");
+    }
+
+    pub(super) fn week_begins_on_monday(&self) {
+        event!(
+            warn,
+            self,
+            "a period of @weekly begins on Monday, but cron fires it on Sunday; write week or '0 0 * * 0'"
+        );
+    }
+
+    pub(super) fn started_at_a_strange_time(&self, time: u64) {
+        event!(
+            warn,
+            self,
+            started = rfc3339(time),
+            "the job is skipped, because it was started far from any scheduled time; give dlock the same schedule and time zone as your scheduler"
+        );
+    }
+
+    /// `run` holds the lock.
+    pub(super) fn blocked(&self, run: Option<&Run>) {
+        let began = run.map(|run| rfc3339(run.started));
+        let other = if self.id.is_some() { "another id" } else { "an earlier period" };
+        event!(
+            warn,
+            self,
+            began,
+            "the job is skipped, because an earlier run still holds its lock, and is for {other}"
+        );
+    }
+
+    pub(super) fn blocked_and_overdue(&self, since: u64) {
+        event!(warn, self, since = rfc3339(since), "the job is overdue, and skipped because others hold its lock");
+    }
+
+    pub(super) fn left_for_the_next_time(&self) {
+        event!(warn, self, "the job is skipped, because its next time has come, and others still hold its lock");
     }
 
     pub(super) fn overdue(&self) {
@@ -115,7 +174,7 @@ impl Report {
 }
 
 /// The formatter fails after the year 9999.
-fn rfc3339(time: u64) -> String {
+pub(super) fn rfc3339(time: u64) -> String {
     const LAST: u64 = 253_402_300_799_000;
     humantime::format_rfc3339_millis(time_at(time.min(LAST))).to_string()
 }

@@ -9,8 +9,18 @@ use croner::parser::{CronParser, FixedTimeRule};
 use jiff::tz::TimeZone;
 use std::sync::Arc;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Schedule(Arc<Cron>);
+#[derive(Clone, Debug, Eq)]
+pub(super) struct Schedule {
+    cron: Arc<Cron>,
+    /// The six fields.
+    pub(super) text: Arc<str>,
+}
+
+impl PartialEq for Schedule {
+    fn eq(&self, other: &Self) -> bool {
+        self.cron == other.cron
+    }
+}
 
 const FIELDS: [(&str, &str); 6] = [
     ("second", "0 to 59"),
@@ -51,14 +61,14 @@ impl Schedule {
                 "the schedule {text:?} never fires; write a day that its month has, or L for the last day"
             )));
         }
-        Ok(Self(Arc::new(cron)))
+        Ok(Self { cron: Arc::new(cron), text: fields.join(" ").into() })
     }
 
     pub(super) fn around(&self, time: Millis, zone: TimeZone) -> Result<Occasion> {
         let time = zoned(time - time % 1000, zone)?;
-        let start = self.0.find_previous_occurrence(&time, true).map_err(outside_the_calendar)?;
-        let end = self.0.find_next_occurrence(&time, false).map_err(outside_the_calendar)?;
-        let next_end = self.0.find_next_occurrence(&end, false).map_err(outside_the_calendar)?;
+        let start = self.cron.find_previous_occurrence(&time, true).map_err(outside_the_calendar)?;
+        let end = self.cron.find_next_occurrence(&time, false).map_err(outside_the_calendar)?;
+        let next_end = self.cron.find_next_occurrence(&end, false).map_err(outside_the_calendar)?;
         let [start, end, next_end] = [start, end, next_end].map(|time| millis_of(time.timestamp().as_millisecond()));
         Ok(Occasion::Period { start, end, next_end })
     }

@@ -1,17 +1,14 @@
-//! [`Turn`]: one call of a job, and what the recorded runs mean for it.
+//! [`Turn`]: one call of a job, and what the recorded runs and the orders mean for it.
 
+use super::attempts::{self, Allowance};
 use super::book::Book;
-use super::period::{LONGEST_LEAD, Period, lead};
+use super::period::{LONGEST_LEAD, Period};
 use super::report::Report;
+use super::timetable::Slot;
 use crate::types::ledger::{Ledger, Millis, Occasion, Run, USUAL_SKEW, millis, millis_at, time_at};
-use crate::{Error, ErrorKind, JobOutcome, JobRun, LockInfo, Result, RunState};
-use std::sync::Arc;
+use crate::types::orders::{NewAttempts, Orders};
+use crate::{Error, ErrorKind, JobOutcome, JobPause, JobRun, LockInfo, Result, RunState};
 use std::time::Duration;
-
-/// The pauses of a spawned job after its failures are 10 s, 1 min, 6 min and so on, unless its period is short.
-const FIRST_PAUSE: Duration = Duration::from_secs(10);
-const PAUSE_FACTOR: u32 = 6;
-const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
 
 /// One call of a job, with checked settings. It starts the work at most once.
 #[derive(Clone)]
@@ -21,13 +18,24 @@ pub(super) struct Turn {
     /// The [`Run::attempt`] of each entry that this call writes.
     pub(super) id: u32,
     pub(super) period: Option<Period>,
+    /// The period as the store keeps it.
+    pub(super) times: Option<String>,
     pub(super) occasion: Option<Occasion>,
-    pub(super) label: Arc<str>,
-    pub(super) attempts: Option<u32>,
+    pub(super) label: String,
+    pub(super) allowance: Allowance,
     pub(super) is_forced: bool,
-    pub(super) has_max_hold_from_history: bool,
-    /// Only for a spawned job: the number of the last failed run after which this replica has paused, or zero.
-    pub(super) paused_after: Option<u64>,
+    /// The shortest limit that the history may set. `None` if it sets no limit.
+    pub(super) max_hold_from_history: Option<Duration>,
+    pub(super) spawned: Option<Spawned>,
+}
+
+/// What the task of a spawned job knows.
+#[derive(Clone, Copy)]
+pub(super) struct Spawned {
+    /// From this time on, this replica's scheduled times are due. Zero for `once_per`.
+    pub(super) since: Millis,
+    /// The number of the last run after which this replica has paused, or zero.
+    pub(super) paused_after: u64,
 }
 
 /// Why a call does not run the work.
@@ -35,10 +43,16 @@ pub(super) enum Skip {
     Done(JobRun),
     Elsewhere(LockInfo),
     OutOfAttempts(Error),
-    /// Only for a spawned job: the run with the number `after` has just failed.
-    Pause {
+    Paused(Error),
+    /// Only for a spawned job: a pause that is over has covered this time.
+    Covered,
+    /// Only for a spawned job: it did not have its schedule at this time.
+    NotBefore(Millis),
+    /// Only for a spawned job: the run with the number `after` has just failed, or was one interruption too many.
+    Wait {
         after: u64,
         time: Duration,
+        is_brake: bool,
     },
 }
 
@@ -46,6 +60,16 @@ impl Turn {
     /// The beginning and the end of the period.
     pub(super) fn bounds(&self) -> Option<[Millis; 2]> {
         self.occasion.as_ref()?.period().map(|[start, end, _]| [start, end])
+    }
+
+    /// Like [`bounds`](Self::bounds), but only for a cron schedule.
+    pub(super) fn scheduled_bounds(&self) -> Option<[Millis; 2]> {
+        self.bounds().filter(|_| self.period.as_ref().is_some_and(Period::is_schedule))
+    }
+
+    fn slot(&self) -> Option<Slot<'_>> {
+        let period = self.period.as_ref()?;
+        Some(Slot::new(period, self.bounds()?, period.is_schedule() || self.spawned.is_some()))
     }
 
     pub(super) fn now(&self) -> Millis {
@@ -64,25 +88,25 @@ impl Turn {
 
     /// Whether a run is for this call's period or id.
     pub(super) fn is_for(&self, run: &Run) -> bool {
-        let (Some([start, end]), Some([other_start, other_end, _])) = (self.bounds(), run.period()) else {
-            return self.occasion.is_some() && run.occasion == self.occasion;
-        };
-        // A machine that still has `day` starts at the scheduled time too, but records the period from midnight (rule N4).
-        let has_started_on_schedule = self.period.as_ref().is_some_and(Period::is_schedule)
-            && (other_start..other_end).contains(&start)
-            && run.started.saturating_add(lead(end - start)) >= start;
-        [start, end] == [other_start, other_end] || has_started_on_schedule
+        self.slot().map_or(self.occasion.is_some() && run.occasion == self.occasion, |slot| slot.has(run))
     }
 
-    /// The success that makes this call needless. Warns if that success looks wrong.
-    pub(super) fn done_in(&self, ledger: &Ledger) -> Option<JobRun> {
+    /// The success that makes this call needless.
+    pub(super) fn success_in<'a>(&self, ledger: &'a Ledger) -> Option<&'a Run> {
         let occasion = self.occasion.as_ref().filter(|_| !self.is_forced)?;
-        let done = ledger.done(occasion).or_else(|| ledger.successes().find(|run| self.is_for(run)))?;
-        if let Some([start, end, _]) = done.period() {
+        ledger.done(occasion).or_else(|| ledger.successes().find(|run| self.is_for(run)))
+    }
+
+    /// Like [`success_in`](Self::success_in), but warns if that success looks wrong.
+    pub(super) fn done_in(&self, ledger: &Ledger) -> Option<JobRun> {
+        let done = self.success_in(ledger)?;
+        if let Some(([start, end, _], slot)) = done.period().zip(self.slot()) {
             if start > self.now().saturating_add(millis(USUAL_SKEW)) {
                 self.report.skipped_for_the_future(done);
             } else if !self.has_periods_like(start, end) {
                 self.report.skipped_for_another_period(done, Duration::from_millis(end.saturating_sub(start)));
+            } else if start < slot.start && !slot.has_in_time(done) {
+                self.report.skipped_for_another_schedule(done);
             }
         }
         Some(done.public())
@@ -91,58 +115,106 @@ impl Turn {
     /// Whether this job's periods have about this length, either now or at that time. Days and months differ by less than a quarter.
     fn has_periods_like(&self, start: Millis, end: Millis) -> bool {
         let length = end.saturating_sub(start);
-        let is_alike = |occasion: Option<&Occasion>| {
-            occasion
-                .and_then(Occasion::period)
-                .is_some_and(|[start, end, _]| length.abs_diff(end - start) <= length / 4)
-        };
-        is_alike(self.occasion.as_ref())
-            || is_alike(self.period.as_ref().and_then(|period| period.around(start).ok()).as_ref())
+        let is_alike = |[start, end]: [Millis; 2]| length.abs_diff(end - start) <= length / 4;
+        self.bounds().is_some_and(is_alike)
+            || self.period.as_ref().is_some_and(|period| period.bounds_around(start).is_ok_and(is_alike))
     }
 
-    /// The runs that have used an attempt, newest first. An earlier entry of this call has not started the work.
-    fn tried<'a>(&self, ledger: &'a Ledger) -> impl Iterator<Item = &'a Run> {
-        ledger.runs().iter().filter(|run| self.is_for(run) && run.has_started() && run.attempt != self.id)
+    fn new_attempts(&self, orders: &Orders) -> Option<NewAttempts> {
+        orders.new_attempts(self.occasion.as_ref().and_then(Occasion::id))
     }
 
-    /// How many attempts are used (rule N5).
-    pub(super) fn used(&self, ledger: &Ledger) -> u32 {
-        let counts = self.tried(ledger).zip(0..).map(|(run, newer)| run.count.unwrap_or(1).saturating_add(newer));
-        counts.max().unwrap_or(0)
+    /// The runs that have started the work since the last retry, newest first. An earlier entry of this call has not started it.
+    pub(super) fn tried<'a>(&self, ledger: &'a Ledger, orders: &Orders) -> Vec<&'a Run> {
+        let after = self.new_attempts(orders).map_or(0, |retry| retry.after);
+        let has_tried = |run: &&Run| run.number > after && run.has_started() && run.attempt != self.id;
+        ledger.runs().iter().filter(has_tried).filter(|run| self.is_for(run)).collect()
     }
 
     /// Decides whether the work must be left out. Without the lock, a run that has no end may still succeed.
-    pub(super) fn skip(&self, ledger: &Ledger, has_lock: bool) -> Option<Skip> {
+    pub(super) fn skip(&self, ledger: &Ledger, orders: &Orders, has_lock: bool) -> Option<Skip> {
         if let Some(done) = self.done_in(ledger) {
             return Some(Skip::Done(done));
         }
-        let last = self.tried(ledger).next().filter(|_| !self.is_forced)?;
-        let used = self.used(ledger);
-        if self.attempts.is_some_and(|limit| used >= limit) {
-            let is_certain = has_lock || self.tried(ledger).all(|run| run.state != RunState::Running);
+        if self.is_forced {
+            return None;
+        }
+        if let Some(pause) = orders.pause_at(self.now()) {
+            return Some(Skip::Paused(self.paused(&pause)));
+        }
+        let tried = self.tried(ledger, orders);
+        if let Some(due) = self.due_from(ledger, orders).filter(|due| self.now() < *due) {
+            return Some(Skip::NotBefore(due));
+        }
+        if self.spawned.is_some() && self.was_paused(tried.first().copied(), orders) {
+            return Some(Skip::Covered);
+        }
+        let last = *tried.first()?;
+        let used = self.allowance.used(&tried);
+        if self.allowance.is_used_up_by(used) {
+            let is_certain = has_lock || tried.iter().all(|run| run.state != RunState::Running);
             return is_certain.then(|| Skip::OutOfAttempts(self.out_of_attempts(used, last)));
         }
-        // All replicas pause, or a short fault of the work would use up the attempts at once.
-        self.paused_after.filter(|after| *after != last.number && last.state == RunState::Failed)?;
-        let ended = last.started.saturating_add(last.duration.unwrap_or_default());
-        let time = self.pause_after(used).checked_sub(Duration::from_millis(self.now().saturating_sub(ended)))?;
-        Some(Skip::Pause { after: last.number, time })
+        self.spawned.filter(|spawned| spawned.paused_after != last.number)?;
+        let is_brake = self.allowance.excuses_interruptions() && !last.is_failure();
+        let until = if is_brake {
+            let brake =
+                attempts::brake(attempts::tally(&tried)).filter(|_| has_lock || last.state != RunState::Running);
+            last.started.saturating_add(millis(brake?))
+        } else {
+            // All replicas pause, or a short fault of the work would use up the attempts at once.
+            (last.state == RunState::Failed).then(|| self.end_of_pause(last, used))?
+        };
+        // The clock of the run's machine may be ahead.
+        let time = Duration::from_millis(until.checked_sub(self.now().max(last.ended()))?);
+        Some(Skip::Wait { after: last.number, time, is_brake })
     }
 
-    pub(super) fn pause_after(&self, failures: u32) -> Duration {
-        let length = self.bounds().map_or(Duration::MAX, |[start, end]| Duration::from_millis(end - start));
-        let factor = PAUSE_FACTOR.saturating_pow(failures.saturating_sub(1));
-        FIRST_PAUSE.min(length / 30).saturating_mul(factor).min(LONGEST_PAUSE).min(length / 4)
+    /// If the period had begun before this replica had its schedule, the time from which the work is due (rule N6).
+    fn due_from(&self, ledger: &Ledger, orders: &Orders) -> Option<Millis> {
+        let [start, end] = self.bounds()?;
+        self.spawned.filter(|spawned| spawned.since > start)?;
+        if ledger.runs().iter().any(|run| run.has_started() && self.is_for(run)) {
+            return None;
+        }
+        Some(orders.plan.as_ref().filter(|plan| plan.times == self.times).map_or(end, |plan| plan.first.min(end)))
+    }
+
+    /// Whether a pause has covered the scheduled time or the failure of the `last` run, and nobody has asked for a retry since.
+    fn was_paused(&self, last: Option<&Run>, orders: &Orders) -> bool {
+        let Some([start, _]) = self.bounds() else { return false };
+        let retried_at = self.new_attempts(orders).map(|retry| retry.at);
+        let failed_at = last.filter(|run| run.state == RunState::Failed).map(Run::ended);
+        orders.pauses().any(|[since, until]| {
+            let is_covered = (since..until).contains(&start) && retried_at.is_none_or(|at| at < start);
+            is_covered || failed_at.is_some_and(|at| (since..until).contains(&at))
+        })
+    }
+
+    fn end_of_pause(&self, failed: &Run, failures: u32) -> Millis {
+        let [start, end] = self.bounds().unwrap_or([0, Millis::MAX]);
+        let length = Duration::from_millis(end - start);
+        let usual = failed.ended().saturating_add(millis(attempts::pause_after(failures, length)));
+        let is_last = self.allowance == Allowance::OF_SCHEDULE && self.allowance.is_used_up_by(failures + 1);
+        if is_last { usual.max(start + millis(attempts::TROUBLE.min(length / 20 * 19))) } else { usual }
     }
 
     fn out_of_attempts(&self, used: u32, last: &Run) -> Error {
         let what = if self.period.is_some() { "period" } else { "id" };
         let state = if last.state == RunState::Running { RunState::NeverEnded } else { last.state };
         let message = format!(
-            "the job has no attempt left for this {what} ({used} used; the last one, by {:?}: {state}); force it to run again",
+            "the job has no attempt left for this {what} ({used} used; the last one, by {:?}: {state}); retry or force it to run again",
             last.label.as_deref().unwrap_or_default()
         );
         self.book.store.in_context(Error::new(ErrorKind::OutOfAttempts, message), "begin", &self.book.name)
+    }
+
+    fn paused(&self, pause: &JobPause) -> Error {
+        let until = pause.until.map(|until| format!(" until {}", super::report::rfc3339(millis_at(until))));
+        let reason = pause.reason.as_ref().map(|reason| format!(" because of {reason:?}"));
+        let details = until.unwrap_or_default() + &reason.unwrap_or_default();
+        let message = format!("the job was paused by {:?}{details}; resume or force it to run", pause.by);
+        self.book.store.in_context(Error::new(ErrorKind::Paused, message), "begin", &self.book.name)
     }
 
     /// Reports why the work is left out, and returns what the caller gets.
@@ -151,8 +223,10 @@ impl Turn {
         match skip {
             Skip::Done(run) => Ok(JobOutcome::AlreadyDone(run)),
             Skip::Elsewhere(info) => Ok(JobOutcome::RunningElsewhere(info)),
-            Skip::OutOfAttempts(error) => Err(error),
-            Skip::Pause { .. } => Err(Error::new(ErrorKind::Unavailable, "the job pauses after a failure")),
+            Skip::OutOfAttempts(error) | Skip::Paused(error) => Err(error),
+            Skip::Covered | Skip::NotBefore(_) | Skip::Wait { .. } => {
+                Err(Error::new(ErrorKind::Unavailable, "the job is not due"))
+            }
         }
     }
 }

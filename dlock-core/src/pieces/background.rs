@@ -1,8 +1,10 @@
 //! [`Task`]: the task of a background leader or of a spawned job. It waits for a lock, works under it, and starts again.
 
 use crate::api::body::until_lost;
-use crate::{BoxFuture, Error, ErrorKind, Held, Locks, Result};
+use crate::{BoxFuture, Error, ErrorKind, Held, Locks, Moment, Result};
 use futures_util::FutureExt;
+use std::any::Any;
+use std::error::Error as StdError;
 use std::fmt::Display;
 use std::future::pending;
 use std::time::Duration;
@@ -16,8 +18,24 @@ pub(crate) enum State {
     Ended(Result<()>),
 }
 
-/// One call of the work. Its error is kept as text, for the log.
-type Running = BoxFuture<Result<(), String>>;
+/// How the work says that it has ended.
+#[derive(Clone, Debug)]
+pub enum End {
+    /// The work is done.
+    Succeeded,
+    /// The work has failed by itself.
+    Failed {
+        /// For the log alone, because it may contain secrets.
+        log: String,
+        /// For the history.
+        detail: String,
+    },
+    /// Something else has ended the work, such as a shutdown.
+    Interrupted,
+}
+
+/// One call of the work.
+type Running = BoxFuture<End>;
 
 /// The user's work.
 pub(crate) struct Work {
@@ -31,9 +49,15 @@ impl Work {
         Fut: Future<Output = Result<(), E>> + Send + 'static,
         E: Display + 'static,
     {
-        // With `#`, the errors of anyhow and eyre show their causes.
-        let call = move |held| work(held).map(|ended| ended.map_err(|error| format!("{error:#}"))).boxed();
-        Self { call: Box::new(call), may_be_dropped: true }
+        let failed = |error: E| End::Failed { log: with_sources(&error), detail: String::new() };
+        Self::reporting(move |held| work(held).map(move |ended| ended.map_or_else(failed, |()| End::Succeeded)))
+    }
+
+    pub(crate) fn reporting<Fut>(mut work: impl FnMut(Held) -> Fut + Send + 'static) -> Self
+    where
+        Fut: Future<Output = End> + Send + 'static,
+    {
+        Self { call: Box::new(move |held| work(held).boxed()), may_be_dropped: true }
     }
 
     /// The task awaits this work even after its lock is lost.
@@ -46,12 +70,31 @@ impl Work {
     }
 }
 
+/// An error with its causes. `Display` offers no way to them, so this knows the usual types.
+fn with_sources(error: &(impl Display + 'static)) -> String {
+    let any: &dyn Any = error;
+    let boxed = any.downcast_ref::<Box<dyn StdError + Send + Sync>>().map(|error| error.source());
+    let local = || any.downcast_ref::<Box<dyn StdError>>().map(|error| error.source());
+    let of_io = || any.downcast_ref::<std::io::Error>().map(StdError::source);
+    let own = || any.downcast_ref::<Error>().map(StdError::source);
+    let first = boxed.or_else(local).or_else(of_io).or_else(own).flatten();
+    let sources = std::iter::successors(first, |error| (*error).source()).map(ToString::to_string);
+    // With `#`, the errors of anyhow and eyre show their causes.
+    sources.fold(
+        format!("{error:#}"),
+        |text, source| if text.ends_with(&source) { text } else { format!("{text}: {source}") },
+    )
+}
+
 /// How one call of the work has ended.
 pub(crate) enum Ended {
     Returned,
-    Failed(String),
+    Failed {
+        log: String,
+        detail: String,
+    },
     Panicked,
-    /// The lock was lost, or the task was aborted.
+    /// The lock was lost, the task was aborted, or the work was interrupted.
     Dropped,
 }
 
@@ -69,7 +112,7 @@ pub(crate) struct Task {
 pub(crate) struct Control {
     locks: Locks,
     report: watch::Sender<State>,
-    pub(super) stop: CancellationToken,
+    pub(crate) stop: CancellationToken,
     abort: CancellationToken,
 }
 
@@ -123,6 +166,10 @@ impl Control {
 
     /// Returns early if the task must stop, and fails if the client is closed.
     pub(crate) async fn sleep(&self, time: Duration) -> Result<()> {
+        self.sleep_until(self.locks.clock().now() + time).await
+    }
+
+    pub(crate) async fn sleep_until(&self, moment: Moment) -> Result<()> {
         let store = &self.locks.0.store;
         // With a pause of zero, a loop would never let the runtime's other tasks run.
         tokio::task::yield_now().await;
@@ -130,7 +177,7 @@ impl Control {
             biased;
             () = self.stop.cancelled() => Ok(()),
             () = store.before_close.wait() => Err(Error::closed()),
-            () = store.clock.sleep(time) => store.check_open(),
+            () = store.clock.sleep_until(moment) => store.check_open(),
         }
     }
 
@@ -143,10 +190,10 @@ impl Control {
         let ended = self.abort.run_until_cancelled(until_lost(lost, &mut work.call, held)).await;
         self.report.send_replace(State::Waiting);
         match ended {
-            Some(Ok(Ok(Ok(())))) => Ended::Returned,
-            Some(Ok(Ok(Err(error)))) => Ended::Failed(error),
+            Some(Ok(Ok(End::Succeeded))) => Ended::Returned,
+            Some(Ok(Ok(End::Failed { log, detail }))) => Ended::Failed { log, detail },
             Some(Ok(Err(_))) => Ended::Panicked,
-            Some(Err(_)) | None => Ended::Dropped,
+            Some(Ok(Ok(End::Interrupted)) | Err(_)) | None => Ended::Dropped,
         }
     }
 }

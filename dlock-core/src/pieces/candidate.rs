@@ -107,7 +107,7 @@ impl Election {
             let began = clock.now();
             term.set_resigning(control.stop.clone());
             let error = match control.work(&mut work, term.held()).await {
-                Ended::Failed(error) => error,
+                Ended::Failed { log: error, .. } => error,
                 Ended::Panicked if on_failure == OnFailure::Campaign => "the work panicked".to_owned(),
                 Ended::Panicked => {
                     log_resignation(term.resign().await);

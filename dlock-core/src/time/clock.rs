@@ -64,6 +64,10 @@ impl Clock {
         }
     }
 
+    pub(crate) fn is_manual(&self) -> bool {
+        matches!(self.0, Source::Manual(_))
+    }
+
     /// The time of day, which an operator can set. No lease may depend on it.
     pub(crate) fn wall(&self) -> SystemTime {
         match &self.0 {

@@ -37,6 +37,8 @@ pub enum ErrorKind {
     Deadlock,
     /// A job has used all its [`attempts`](crate::Job::attempts) for this period or id, without a success.
     OutOfAttempts,
+    /// An operator has [paused](crate::Job::pause) the job.
+    Paused,
 }
 
 /// Whether the failed operation may have changed the store.

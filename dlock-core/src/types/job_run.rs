@@ -18,9 +18,34 @@ pub struct JobHistory {
     /// The newest run that has succeeded.
     pub last_success: Option<JobRun>,
     /// The end of the first period after the last success. Without a success, the end of the first recorded period. `None` if the job
-    /// has no period.
+    /// has no period, or is paused.
     #[serde(serialize_with = "as_rfc3339")]
     pub overdue_at: Option<SystemTime>,
+    /// The next scheduled time, or the beginning of the next period. `None` if the store does not know it, or a pause has no end.
+    #[serde(serialize_with = "as_rfc3339")]
+    pub next_at: Option<SystemTime>,
+    /// The first scheduled time since the last run for which no run has begun, from at most a minute after that time. Only a spawned
+    /// job or one with a cron schedule can miss a time, and only while it is not paused.
+    #[serde(serialize_with = "as_rfc3339")]
+    pub missed_at: Option<SystemTime>,
+    /// The pause that is in force.
+    pub pause: Option<JobPause>,
+}
+
+/// A pause of a job: see [`Job::pause`](crate::Job::pause).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct JobPause {
+    /// When the pause began.
+    #[serde(serialize_with = "as_time")]
+    pub since: SystemTime,
+    /// When the pause ends by itself.
+    #[serde(serialize_with = "as_rfc3339")]
+    pub until: Option<SystemTime>,
+    /// Why the job is paused, if the operator has said so.
+    pub reason: Option<String>,
+    /// The label of the client that has paused the job.
+    pub by: String,
 }
 
 impl JobHistory {
@@ -56,7 +81,7 @@ pub struct JobRun {
     pub token: FencingToken,
     /// The id from [`once_for`](crate::Job::once_for).
     pub id: Option<String>,
-    /// The beginning of the period from [`once_per`](crate::Job::once_per).
+    /// The scheduled time, or the beginning of the period from [`once_per`](crate::Job::once_per).
     #[serde(serialize_with = "as_rfc3339")]
     pub period: Option<SystemTime>,
     /// When the run began.
@@ -86,7 +111,7 @@ pub enum RunState {
     Succeeded,
     /// The work has failed or panicked, or has lost its lock.
     Failed,
-    /// The caller has dropped the run, or has closed the client.
+    /// The caller has dropped the run or closed the client, or the work has quit because it was told to stop.
     Cancelled,
     /// The run has lost its lock without recording an end. Its process has crashed, or could not reach the store.
     NeverEnded,

@@ -1,6 +1,7 @@
 //! [`Ledger`]: the text of a job's note, and the rules for changing it. It does no I/O.
 
 use super::note::{Note, decode, encode};
+use super::orders::Orders;
 use crate::{FencingToken, HolderId, JobHistory, JobRun, LockKey, Result, RunState};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -46,6 +47,33 @@ impl Occasion {
         let Self::Period { start, end, next_end } = *self else { return None };
         Some([start, end, next_end])
     }
+
+    pub(crate) fn id(&self) -> Option<&str> {
+        if let Self::Id(id) = self { Some(id) } else { None }
+    }
+}
+
+/// How the runs for one period or id have ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "[u32; 3]", into = "[u32; 3]")]
+pub(crate) struct Tally {
+    pub(crate) failures: u32,
+    /// The runs that have lost their process or their lock.
+    pub(crate) crashes: u32,
+    /// The runs that were cancelled in order.
+    pub(crate) stops: u32,
+}
+
+impl From<[u32; 3]> for Tally {
+    fn from([failures, crashes, stops]: [u32; 3]) -> Self {
+        Self { failures, crashes, stops }
+    }
+}
+
+impl From<Tally> for [u32; 3] {
+    fn from(tally: Tally) -> Self {
+        [tally.failures, tally.crashes, tally.stops]
+    }
 }
 
 /// The stored names are short, so that many runs fit.
@@ -80,6 +108,15 @@ pub(crate) struct Run {
     /// and a client without attempts drops it.
     #[serde(rename = "k", skip_serializing_if = "Option::is_none")]
     pub(crate) count: Option<u32>,
+    /// In place of `count`, for a job whose interruptions use no attempt: how the earlier runs for this occasion have ended.
+    #[serde(rename = "b", skip_serializing_if = "Option::is_none")]
+    pub(crate) before: Option<Tally>,
+    /// In place of `duration`, if such a run was interrupted. To an earlier release, its work has then never started (rule N7).
+    #[serde(rename = "i", skip_serializing_if = "Option::is_none")]
+    pub(crate) interrupted_after: Option<u64>,
+    /// The job's period as text. Only the run for the latest period keeps it.
+    #[serde(rename = "c", skip_serializing_if = "Option::is_none")]
+    pub(crate) times: Option<String>,
 }
 
 impl Run {
@@ -93,17 +130,35 @@ impl Run {
 
     /// Whether the work may have started.
     pub(crate) fn has_started(&self) -> bool {
-        self.state == RunState::Running || self.duration.is_some()
+        self.state == RunState::Running || self.took().is_some()
+    }
+
+    pub(crate) fn id(&self) -> Option<&str> {
+        self.occasion.as_ref()?.id()
+    }
+
+    pub(crate) fn took(&self) -> Option<u64> {
+        self.duration.or(self.interrupted_after)
+    }
+
+    /// When the run has ended, or else when it has started.
+    pub(crate) fn ended(&self) -> Millis {
+        self.started.saturating_add(self.took().unwrap_or_default())
+    }
+
+    /// Whether the work has failed by itself.
+    pub(crate) fn is_failure(&self) -> bool {
+        self.state == RunState::Failed && self.interrupted_after.is_none()
     }
 
     pub(crate) fn public(&self) -> JobRun {
         JobRun {
             label: self.label.clone().unwrap_or_default(),
             token: self.token,
-            id: if let Some(Occasion::Id(id)) = &self.occasion { Some(id.clone()) } else { None },
+            id: self.id().map(str::to_owned),
             period: self.period().map(|[start, ..]| time_at(start)),
             started: time_at(self.started),
-            duration: self.duration.map(Duration::from_millis),
+            duration: self.took().filter(|_| self.state != RunState::NeverEnded).map(Duration::from_millis),
             state: self.state,
             detail: self.detail.clone(),
         }
@@ -117,6 +172,9 @@ pub(crate) struct Ledger {
     erased: BTreeSet<u64>,
     /// Newest first.
     runs: Vec<Run>,
+    /// Only in the job's second note, which has no runs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) orders: Option<Orders>,
 }
 
 impl Ledger {
@@ -150,6 +208,27 @@ impl Ledger {
         self.successes().find(|run| run.occasion.as_ref() == Some(occasion)).or_else(|| self.successes().find(is_later))
     }
 
+    /// The success that has done the work of this run.
+    pub(crate) fn done_for(&self, run: &Run) -> Option<&Run> {
+        self.done(run.occasion.as_ref()?)
+    }
+
+    /// The newest started run for the latest period that is not far in the future.
+    pub(crate) fn latest_period(&self, now: Millis) -> Option<&Run> {
+        let is_plausible = |[start, ..]: [Millis; 3]| start <= now.saturating_add(millis(USUAL_SKEW));
+        let runs = self.runs.iter().filter(|run| run.has_started() && run.period().is_some_and(is_plausible));
+        runs.max_by_key(|run| (run.period().map(|[start, ..]| start), run.number))
+    }
+
+    /// Records that the earlier runs without an end were interrupted, if `is_excused` says so (rule N7).
+    pub(crate) fn excuse_crashes(&mut self, is_excused: impl Fn(&Run) -> bool) {
+        for run in self.runs.iter_mut().skip(1).filter(|run| run.state == RunState::Running && is_excused(run)) {
+            run.state = RunState::NeverEnded;
+            run.holder = None;
+            run.interrupted_after = Some(0);
+        }
+    }
+
     /// Adds a run as the newest. A repeated call replaces it, and ends an entry that it has left under an earlier lock.
     pub(crate) fn begin(&mut self, run: &Run) {
         let number = run.started.max(self.last_number().saturating_add(1));
@@ -176,7 +255,7 @@ impl Ledger {
         self.erased.extend(self.runs.drain(..).map(|run| run.number));
     }
 
-    fn last_number(&self) -> u64 {
+    pub(crate) fn last_number(&self) -> u64 {
         self.runs.first().map(|run| run.number).max(self.erased.last().copied()).unwrap_or(0)
     }
 
@@ -185,9 +264,12 @@ impl Ledger {
         self.erased.extend(other.erased);
         self.runs.extend(other.runs);
         self.runs.retain(|run| !self.erased.contains(&run.number));
-        self.runs.sort_by_key(|run| (run.identity(), run.state == RunState::Running, Reverse(run.number)));
+        // A run's own end knows more than its successor does.
+        let doubt = |run: &Run| (run.state == RunState::Running, run.state == RunState::NeverEnded);
+        self.runs.sort_by_key(|run| (run.identity(), doubt(run), Reverse(run.number)));
         self.runs.dedup_by_key(|run| run.identity());
         self.runs.sort_by_key(|run| Reverse(run.number));
+        self.orders = self.orders.into_iter().chain(other.orders).reduce(Orders::merge);
         self
     }
 
@@ -203,7 +285,8 @@ impl Ledger {
             run.state = RunState::NeverEnded;
         }
         let last_success = self.successes().next().map(Run::public);
-        JobHistory { key, runs, last_success, overdue_at: self.overdue_at(now).map(time_at) }
+        let overdue_at = self.overdue_at(now).map(time_at);
+        JobHistory { key, runs, last_success, overdue_at, next_at: None, missed_at: None, pause: None }
     }
 
     /// A success in the future makes every caller skip the job, so it must not silence the alert.
@@ -233,7 +316,7 @@ impl Ledger {
             let open = run.occasion.clone().filter(|own| !occasions.contains(own) && self.done(own).is_none());
             open.map(|own| occasions.push(own)).is_some()
         };
-        let counted = self.runs.iter().filter(|run| run.count.is_some() && run.has_started());
+        let counted = self.runs.iter().filter(|run| (run.count.is_some() || run.before.is_some()) && run.has_started());
         counted.filter(is_newest).take(REMEMBERED_IDS).map(Run::identity).collect()
     }
 
@@ -244,6 +327,8 @@ impl Ledger {
         let wanted = &essential | &self.counting();
         let mut index = 0..;
         self.runs.retain(|run| index.next() < Some(RECENT_RUNS) || wanted.contains(&run.identity()));
+        let latest = self.runs.first().and_then(|newest| self.latest_period(newest.started)).map(Run::identity);
+        self.runs.iter_mut().filter(|run| Some(run.identity()) != latest).for_each(|run| run.times = None);
         let mut text = encode(&self);
         for kept in [wanted, essential] {
             for oldest in (0..self.runs.len()).rev() {
@@ -251,7 +336,7 @@ impl Ledger {
                     break;
                 }
                 let run = &mut self.runs[oldest];
-                (run.label, run.detail) = (None, None);
+                (run.label, run.detail, run.times) = (None, None, None);
                 if !kept.contains(&run.identity()) {
                     self.runs.remove(oldest);
                 }
@@ -284,6 +369,9 @@ mod tests {
             label: Some("\"".repeat(128)),
             detail: Some("\u{1}".repeat(128)),
             count: (state != RunState::Succeeded).then_some(u32::MAX),
+            before: (state != RunState::Succeeded).then_some([u32::MAX; 3].into()),
+            interrupted_after: None,
+            times: None,
         }
     }
 
@@ -294,7 +382,7 @@ mod tests {
     #[test]
     fn longest_ids_and_the_last_period_outlast_any_number_of_failures() {
         let period = Occasion::Period { start: 1_800_000_000_000, end: 1_800_000_001_000, next_end: 1_800_000_002_000 };
-        let mut ledger = Ledger { erased: (1_700_000_000_000..).take(100).collect(), runs: Vec::new() };
+        let mut ledger = Ledger { erased: (1_700_000_000_000..).take(100).collect(), ..Ledger::default() };
         ledger.begin(&run(1_000, period.clone(), RunState::Succeeded));
         for number in 0..70 {
             ledger.begin(&run(number, id(number), if number < 40 { RunState::Succeeded } else { RunState::Failed }));

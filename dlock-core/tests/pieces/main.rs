@@ -2,7 +2,13 @@
 #![allow(clippy::unwrap_used)]
 
 mod attempts;
+#[cfg(feature = "calendar")]
+mod deployments;
 mod events;
+#[cfg(feature = "calendar")]
+mod fleet;
+#[cfg(feature = "calendar")]
+mod interruptions;
 mod jobs;
 mod leaders;
 mod moves;
@@ -10,6 +16,8 @@ mod moves;
 mod schedules;
 mod service;
 mod spawned;
+#[cfg(feature = "calendar")]
+mod steering;
 #[path = "../support/mod.rs"]
 mod support;
 mod tickets;

@@ -200,13 +200,16 @@ async fn run_that_hangs_is_reported_by_its_replica_and_by_a_standby() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_with_an_id_ends_when_it_is_done_or_given_up() {
+async fn job_with_an_id_ends_when_it_is_done_and_reports_if_it_is_given_up() {
     for (failures, expected) in [(1, Ok(())), (2, Err(ErrorKind::OutOfAttempts))] {
         let fleet = Fleet::new();
         let job = fleet.spawn(&client(&fleet.memory).job("a").once_for("x").attempts(2), 0, 0, failures);
         pass(&fleet.clock, 100).await;
-        assert_eq!((fleet.times(), Arc::strong_count(&fleet.starts)), (vec![(0, 0), (0, 11)], 1));
+        // A job that is given up keeps its work, for a retry.
+        let owners = 1 + usize::from(expected.is_err());
+        assert_eq!((fleet.times(), Arc::strong_count(&fleet.starts)), (vec![(0, 0), (0, 11)], owners));
         assert_eq!(job.stop().await.map_err(|error| error.kind()), expected);
+        assert_eq!(Arc::strong_count(&fleet.starts), 1);
     }
 }
 
@@ -217,6 +220,7 @@ async fn spawn_refuses_bad_settings_at_once() {
     for (job, words) in [
         (locks.job("a"), "add once_per or once_for"),
         (job.clone().attempts(0), "use at least 1"),
+        (job.clone().schedule(PERIOD), "a schedule and once_per"),
         (job.clone().force(), "remove force"),
         (job.due_at(clock_start()), "due_at"),
         (locks.job("").once_per(PERIOD), "key"),

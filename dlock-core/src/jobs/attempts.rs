@@ -1,0 +1,81 @@
+//! How often the work may start for one period or id, and how long the replicas pause in between (rules N5 and N7). It does no I/O.
+
+use crate::RunState;
+use crate::types::ledger::{Run, Tally};
+use std::time::Duration;
+
+/// The pauses of a spawned job after its failures are 10 s, 1 min, 6 min and so on, unless its period is short.
+const FIRST_PAUSE: Duration = Duration::from_secs(10);
+const PAUSE_FACTOR: u32 = 6;
+const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
+
+/// The default attempts of a schedule span at least this time, if its period is that long.
+pub(super) const TROUBLE: Duration = Duration::from_secs(65 * 60);
+
+/// A rollout that kills ten replicas may hit the same run ten times. Work that kills its own process looks the same.
+const FREE_CRASHES: u32 = 10;
+/// Work that makes its process shut down in order is rare, and large rollouts are not.
+const FREE_STOPS: u32 = 100;
+/// The pauses after further interruptions are 1 min, 3 min, 9 min and so on. So a day has at most 18 starts that crash.
+const FIRST_BRAKE: Duration = Duration::from_secs(60);
+const BRAKE_FACTOR: u32 = 3;
+
+/// What uses up a period or an id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Allowance {
+    Unlimited,
+    /// From `attempts`: every start counts.
+    Starts(u32),
+    /// The defaults of a spawned job: an interruption does not count.
+    Failures(u32),
+}
+
+impl Allowance {
+    pub(super) const OF_PERIOD: Self = Self::Failures(3);
+    pub(super) const OF_SCHEDULE: Self = Self::Failures(6);
+    pub(super) const OF_CRONTAB: Self = Self::Failures(1);
+
+    pub(super) fn excuses_interruptions(self) -> bool {
+        matches!(self, Self::Failures(_))
+    }
+
+    /// How many attempts these runs have used. They come newest first.
+    pub(super) fn used(self, runs: &[&Run]) -> u32 {
+        if self.excuses_interruptions() {
+            return tally(runs).failures;
+        }
+        let counts = runs.iter().zip(0..).map(|(run, newer)| run.count.unwrap_or(1).saturating_add(newer));
+        counts.max().unwrap_or(0)
+    }
+
+    pub(super) fn is_used_up_by(self, used: u32) -> bool {
+        matches!(self, Self::Starts(limit) | Self::Failures(limit) if used >= limit)
+    }
+}
+
+/// How these runs have ended, and those that have made room for them. They come newest first, and none holds the lock.
+pub(super) fn tally(runs: &[&Run]) -> Tally {
+    let counted = runs.iter().position(|run| run.before.is_some()).map_or(runs.len(), |index| index + 1);
+    let mut tally = runs.iter().find_map(|run| run.before).unwrap_or_default();
+    for run in &runs[..counted] {
+        let count = match run.state {
+            _ if run.is_failure() => &mut tally.failures,
+            RunState::Cancelled => &mut tally.stops,
+            _ => &mut tally.crashes,
+        };
+        *count = count.saturating_add(1);
+    }
+    tally
+}
+
+/// The pause after the end of a failed run, in a period of this length.
+pub(super) fn pause_after(failures: u32, length: Duration) -> Duration {
+    let factor = PAUSE_FACTOR.saturating_pow(failures.saturating_sub(1));
+    FIRST_PAUSE.min(length / 30).saturating_mul(factor).min(LONGEST_PAUSE).min(length / 4)
+}
+
+/// The least time from the start of an interrupted run to the next start. `None` while a deployment could explain the interruptions.
+pub(super) fn brake(tally: Tally) -> Option<Duration> {
+    let excess = tally.crashes.saturating_sub(FREE_CRASHES).saturating_add(tally.stops.saturating_sub(FREE_STOPS));
+    Some(FIRST_BRAKE.saturating_mul(BRAKE_FACTOR.saturating_pow(excess.checked_sub(1)?)))
+}

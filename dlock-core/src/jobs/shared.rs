@@ -1,0 +1,51 @@
+//! [`SharedJobs`]: what the jobs of one client tell each other.
+
+use crate::LockKey;
+use crate::types::ledger::{Ledger, Run};
+use crate::types::mutex::locked;
+use std::collections::HashMap;
+use std::sync::Mutex;
+use tokio::sync::watch;
+
+#[derive(Default)]
+pub(crate) struct SharedJobs {
+    /// The successes that the client is still trying to record.
+    unrecorded: Mutex<HashMap<LockKey, Run>>,
+    bells: Mutex<HashMap<LockKey, watch::Sender<()>>>,
+}
+
+impl SharedJobs {
+    pub(super) fn remember(&self, name: &LockKey, success: &Run) {
+        locked(&self.unrecorded).insert(name.clone(), success.clone());
+    }
+
+    pub(super) fn forget(&self, name: &LockKey, success: &Run) {
+        let mut unrecorded = locked(&self.unrecorded);
+        if unrecorded.get(name) == Some(success) {
+            unrecorded.remove(name);
+        }
+    }
+
+    /// Adds this client's success to what the store has, so that the client does not repeat its own work.
+    pub(super) fn complete(&self, name: &LockKey, ledger: &mut Ledger) {
+        if let Some(success) = locked(&self.unrecorded).get(name) {
+            ledger.end(success);
+        }
+    }
+
+    /// The receiver changes at each [`wake`](Self::wake).
+    pub(super) fn listen(&self, name: &LockKey) -> watch::Receiver<()> {
+        let mut bells = locked(&self.bells);
+        if bells.len() == bells.capacity() {
+            bells.retain(|_, bell| !bell.is_closed());
+        }
+        bells.entry(name.clone()).or_insert_with(|| watch::Sender::new(())).subscribe()
+    }
+
+    /// Makes the spawned jobs with this name read their notes again.
+    pub(super) fn wake(&self, name: &LockKey) {
+        if let Some(bell) = locked(&self.bells).get(name) {
+            bell.send_replace(());
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! What an operator does to a job on all its machines: pause, resume, retry and forget.
+
+use super::book::{Book, Decision};
+use super::timetable::has_open_work;
+use crate::types::ledger::{Ledger, Millis, millis_at};
+use crate::types::orders::Orders;
+use crate::{Error, ErrorKind, Job, Result, RunState};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+const MAX_REASON_BYTES: usize = 200;
+
+impl Job {
+    /// Lets no run of this job begin on any machine, until [`resume`](Self::resume) or the time `until`. A run in progress goes on;
+    /// [break](crate::Locks::break_lock) its lock to stop it. A second pause replaces the reason and the end of the first.
+    ///
+    /// A spawned job waits meanwhile. Other calls fail with [`Paused`](ErrorKind::Paused), unless they are [forced](Self::force) or
+    /// the work is done. Clients of releases without this method ignore a pause.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a call that has started is completed in the background.
+    ///
+    /// # Errors
+    /// - [`InvalidKey`](ErrorKind::InvalidKey): the store knows no such job.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): `reason` has more than 200 bytes, or `until` has passed.
+    /// - The errors of [`Locks::inspect`](crate::Locks::inspect).
+    pub async fn pause(&self, reason: Option<&str>, until: Option<SystemTime>) -> Result<()> {
+        let reason = reason.map(str::trim).filter(|reason| !reason.is_empty()).map(str::to_owned);
+        if let Some(bytes) = reason.as_ref().map(String::len).filter(|bytes| *bytes > MAX_REASON_BYTES) {
+            return Err(Error::invalid_config(format!("the reason has {bytes} bytes; use at most {MAX_REASON_BYTES}")));
+        }
+        if until.is_some_and(|until| until <= self.locks.clock().wall()) {
+            return Err(Error::invalid_config("the end of the pause has passed; give a later time, or none"));
+        }
+        let by = self.stored_label();
+        let pause = move |ledger: &Ledger, orders: &mut Orders, now| {
+            check_known(ledger, orders, now)?;
+            orders.pause(now, until.map(millis_at), reason.clone(), by.clone());
+            Ok(true)
+        };
+        self.order("pause", pause).await.map(drop)
+    }
+
+    /// Ends a [pause](Self::pause). Returns `false` if there was none. A spawned job does not make up for the times that the pause has
+    /// covered, or for a run that was stopped during it; [`retry`](Self::retry) does.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a call that has started is completed in the background.
+    ///
+    /// # Errors
+    /// The same errors as [`Locks::inspect`](crate::Locks::inspect).
+    pub async fn resume(&self) -> Result<bool> {
+        let history = self.history().await?;
+        let stopped = history.runs.first().filter(|run| run.state == RunState::NeverEnded);
+        let stopped = stopped.and_then(|run| run.period).map(millis_at);
+        let resume = move |_: &Ledger, orders: &mut Orders, now| {
+            let is_paused = orders.pause_at(now).is_some();
+            if is_paused {
+                orders.resume(now, stopped);
+            }
+            Ok(is_paused)
+        };
+        self.order("resume", resume).await
+    }
+
+    /// Gives new attempts to the present period and to each id, if they have no success. With [`once_for`](Self::once_for), only that
+    /// id gets them. A spawned job notices within a minute. Returns `false` if no work lacks a success.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a call that has started is completed in the background.
+    ///
+    /// # Errors
+    /// [`InvalidKey`](ErrorKind::InvalidKey) if the store knows no such job, and the errors of [`Locks::inspect`](crate::Locks::inspect).
+    pub async fn retry(&self) -> Result<bool> {
+        self.check()?;
+        let id = self.id.clone();
+        let retry = move |ledger: &Ledger, orders: &mut Orders, now| {
+            check_known(ledger, orders, now)?;
+            let is_open = has_open_work(ledger, orders, id.as_deref(), now);
+            if is_open {
+                orders.retry(id.as_deref(), now, ledger.last_number());
+            }
+            Ok(is_open)
+        };
+        self.order("retry", retry).await
+    }
+
+    /// Forgets all runs, so that the next call runs the work, and no alert waits for it. Returns `false` if the store knew no such job.
+    /// A run in progress goes on, but is not recorded. A pause stays.
+    ///
+    /// The spawned jobs of this client notice at once, and those of other clients at their next time.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe: a call that has started is completed in the background.
+    ///
+    /// # Errors
+    /// The same errors as [`Locks::inspect`](crate::Locks::inspect).
+    pub async fn forget(&self) -> Result<bool> {
+        self.steer("forget", async |book| {
+            let had_runs = AtomicBool::new(false);
+            let forget = book.change(|ledger| {
+                had_runs.fetch_or(!ledger.is_empty(), Ordering::Relaxed);
+                ledger.forget();
+                Ok(if had_runs.load(Ordering::Relaxed) { Decision::Write(()) } else { Decision::Leave(()) })
+            });
+            forget.await?;
+            let retire = |ledger: &Ledger, orders: &mut Orders, now| {
+                let has_plan = orders.active_plan().is_some();
+                if has_plan {
+                    orders.retire(now, ledger.last_number());
+                }
+                Ok(has_plan)
+            };
+            Ok(give_order(&book, retire).await? || had_runs.into_inner())
+        })
+        .await
+    }
+
+    /// Keeps the runs, but lets no alert wait for another one.
+    pub(super) async fn retire(&self) -> Result<()> {
+        let retire = |ledger: &Ledger, orders: &mut Orders, now| {
+            let after = orders.plan.as_ref().map_or(0, |plan| plan.after);
+            let is_expected =
+                orders.active_plan().is_some() || ledger.runs().first().is_some_and(|run| run.number > after);
+            if is_expected {
+                orders.retire(now, ledger.last_number());
+            }
+            Ok(is_expected)
+        };
+        let book = self.book()?;
+        self.locks.0.connect().await?;
+        self.locks.0.store.calls.call(async move { give_order(&book, retire).await.map(drop) }).await
+    }
+
+    async fn order(&self, operation: &'static str, change: impl Order) -> Result<bool> {
+        self.steer(operation, move |book| async move { give_order(&book, change).await }).await
+    }
+
+    async fn steer<F>(&self, operation: &'static str, change: impl FnOnce(Book) -> F) -> Result<bool>
+    where
+        F: Future<Output = Result<bool>> + Send + 'static,
+    {
+        let book = self.book()?;
+        self.locks.0.connect().await?;
+        let change = change(book.clone());
+        let steer = async move {
+            let changed = change.await;
+            book.store.jobs.wake(&book.name);
+            changed.map_err(|error| book.store.in_context(error, operation, &book.name).with_operation(operation))
+        };
+        self.locks.0.store.calls.call(steer).await
+    }
+}
+
+/// Changes the orders at a time of the wall clock, and returns whether it has done so.
+pub(super) trait Order: Fn(&Ledger, &mut Orders, Millis) -> Result<bool> + Send + Sync + 'static {}
+
+impl<F: Fn(&Ledger, &mut Orders, Millis) -> Result<bool> + Send + Sync + 'static> Order for F {}
+
+/// Returns whether the orders were changed. The caller must not drop this future.
+pub(super) async fn give_order(book: &Book, change: impl Order) -> Result<bool> {
+    let ledger = book.read().await?;
+    let was_tried = AtomicBool::new(false);
+    let decide = |orders: &mut Orders| {
+        let is_changed = change(&ledger, orders, millis_at(book.store.clock.wall()))?;
+        // After a lost reply, only a confirmed write shows that the change is in all replicas, and in both stores of a move.
+        let must_write = was_tried.fetch_or(is_changed, Ordering::Relaxed) || is_changed;
+        Ok(if must_write { Decision::Write(true) } else { Decision::Leave(false) })
+    };
+    book.change_orders(decide).await
+}
+
+fn check_known(ledger: &Ledger, orders: &Orders, now: Millis) -> Result<()> {
+    if ledger.is_empty() && orders.active_plan().is_none() && orders.pause_at(now).is_none() {
+        let message = "the store knows no job with this key; check the key, the prefix and the URL";
+        return Err(Error::new(ErrorKind::InvalidKey, message));
+    }
+    Ok(())
+}
