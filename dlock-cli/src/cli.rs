@@ -8,7 +8,7 @@ use clap_complete::Shell;
 use dlocks::{Period, Registry, Ticket};
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// Run a command under a distributed lock, and see who holds which lock.
 #[derive(Debug, Parser)]
@@ -383,16 +383,6 @@ impl JobArgs {
             (Some(period), Some(zone)) => period.in_time_zone(zone).map(Some),
             (period, _) => Ok(period),
         }
-    }
-
-    /// The beginning of the period for which a start at `due` counts.
-    pub(crate) fn period_start(&self, due: SystemTime) -> Option<SystemTime> {
-        dlocks::internal::period_start(&self.period().ok()??, due)
-    }
-
-    /// How long before its period a start at `due` has come.
-    pub(crate) fn lead(&self, due: SystemTime) -> Duration {
-        self.period_start(due).and_then(|start| start.duration_since(due).ok()).unwrap_or_default()
     }
 }
 

@@ -22,12 +22,13 @@ const REPEAT_AFTER: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The library's warnings that only `--verbose` prints. All others are always printed.
-const NOT_PRINTED: [&str; 5] = [
+const NOT_PRINTED: [&str; 6] = [
     // `dlock` has its own message or exit status for these.
     "the lock was lost",
     "the job has failed",
     "the job was cancelled",
     "the job is given up",
+    "the job is paused",
     // The request is repeated, and its error is printed if that does not help.
     "the store throttles requests; sending the request again",
 ];

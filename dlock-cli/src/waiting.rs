@@ -52,7 +52,7 @@ impl<'a> Wanted<'a> {
         Ok(own)
     }
 
-    fn outer_holders(&self) -> Vec<HolderId> {
+    pub(crate) fn outer_holders(&self) -> Vec<HolderId> {
         self.outer.iter().map(|outer| outer.holder.clone()).collect()
     }
 
@@ -60,26 +60,48 @@ impl<'a> Wanted<'a> {
         if self.limit.is_single_attempt() {
             return Ok(match self.try_once().await? {
                 Some(guards) => Acquired::Guards(guards),
-                None => self.held_by_others("", &self.look().await.and_then(Result::ok).unwrap_or_default()),
+                None => Acquired::HeldByOthers(self.why_refused().await),
             });
         }
-        let mut wait = Box::pin(self.wait());
-        let waited = tokio::select! {
-            waited = &mut wait => waited,
-            () = self.report_wait() => wait.await,
-        };
-        match waited {
-            Err(error) if error.kind() == ErrorKind::TimedOut => {
-                let within = format!(" within {}", text::duration(self.limit.wait.unwrap_or_default()));
-                // The wait may have timed out because the store is down, and not because another client holds the lock.
-                let Some(seen) = self.look().await else {
-                    let message =
-                        format!("could not get {}{within}, and the store did not answer at the end", self.name());
-                    return Err(Failure::new(UNAVAILABLE, message));
-                };
-                Ok(self.held_by_others(&within, &seen?))
-            }
+        match self.reporting_the_wait(self.wait()).await {
+            Err(error) if error.kind() == ErrorKind::TimedOut => self.why_timed_out().await.map(Acquired::HeldByOthers),
             guards => Ok(Acquired::Guards(guards?)),
+        }
+    }
+
+    /// Says who holds the locks if `wait` takes long.
+    pub(crate) async fn reporting_the_wait<T>(&self, wait: impl Future<Output = T>) -> T {
+        let mut wait = Box::pin(wait);
+        tokio::select! {
+            waited = &mut wait => waited,
+            () = self.report_wait(), if !self.limit.is_single_attempt() => wait.await,
+        }
+    }
+
+    /// The message after a single attempt.
+    pub(crate) async fn why_refused(&self) -> String {
+        self.held_by_others("", &self.look().await.and_then(Result::ok).unwrap_or_default())
+    }
+
+    /// The message after a wait. Fails if the wait has timed out because the store is down.
+    pub(crate) async fn why_timed_out(&self) -> Result<String, Failure> {
+        let is_over = self.store.context.wait_until.is_some_and(|until| until <= self.locks.clock().now());
+        let within = match self.limit.wait.filter(|_| is_over) {
+            Some(limit) => format!(" within {}", text::duration(limit)),
+            None => " before the job's next time".to_owned(),
+        };
+        let Some(seen) = self.look().await else {
+            let message = format!("could not get {}{within}, and the store did not answer at the end", self.name());
+            return Err(Failure::new(UNAVAILABLE, message));
+        };
+        Ok(self.held_by_others(&within, &seen?))
+    }
+
+    /// Gives a lock the rest of the command's time to wait.
+    pub(crate) fn limited(&self, lock: Lock) -> Lock {
+        match self.store.context.wait_until {
+            Some(until) => lock.wait_at_most(until.since(self.locks.clock().now())),
+            None => lock,
         }
     }
 
@@ -93,11 +115,7 @@ impl<'a> Wanted<'a> {
     }
 
     async fn wait(&self) -> dlocks::Result<Vec<LockGuard>> {
-        let limited = |lock: Lock| match self.store.context.wait_until {
-            Some(until) => lock.wait_at_most(until.since(self.locks.clock().now())),
-            None => lock,
-        };
-        let parts: Vec<_> = self.parts.iter().map(|(_, lock)| limited(lock.clone())).collect();
+        let parts: Vec<_> = self.parts.iter().map(|(_, lock)| self.limited(lock.clone())).collect();
         Ok(match &parts[..] {
             [only] if self.outer.is_empty() => vec![only.acquire().await?],
             [_, _, ..] if self.is_any => vec![self.locks.any(parts).acquire().await?],
@@ -127,9 +145,9 @@ impl<'a> Wanted<'a> {
         Some(seen.inspect(|seen| seen.iter().for_each(warn_if_foreign)))
     }
 
-    fn held_by_others(&self, within: &str, seen: &[LockInfo]) -> Acquired {
+    fn held_by_others(&self, within: &str, seen: &[LockInfo]) -> String {
         let holders = self.holders(seen).unwrap_or_else(|| "held by others".to_owned());
-        Acquired::HeldByOthers(format!("could not get {}{within}: {holders}", self.name()))
+        format!("could not get {}{within}: {holders}", self.name())
     }
 
     fn holders(&self, seen: &[LockInfo]) -> Option<String> {

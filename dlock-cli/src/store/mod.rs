@@ -8,6 +8,7 @@ use crate::cli::StoreArgs;
 use crate::exit::{Failure, print_message};
 use crate::messages;
 use dlocks::backend::{PathKind, locked};
+use dlocks::internal::{Retry, Verdict};
 use dlocks::{Clock, Config, Locks, Moment, StoreUrl};
 use futures_util::future::join_all;
 use std::path::Path;
@@ -16,8 +17,6 @@ use std::time::Duration;
 pub(crate) const PRIVATE: &str =
     "no --url, --url-file or DLOCK_URL is given, so these are only the locks of this user on this machine";
 
-/// The delay before the next attempt to reach a store that is down.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long a command that is otherwise done waits to learn whether its URL is out of date.
 const MOVE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -148,12 +147,6 @@ pub(crate) async fn open(store: &StoreArgs, config: &Config) -> dlocks::Result<L
     Ok(locks)
 }
 
-/// A gateway reports its own outage with a code that no backend knows.
-fn may_pass(error: &dlocks::Error) -> bool {
-    matches!(error.kind(), dlocks::ErrorKind::Unavailable | dlocks::ErrorKind::Unexpected)
-        && !dlocks::input::is_tls_mismatch(error)
-}
-
 /// Repeats a request while the store is down, until the command's limit.
 pub(crate) async fn retry<T, F: Future<Output = dlocks::Result<T>>>(
     store: &StoreArgs,
@@ -161,17 +154,19 @@ pub(crate) async fn retry<T, F: Future<Output = dlocks::Result<T>>>(
 ) -> Result<T, Failure> {
     let clock = Clock::system();
     let until = store.context.wait_until.unwrap_or(Moment::MIN);
+    let locks = locked(&store.context.clients).last().cloned();
+    let mut retry = Retry::for_command(&clock, locks.as_ref(), until);
     let mut is_reported = false;
     loop {
-        match request().await {
-            Err(error) if may_pass(&error) && clock.now() < until => {
-                if !std::mem::replace(&mut is_reported, true) {
-                    messages::queue(&format!("{}; trying again", Failure::from(error).message));
-                }
+        match request().await.map_err(|error| retry.judge(error)) {
+            Ok(answer) => return Ok(answer),
+            Err(Verdict::TooLate(error) | Verdict::Final(error)) => return Err(error.into()),
+            Err(Verdict::Again(error)) if !std::mem::replace(&mut is_reported, true) => {
+                messages::queue(&format!("{}; trying again", Failure::from(error).message));
             }
-            answer => return answer.map_err(Failure::from),
+            Err(_) => {}
         }
-        clock.sleep_until(until.min(clock.now() + RETRY_PAUSE)).await;
+        retry.sleep().await;
     }
 }
 

@@ -238,6 +238,7 @@ impl Supervisor {
         let fresh = unsignalled(others.clone());
         self.job.terminate(&fresh);
         if let Some(names) = names(&fresh) {
+            self.reports.push(Report::EndingLeftovers);
             self.notice(if was_cut_short {
                 format!("sent SIGTERM to what the command left running: {names}")
             } else {

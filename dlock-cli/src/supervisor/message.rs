@@ -31,6 +31,8 @@ pub(super) enum Report {
     Notice(String),
     /// The command has exited with this status. The rest of the job may still run.
     Exited(u8),
+    /// The supervisor has sent SIGTERM to processes that the command left running.
+    EndingLeftovers,
     /// The whole job has ended, and the command had this status.
     Ended(u8),
     /// The command could not be executed, for example because it does not exist. `dlock` exits with this status.
@@ -77,6 +79,7 @@ impl Report {
             Report::Starting(pid) => format!("starting {pid}\n"),
             Report::Notice(text) => format!("notice {}\n", crate::text::printable(text)),
             Report::Exited(status) => format!("exited {status}\n"),
+            Report::EndingLeftovers => "leftovers \n".to_owned(),
             Report::Ended(status) => format!("ended {status}\n"),
             Report::NotExecuted(status) => format!("not-executed {status}\n"),
             Report::Terminated => "terminated \n".to_owned(),
@@ -97,6 +100,7 @@ impl Report {
             ("starting", pid) => Pid::from_raw(pid.parse().ok()?).map(Report::Starting),
             ("notice", text) => Some(Report::Notice(text.to_owned())),
             ("exited", status) => status.parse().ok().map(Report::Exited),
+            ("leftovers", _) => Some(Report::EndingLeftovers),
             ("ended", status) => status.parse().ok().map(Report::Ended),
             ("not-executed", status) => status.parse().ok().map(Report::NotExecuted),
             _ => Some(Report::Terminated),
@@ -127,6 +131,7 @@ mod tests {
             Report::Starting(Pid::from_raw(42).unwrap()),
             Report::Notice("two words".to_owned()),
             Report::Exited(1),
+            Report::EndingLeftovers,
             Report::Ended(143),
             Report::NotExecuted(127),
             Report::Terminated,

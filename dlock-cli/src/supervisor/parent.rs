@@ -39,6 +39,8 @@ pub(crate) struct SupervisedCommand {
     last_report: Option<Report>,
     /// Whether `dlock` has already warned that the command runs as another user.
     has_reported_other_user: bool,
+    /// Whether the supervisor has ended processes that the command left running.
+    pub(crate) has_ended_leftovers: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,6 +108,7 @@ impl SupervisedCommand {
             foreground: None,
             last_report: None,
             has_reported_other_user: false,
+            has_ended_leftovers: false,
         }
     }
 
@@ -172,6 +175,7 @@ impl SupervisedCommand {
                     return Ok(Event::Ready);
                 }
                 Some(Report::Notice(text)) => messages::queue(&text),
+                Some(Report::EndingLeftovers) => self.has_ended_leftovers = true,
                 Some(Report::Exited(status)) => return Ok(Event::Exited(status)),
                 Some(report) => self.last_report = Some(report),
                 None => break,

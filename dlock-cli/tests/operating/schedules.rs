@@ -23,7 +23,7 @@ fn each_start_counts_for_its_scheduled_time() {
     for (period, starts) in [
         ("0 * * * *", [("01 10:00:00", "01T10"), ("01 10:59:59", "01T11"), ("01 12:00:00", "01T12")]),
         ("hour", [("01 10:00:00", "01T10"), ("01 10:59:59", "01T11"), ("01 11:00:01", "")]),
-        ("0 22 * * *", [("01 22:00:00", "01T22"), ("02 07:30:00", ""), ("02 22:00:00", "02T22")]),
+        ("0 22 * * *", [("01 22:00:00", "01T22"), ("01 22:04:00", ""), ("02 22:00:00", "02T22")]),
     ] {
         let store = TestStore::local();
         for (time, scheduled) in starts {
@@ -73,6 +73,9 @@ fn job_for_weekdays_is_overdue_only_after_a_weekday() {
 fn skip_that_looks_wrong_is_reported_even_if_skips_are_silenced() {
     for (first, second, warning) in [
         (("day", "2028-03-01 03:00:00"), ("day", "2027-03-01 03:00:00"), "a run in the future"),
+        (("0 22 * * *", "2027-03-01 22:00:00"), ("0 22 * * *", "2027-03-02 07:30:00"), "far from any scheduled time"),
+        (("0 3 1 * *", "2027-03-01 03:00:00"), ("0 4 1 * *", "2027-03-01 04:00:00"), "under another schedule"),
+        (("@weekly", "2027-03-02 00:00:00"), ("@weekly", "2027-03-07 00:00:00"), "begins on Monday"),
         (("day", "2027-03-07 03:00:00"), ("week", "2027-03-07 04:00:00"), "another length of period"),
     ] {
         let store = TestStore::local();
@@ -98,6 +101,42 @@ fn skip_behind_a_run_that_hangs_is_reported_unless_it_is_for_this_period() {
     finish(hung);
     let late = format!("{} dlock run k -- env -u DLOCK_SCOPE {run} --try -- false", at("2027-03-08 03:00:00"));
     expect(&store, &late, 0, "the job is overdue");
+}
+
+#[test]
+fn waiting_command_leaves_at_the_next_time_of_its_schedule() {
+    let store = TestStore::local();
+    let hung = start(&store, "exec dlock run --once-per '*/2 * * * * *' k -c 'echo works >>$J; exec sleep 200'");
+    store.wait_for("works", SOON);
+    for (options, status) in [("--wait 1h --skip-code 0", 0), ("", 75)] {
+        expect(
+            &store,
+            &format!("dlock run --once-per '*/2 * * * * *' {options} k -- false"),
+            status,
+            "the job is skipped",
+        );
+    }
+    terminate(&hung);
+    finish(hung);
+}
+
+#[test]
+#[ignore = "full: waits until after midnight"]
+fn caller_of_a_day_still_takes_over_after_midnight() {
+    let store = TestStore::local();
+    let run = format!("{} exec dlock run --once-per day --wait 1h k", at("@2027-03-01 23:59:51"));
+    let failing = start(&store, &format!("{run} -c 'echo works >>$J; sleep 11; false'"));
+    store.wait_for("works", SOON);
+    expect(&store, &format!("{run} -c 'echo ran $DLOCK_SCHEDULED_AT'"), 0, "ran 2027-03-01T");
+    finish(failing);
+}
+
+#[test]
+fn history_says_if_background_work_was_ended() {
+    let store = TestStore::local();
+    expect(&store, "dlock run --once-for v1 --linger 100ms k -c 'sleep 200 & true'", 0, "sent SIGTERM");
+    let run = &runs(&store, "k")[0];
+    assert!(run["state"] == "succeeded" && run["detail"].as_str().unwrap().contains("--linger"), "{run}");
 }
 
 /// `DLOCK_EARLIER` may name the command of an earlier release, for the machines that still have `day`.

@@ -1,79 +1,64 @@
 //! `--once-per`, `--once-for` and `--history`: reads and writes the record of a job's runs.
 
 use super::hold::Outcome;
-use crate::cli::{RunArgs, StoreArgs};
+use crate::cli::RunArgs;
 use crate::exit::Failure;
 use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
-use crate::{messages, store, text};
-use dlocks::{ErrorKind, Job, JobGuard, JobRun, Locks, Period, RunState};
-use std::time::{Duration, SystemTime};
+use crate::waiting::Wanted;
+use crate::{messages, text};
+use dlocks::{ErrorKind, Job, JobGuard, JobOutcome, JobRun, Period};
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::time::SystemTime;
 
-/// How early a timer may fire.
-const EARLY: Duration = Duration::from_secs(5);
+const LEFTOVERS: &str = "dlock ended what the command had left running in the background; see --linger";
 
 /// `None` unless the user wants the run recorded.
 pub(super) fn job(
-    locks: &Locks,
+    wanted: &Wanted<'_>,
     args: &RunArgs,
     period: Option<Period>,
     due: SystemTime,
 ) -> Result<Option<Job>, Failure> {
-    let job = || locks.job(&args.keys[0]).due_at(due);
-    let job = match (period, &args.job.once_for) {
+    let job = || wanted.locks.job(wanted.limited(wanted.parts[0].1.clone())).due_at(due);
+    let mut job = match (period, &args.job.once_for) {
         (Some(period), _) => job().once_per(period),
         (None, Some(id)) => job().once_for(id),
         (None, None) if args.job.history => job(),
         (None, None) => return Ok(None),
     };
-    let job = args.job.attempts.into_iter().fold(job, Job::attempts);
+    job = args.job.attempts.into_iter().fold(job, Job::attempts);
+    job = if args.job.force { job.force() } else { job };
+    job = if args.job.max_hold_from_history { job.max_hold_from_history() } else { job };
+    job = if args.limit.is_single_attempt() { job } else { job.wait() };
     job.check()
         .map_err(|error| if error.kind() == ErrorKind::Unsupported { error.into() } else { Failure::usage(error) })?;
-    Ok(Some(if args.job.force { job.force() } else { job }))
+    // The history never makes `--grace` too long.
+    let shortest_max_hold = args.grace.unwrap_or_default().saturating_mul(3);
+    Ok(Some(dlocks::internal::as_command(job, wanted.outer_holders(), shortest_max_hold)))
 }
 
-/// The shorter of `--max-hold` and the limit from the history. The history never makes `--grace` too long.
-pub(super) async fn max_hold(
-    store: &StoreArgs,
-    job: Option<&Job>,
+/// Breaks with the exit status if the command must not run. The library warns about each skip that looks wrong.
+pub(super) async fn begin(
+    job: &Job,
+    wanted: &Wanted<'_>,
     args: &RunArgs,
-) -> Result<Option<Duration>, Failure> {
-    let Some(job) = job.filter(|_| args.job.max_hold_from_history) else { return Ok(args.max_hold) };
-    let usual = store::retry(store, || job.history()).await?.usual_max_hold();
-    let usual = usual.map(|usual| usual.max(args.grace.unwrap_or_default().saturating_mul(3)));
-    Ok(usual.into_iter().chain(args.max_hold).min())
-}
-
-/// Returns whether the run is done.
-pub(super) async fn report_if_done(store: &StoreArgs, job: Option<&Job>, args: &RunArgs) -> Result<bool, Failure> {
-    let Some(job) = job.filter(|_| !args.job.force && !args.job.history) else { return Ok(false) };
-    Ok(store::retry(store, || job.done()).await?.inspect(|run| report_done(run, args)).is_some())
-}
-
-/// Why it looks wrong that this run is skipped because of its lock. `None` if the holder does this very work.
-pub(super) async fn suspicion(
-    store: &StoreArgs,
-    job: Option<&Job>,
-    args: &RunArgs,
-    due: SystemTime,
-) -> Result<Option<String>, Failure> {
-    let Some(job) = job.filter(|_| !args.job.history) else { return Ok(None) };
-    let history = store::retry(store, || job.history()).await?;
-    let Some(run) = history.runs.first().filter(|run| run.state == RunState::Running) else {
-        let overdue_at = history.overdue_at.filter(|at| *at <= SystemTime::now());
-        return Ok(overdue_at.map(|at| format!("the job is overdue since {}", text::time(at))));
-    };
-    let is_own = match (&args.job.once_for, args.job.period_start(due)) {
-        // The library ignores what surrounds an id.
-        (Some(id), _) => {
-            run.id.as_deref() == Some(id.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'".contains(c)))
+) -> Result<ControlFlow<u8, JobGuard>, Failure> {
+    let why = match wanted.reporting_the_wait(job.begin()).await {
+        Ok(JobOutcome::Ran(guard)) => return Ok(Continue(guard)),
+        Ok(JobOutcome::AlreadyDone(run)) => {
+            report_done(&run, args);
+            return Ok(Break(0));
         }
-        // A machine with another form of the period may have started a little early.
-        (None, Some(start)) => run.period.is_some_and(|period| period >= start || run.started + EARLY >= start),
-        (None, None) => true,
+        Ok(_) => wanted.why_refused().await,
+        Err(error) if error.kind() == ErrorKind::TimedOut => wanted.why_timed_out().await?,
+        // A caller with an id relies on its work being done.
+        Err(error) if error.kind() == ErrorKind::Paused && args.job.once_for.is_none() => Failure::from(error).message,
+        Err(error) => return Err(error.into()),
     };
-    let other = if args.job.once_for.is_some() { "another id" } else { "an earlier period" };
-    Ok((!is_own)
-        .then(|| format!("that run began at {} and is for {other}, so this one is left out", text::time(run.started))))
+    if !args.is_quiet() {
+        messages::queue(&why);
+    }
+    Ok(Break(args.skip_code))
 }
 
 pub(super) fn report_done(run: &JobRun, args: &RunArgs) {
@@ -113,6 +98,7 @@ pub(super) async fn record(
     let record = async {
         match outcome.status {
             _ if outcome.was_told_to_end => job.cancel().await,
+            0 if outcome.has_ended_leftovers => dlocks::internal::succeed_with(job, LEFTOVERS).await,
             0 => job.succeed().await,
             status => job.fail(&format!("exit status {status}")).await,
         }

@@ -88,6 +88,8 @@ pub(super) struct Outcome {
     pub(super) has_started: bool,
     /// Whether `dlock` has received a termination signal.
     pub(super) was_told_to_end: bool,
+    /// Whether the supervisor has ended processes that the command left running.
+    pub(super) has_ended_leftovers: bool,
 }
 
 /// A signal that is not passed on yet.
@@ -109,7 +111,8 @@ impl Hold<'_> {
                 (key, cause) = held.lost() => return Err(lost(key, cause)),
                 renewed = held.renewed(valid_until) => valid_until = renewed,
                 number = signals.next() => if Signals::is_terminating(number) {
-                    return Ok(Outcome { status: exit::of_signal(number), has_started: false, was_told_to_end: true });
+                    let status = exit::of_signal(number);
+                    return Ok(Outcome { status, has_started: false, was_told_to_end: true, has_ended_leftovers: false });
                 },
             }
         }
@@ -185,9 +188,14 @@ impl Hold<'_> {
             }
         };
         let was_told_to_end = signals.was_told_to_end();
+        let has_ended_leftovers = command.has_ended_leftovers;
         match (ended, lost_cause.or_else(|| held.guards.iter().find_map(|guard| guard.lost_cause()))) {
-            (Event::Ended(status), None) if !has_killed => Ok(Outcome { status, has_started: true, was_told_to_end }),
-            (Event::NotExecuted(status), None) => Ok(Outcome { status, has_started: false, was_told_to_end }),
+            (Event::Ended(status), None) if !has_killed => {
+                Ok(Outcome { status, has_started: true, was_told_to_end, has_ended_leftovers })
+            }
+            (Event::NotExecuted(status), None) => {
+                Ok(Outcome { status, has_started: false, was_told_to_end, has_ended_leftovers })
+            }
             (_, cause) => Err(self.failure(cause, valid_until)),
         }
     }

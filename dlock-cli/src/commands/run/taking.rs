@@ -7,7 +7,7 @@ use crate::environment::Holding;
 use crate::exit::{Failure, USAGE, print_message};
 use crate::waiting::{Acquired, Wanted};
 use crate::{environment, keys, messages, store, text};
-use dlocks::{Clock, JobOutcome, LockGuard};
+use dlocks::{Clock, LockGuard};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::SystemTime;
 
@@ -57,62 +57,63 @@ async fn take_keys(store: &StoreArgs, args: &RunArgs, due: SystemTime) -> Result
     let period = args.job.period().map_err(Failure::usage)?;
     let locks = store::connect(store, Some(options::label(store, args)?)).await?;
     let ttl = options::lock(&locks, &args.keys[0], args, args.max_hold).requested_ttl()?;
-    let job = history::job(&locks, args, period, due)?;
-    let max_hold = history::max_hold(store, job.as_ref(), args).await?;
-    let settings = options::settings(ttl, max_hold, args)?;
-    if let Some(start) = args.job.period_start(due) {
-        let left = start.duration_since(SystemTime::now()).unwrap_or_default();
-        locks.clock().sleep(left.min(args.job.lead(due))).await;
-    }
-    // A run that is done must not wait for the lock, which a forced run or a later one may hold for long.
-    if history::report_if_done(store, job.as_ref(), args).await? {
-        return Ok(Break(0));
-    }
-
+    let settings = options::settings(ttl, args.max_hold, args)?;
     let outer = environment::outer_locks();
     let mut wanted = Wanted {
         store,
         locks: &locks,
         limit: &args.limit,
-        parts: args.keys.iter().map(|key| (key.as_str(), options::lock(&locks, key, args, max_hold))).collect(),
+        parts: args.keys.iter().map(|key| (key.as_str(), options::lock(&locks, key, args, args.max_hold))).collect(),
         is_any: args.any,
         is_quiet: args.is_quiet(),
         outer: &outer,
     };
-    let own = reenter(&mut wanted, args).await?;
-    let guards = match acquire(&wanted, args).await? {
-        Acquired::Guards(guards) => guards,
-        Acquired::HeldByOthers(_) if history::report_if_done(store, job.as_ref(), args).await? => return Ok(Break(0)),
-        Acquired::HeldByOthers(message) => {
-            match history::suspicion(store, job.as_ref(), args, due).await? {
-                Some(suspicion) => messages::queue(&format!("{message}; {suspicion}")),
-                None if args.is_quiet() => {}
-                None => messages::queue(&message),
+    let job = history::job(&wanted, args, period, due)?;
+    let own = wanted.take_own().await?;
+    // Work that is done needs no lock of its own.
+    if let Some(job) = job.as_ref().filter(|_| !own.is_empty())
+        && let Some(run) = store::retry(store, || job.done()).await?
+    {
+        history::report_done(&run, args);
+        return Ok(Break(0));
+    }
+    let own = reenter(own, &mut wanted, args)?;
+    if args.verbose && !wanted.parts.is_empty() {
+        let prefix = store.prefix.as_ref().map_or_else(String::new, |prefix| format!(" with the prefix {prefix:?}"));
+        print_message(&format!("asking {} for {}{prefix}", store::url(store)?, wanted.name()));
+    }
+    let (guards, job, usual) = match job {
+        Some(job) => match history::begin(&job, &wanted, args).await? {
+            Continue(mut job) => {
+                let (guard, usual) = dlocks::internal::take_lock(&mut job).unzip();
+                (Vec::from_iter(guard), Some(job), usual.flatten())
             }
-            return Ok(Break(args.skip_code));
-        }
-    };
-    let started = locks.clock().now();
-
-    let left = store.context.wait_until.map(|until| until.since(started)).unwrap_or_default();
-    let job = match job.map(|job| job.wait_at_most(left)) {
-        None => None,
-        Some(job) => match store::retry(store, || job.begin_with(&guards[0])).await? {
-            JobOutcome::Ran(job) => Some(job),
-            JobOutcome::AlreadyDone(run) => {
-                history::report_done(&run, args);
-                return Ok(Break(0));
+            Break(status) => return Ok(Break(status)),
+        },
+        None if wanted.parts.is_empty() => (Vec::new(), None, None),
+        None => match wanted.acquire().await? {
+            Acquired::Guards(guards) => (guards, None, None),
+            Acquired::HeldByOthers(message) => {
+                if !args.is_quiet() {
+                    messages::queue(&message);
+                }
+                return Ok(Break(args.skip_code));
             }
-            _ => return Ok(Break(args.skip_code)),
         },
     };
+    let started = locks.clock().now();
+    let max_hold = usual.into_iter().chain(args.max_hold).min();
+    let settings = if usual.is_some() { options::settings(ttl, max_hold, args)? } else { settings };
     let named = in_order(&args.keys, &own, &guards);
     Ok(Continue(Taken { locks, guards, named, outer, job, settings, max_hold, started }))
 }
 
-/// Returns the wanted locks that the jobs around this command hold. Their supervisors end this command too if they lose one.
-async fn reenter<'a>(wanted: &mut Wanted<'a>, args: &RunArgs) -> Result<Vec<(&'a str, Holding)>, Failure> {
-    let mut own = wanted.take_own().await?;
+/// Checks the wanted locks that the jobs around this command hold. Their supervisors end this command too if they lose one.
+fn reenter<'a>(
+    mut own: Vec<(&'a str, Holding)>,
+    wanted: &mut Wanted<'a>,
+    args: &RunArgs,
+) -> Result<Vec<(&'a str, Holding)>, Failure> {
     if let Some(((key, _), option)) = own.first().zip(options::needing_own_lock(args)) {
         let message = format!(
             "this command already runs under the lock {key:?}; give {option} to the outer `dlock run`, or use another key"
@@ -124,18 +125,6 @@ async fn reenter<'a>(wanted: &mut Wanted<'a>, args: &RunArgs) -> Result<Vec<(&'a
         wanted.parts.clear();
     }
     Ok(own)
-}
-
-async fn acquire(wanted: &Wanted<'_>, args: &RunArgs) -> Result<Acquired, Failure> {
-    if wanted.parts.is_empty() {
-        return Ok(Acquired::Guards(Vec::new()));
-    }
-    if args.verbose {
-        let prefix =
-            wanted.store.prefix.as_ref().map_or_else(String::new, |prefix| format!(" with the prefix {prefix:?}"));
-        print_message(&format!("asking {} for {}{prefix}", store::url(wanted.store)?, wanted.name()));
-    }
-    wanted.acquire().await
 }
 
 fn in_order(keys: &[String], own: &[(&str, Holding)], guards: &[LockGuard]) -> Vec<(String, Holding)> {
