@@ -32,7 +32,7 @@ const TICKET_WAIT: Duration = Duration::from_secs(30);
 /// password.
 pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
     let due = SystemTime::now();
-    let limit = wait_limit(&cli.command, due);
+    let limit = wait_limit(&cli.command);
     cli.store.context.tries_once = limit == Some(Duration::ZERO);
     cli.store.context.wait_until = limit.filter(|limit| !limit.is_zero()).map(|limit| Clock::system().now() + limit);
     let store = cli.store.clone();
@@ -66,14 +66,12 @@ pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
     })
 }
 
-fn wait_limit(command: &Command, due: SystemTime) -> Option<Duration> {
+fn wait_limit(command: &Command) -> Option<Duration> {
     match command {
         Command::Run(args) if args.limit.try_once => Some(Duration::ZERO),
         Command::Acquire(args) if args.limit.try_once => Some(Duration::ZERO),
         Command::Run(args) if args.ticket().is_some() => args.limit.wait.or(Some(TICKET_WAIT)),
-        Command::Run(args) if args.limit.is_single_attempt() => args.limit.wait,
-        // The limit counts from the beginning of the period.
-        Command::Run(args) => args.limit.wait.map(|wait| wait.saturating_add(args.job.lead(due))),
+        Command::Run(args) => args.limit.wait,
         Command::Acquire(args) => args.limit.wait,
         Command::Renew { wait, .. } | Command::Release { wait, .. } => wait.or(Some(TICKET_WAIT)),
         _ => None,
