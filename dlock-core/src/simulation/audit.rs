@@ -1,43 +1,23 @@
 //! Compares what the programs believe with what the stores contain. A wrong belief counts even if no other client takes advantage of it.
 
-use super::faults::Fault;
 use super::model::{Hold, Model, Rule};
-use super::network::ONE_LOSS;
-use super::world::{Process, Stores, Url, World};
-use crate::{HolderId, LockKey, LostCause, Moment, locked};
-use std::time::Duration;
-
-/// A waiter gets a free lock within this time, plus `op_timeout`.
-const LONGEST_IDLE_LOCK: Duration = Duration::from_secs(3);
-
-/// Nothing wakes a client that was already waiting when a job's lock got its shorter time. `Lock::at_least` documents this delay.
-const AFTER_A_SHORT_JOB: Duration = Duration::from_secs(5);
-
-/// A call that wants one of some locks.
-pub(super) struct Wait {
-    pub(super) process: Process,
-    pub(super) keys: Vec<WantedKey>,
-    /// The call is not polled before this moment.
-    pub(super) polled_from: Moment,
-}
-
-pub(super) struct WantedKey {
-    pub(super) key: LockKey,
-    /// When the lock last had a holder, or else when the call began.
-    pub(super) held_at: Moment,
-    /// Whether the lock has had a holder or a waiter during the call.
-    pub(super) was_used: bool,
-}
+use super::settings::Stores;
+use super::world::{Url, World};
+use crate::{HolderId, LockKey, Moment, locked};
 
 impl World {
     /// Call this whenever time is about to pass.
     pub(super) fn audit(&self) {
         let mut model = self.model();
         self.audit_holds(&mut model);
+        self.audit_renewals(&mut model);
         self.audit_tickets(&mut model);
         self.audit_waits(&mut model);
-        if let Some(key) = locked(&self.table).purged_early.pop() {
-            model.violation(Rule::OnlyUnusedRecordsArePurged, key);
+        while let Some((key, was_needed)) = locked(&self.table).purged.pop() {
+            model.meet(Rule::OnlyUnusedRecordsArePurged);
+            if was_needed {
+                model.violation(Rule::OnlyUnusedRecordsArePurged, key);
+            }
         }
     }
 
@@ -80,22 +60,6 @@ impl World {
         }
     }
 
-    /// Only a break, or trouble for a good part of the TTL, may cost a holder its lock.
-    fn judge_loss(&self, model: &mut Model, hold: &Hold) {
-        let now = self.clock.now();
-        let ttl = self.settings.ttl;
-        let cause = hold.held.peek_lost_cause();
-        let is_wanted = matches!(cause, Some(LostCause::Released | LostCause::MaxHold));
-        let trouble = hold.process.host.trouble_within(now - ttl * 2..now, Duration::ZERO);
-        let is_excused = model.broken.contains(&hold.held.holder())
-            || hold.process.crashed.is_fired()
-            || trouble > ONE_LOSS.max(ttl / 20);
-        if !is_wanted && !is_excused {
-            let what = format!("call {} has lost its lock after {trouble:?} of trouble: {cause:?}", hold.call);
-            model.violation(Rule::LeaseOutlastsShortOutages, what);
-        }
-    }
-
     fn audit_tickets(&self, model: &mut Model) {
         let now = self.clock.now();
         model.steps.retain(|step| now < step.held.valid_until().max(step.share.valid_until()));
@@ -106,40 +70,15 @@ impl World {
         if let Some(holder) = unfounded.map(|step| step.held.holder()) {
             model.violation(Rule::StoreKeepsValidLease, format_args!("the ticket {holder} ends before its step"));
         }
+        if let Some(step) = model.steps.iter().find(|step| step.held.valid_until() > step.share.valid_until().max(now))
+        {
+            let what = format!("a step under the ticket {} outlasts its lock for steps", step.held.holder());
+            model.violation(Rule::StepEndsWithItsLock, what);
+        }
         let mut live = model.tickets.iter().filter(|issued| model.is_live(issued));
         let short = live.find(|issued| self.last_end(issued.ticket.key(), issued.ticket.holder()) < issued.until);
         if let Some(ticket) = short.map(|issued| issued.ticket.clone()) {
             model.violation(Rule::TicketStaysForItsTime, ticket);
         }
-    }
-
-    fn audit_waits(&self, model: &mut Model) {
-        let now = self.clock.now();
-        let Self { settings, .. } = self;
-        // A client may wait behind its own broken lease, or not trust the expiry times for a while (rule C2).
-        let may_be_misled = !model.broken.is_empty() || settings.faults.contains(&Fault::ClockStep);
-        let mut starved = None;
-        for (call, wait) in &mut model.waits {
-            for wanted in &mut wait.keys {
-                wanted.was_used |= self.has_entries(&wanted.key);
-                let is_held = locked(&self.table).holders(&wanted.key).any(|(_, end)| now < end)
-                    || locked(&self.server).entries(&wanted.key).next().is_some();
-                if is_held {
-                    wanted.held_at = now;
-                }
-                let since = wanted.held_at.max(wait.polled_from);
-                let aftermath = settings.ttl + settings.op_timeout;
-                let follows_job = (model.promises.iter())
-                    .any(|promise| *promise.held.key() == wanted.key && now < promise.until + AFTER_A_SHORT_JOB);
-                if now > since + LONGEST_IDLE_LOCK + settings.op_timeout
-                    && !follows_job
-                    && !may_be_misled
-                    && wait.process.host.trouble_within(since..now, aftermath).is_zero()
-                {
-                    starved = Some(format!("call {call} still waits for {}", wanted.key));
-                }
-            }
-        }
-        starved.into_iter().for_each(|what| model.violation(Rule::FreeLockIsGranted, what));
     }
 }

@@ -1,12 +1,12 @@
 //! [`Call`]: one use of the API. Its caller may drop a future or stop polling it, and checks the time limits.
 
-use super::audit::{Wait, WantedKey};
 use super::chance::{one_in, pick, up_to};
 use super::faults;
 use super::model::Rule;
+use super::progress::{Interest, Wait, WantedKey};
 use super::world::{Process, World};
 use crate::client::machine::{FIRST_ANSWER, GRACE};
-use crate::{Clock, Error, ErrorKind, Held, Lock, LockKey, Moment, Result, locked};
+use crate::{Clock, Error, ErrorKind, Held, Lock, LockKey, LostCause, Moment, Result, locked};
 use futures_util::FutureExt;
 use std::fmt::Display;
 use std::pin::pin;
@@ -20,12 +20,24 @@ pub(super) struct Call {
     pub(super) number: usize,
     pub(super) world: Arc<World>,
     pub(super) process: Process,
+    pub(super) began: Moment,
     /// Until this moment, the caller has left a future alone.
     polled_from: Arc<Mutex<Moment>>,
 }
 
 pub(super) fn dropped() -> Error {
     Error::new(ErrorKind::TimedOut, "the program has stopped waiting")
+}
+
+/// Whether the programs themselves can cause this error. Other rules check that they have.
+fn needs_no_fault(error: &Error) -> bool {
+    match error.kind() {
+        ErrorKind::TimedOut | ErrorKind::Deadlock | ErrorKind::OutOfAttempts | ErrorKind::InvalidConfig => true,
+        // Without a cause, a ticket is used up.
+        ErrorKind::LeaseLost => error.lost_cause() != Some(LostCause::SessionEnded),
+        // The program's own work has failed.
+        _ => error.kind() == ErrorKind::Unexpected && error.backend().is_none(),
+    }
 }
 
 /// Tells the audit that a call wants a lock, until this value is dropped.
@@ -39,7 +51,9 @@ impl Drop for Wanting {
 
 impl Call {
     pub(super) fn new(world: Arc<World>, process: Process) -> Self {
-        Self { number: world.number(), world, process, polled_from: Arc::new(Mutex::new(Moment::MIN)) }
+        let number = world.number();
+        world.model().callers.insert(number, process.id);
+        Self { number, began: world.clock.now(), world, process, polled_from: Arc::new(Mutex::new(Moment::MIN)) }
     }
 
     /// Makes the call in a task of its process. The task ends early if the process does.
@@ -58,11 +72,31 @@ impl Call {
                 result = call => result,
             };
             self.note(format_args!("ends: {result:?}"));
-            let has_failed = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unavailable);
-            if has_failed && self.world.is_calm_since(began) && self.has_run_since(began) {
-                self.violation(Rule::HealthyCallSucceeds, format_args!("got {result:?}"));
+            self.lose_interest();
+            if self.world.is_calm_since(began) && self.has_run_since(began) {
+                self.meet_if(Rule::HealthyCallSucceeds, self.world.has_had_faults());
+                if result.as_ref().is_err_and(|error| !needs_no_fault(error)) {
+                    self.violation(Rule::HealthyCallSucceeds, format_args!("got {result:?}"));
+                }
             }
         })
+    }
+
+    /// From now until the end of this call, its process may have entries for this key.
+    pub(super) fn name(&self, key: &str) {
+        let key = LockKey::new(key).unwrap();
+        let interest = Interest { call: self.number, process: self.process.clone(), key, until: Moment::MAX };
+        self.world.model().interests.push(interest);
+    }
+
+    fn lose_interest(&self) {
+        let now = self.clock().now();
+        let mut model = self.world.model();
+        model.interests.iter_mut().filter(|one| one.call == self.number).for_each(|one| one.until = now);
+    }
+
+    pub(super) fn label(&self) -> String {
+        format!("call {}", self.number)
     }
 
     /// Makes another call in `process`, which this call does not wait for.
@@ -85,6 +119,10 @@ impl Call {
 
     pub(super) fn violation(&self, rule: Rule, what: impl Display) {
         self.world.model().violation(rule, format_args!("call {} {what}", self.number));
+    }
+
+    pub(super) fn meet_if(&self, rule: Rule, is_met: bool) {
+        self.world.model().meet_if(rule, is_met);
     }
 
     pub(super) fn acquired(&self, lock: &Lock, held: &Held) {
@@ -148,7 +186,11 @@ impl Call {
         let output = clock.timeout_at(clock.now() + up_to(pick(&[10, 100, 3_000])), &mut call).await;
         output.unwrap_or_else(|| {
             self.note("is kept, and never polled again");
-            self.world.model().waits.remove(&self.number);
+            let mut model = self.world.model();
+            model.waits.remove(&self.number);
+            // No call has the number zero, so these never end.
+            model.interests.iter_mut().filter(|one| one.call == self.number).for_each(|one| one.call = 0);
+            drop(model);
             locked(&self.world.kept).push(call.map(drop).boxed());
             Err(dropped())
         })
@@ -186,7 +228,9 @@ impl Call {
             let began = this.clock().now();
             let result = this.within(limit.max(FIRST_ANSWER).saturating_add(slack + FIRST_ANSWER + GRACE), call).await;
             let took = this.clock().now().since(began);
-            if took < limit && result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+            let is_timed_out = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
+            this.meet_if(Rule::CallEndsAtItsLimit, is_timed_out);
+            if took < limit && is_timed_out {
                 this.violation(Rule::CallEndsAtItsLimit, format_args!("gave up after {took:?} of {limit:?}"));
             }
             result
@@ -232,9 +276,16 @@ impl Call {
         let now = self.clock().now();
         let wanted = |lock: &&Lock| {
             let key = LockKey::new(&lock.0.key).unwrap();
-            WantedKey { was_used: self.world.has_entries(&key), key, held_at: now }
+            self.name(key.as_str());
+            let mut model = self.world.model();
+            let is_held = model.holds.iter().any(|hold| *hold.held.key() == key);
+            model.meet_if(Rule::OneHolder, is_held);
+            let is_promised = model.promises.iter().any(|promise| *promise.held.key() == key && now < promise.until);
+            model.meet_if(Rule::JobStaysForItsTime, is_promised && !is_held);
+            WantedKey { was_used: self.world.has_entries(&key), key, blocked_at: now, is_blocked: false }
         };
-        let wait = Wait { process: self.process.clone(), keys: locks.iter().map(wanted).collect(), polled_from: now };
+        let keys = locks.iter().map(wanted).collect();
+        let wait = Wait { process: self.process.clone(), label: self.label(), keys, polled_from: now };
         self.world.model().waits.insert(self.number, wait);
         Wanting(self.clone())
     }

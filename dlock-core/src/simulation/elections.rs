@@ -12,6 +12,7 @@ impl Call {
     pub(super) async fn lead(&self) -> Result<()> {
         let lock = self.process.locks.lock(pick(KEYS));
         let election = self.process.locks.election(&lock.0.key);
+        self.name(&lock.0.key);
         let terms = AtomicUsize::new(0);
         let has_returned = &AtomicBool::new(false);
         let body = |held: Held| {
@@ -19,13 +20,15 @@ impl Call {
                 self.violation(Rule::BodyRunsOnce, "leads again");
             }
             terms.fetch_add(1, Ordering::Relaxed);
+            let trouble = self.process.host.trouble_within(self.began..self.clock().now(), Duration::ZERO);
+            self.meet_if(Rule::ElectionOutlastsOutages, !trouble.is_zero());
             self.acquired(&lock, &held);
             async move {
                 self.work_under(&[held]).await;
                 has_returned.store(true, Ordering::Relaxed);
             }
         };
-        let led = election.run(format!("call {}", self.number), body).await;
+        let led = election.run(self.label(), body).await;
         if led.as_ref().is_err_and(|error| error.kind() != ErrorKind::Closed) && terms.load(Ordering::Relaxed) > 0 {
             self.violation(Rule::ElectionOutlastsOutages, format_args!("got {led:?}"));
         }
@@ -36,8 +39,9 @@ impl Call {
         let limit = Duration::from_secs(pick(&[1, 60]));
         let lock = self.process.locks.lock(pick(KEYS)).max_hold(limit);
         let election = self.process.locks.election(&lock.0.key).max_hold(limit);
+        self.name(&lock.0.key);
         let call = self.clone();
-        let mut candidate = election.spawn(format!("call {}", self.number), move |held| {
+        let mut candidate = election.spawn(self.label(), move |held| {
             call.acquired(&lock, &held);
             std::future::pending()
         });

@@ -5,7 +5,9 @@ use super::network::Condition;
 use super::records::CLOCK_MARGIN_MILLIS;
 use super::world::{PROCESSES, Process, World};
 use crate::{Moment, locked};
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -44,21 +46,19 @@ pub(super) async fn cause(world: Arc<World>) {
     let breaker = world.operator_client();
     let mut closing = Vec::new();
     while !world.settings.faults.is_empty() {
-        world.sleep(up_to(4_000)).await;
+        world.sleep(up_to(if world.settings.has_one_fault { 8_000 } else { 4_000 })).await;
         let now = clock.now();
-        if now > world.busy_until {
-            break;
-        }
+        let Some(until) = end_of_fault(&world, pick(&[1_500, 4_000, 14_000])) else { break };
         let fault = pick(&world.settings.faults);
         let slot = usize::try_from(below(PROCESSES as u64)).unwrap();
         let process = locked(&world.processes)[slot].clone();
-        let until = now + up_to(pick(&[1_500, 4_000, 14_000]));
         world.model().note(format_args!("{fault:?} of process {}, for {:?}", process.id, until.since(now)));
         world.add_fault_until(if matches!(fault, Fault::Link(_) | Fault::Pause) { until } else { now });
         match fault {
             Fault::Link(condition) => {
-                let processes = if one_in(3) { locked(&world.processes).clone() } else { vec![process] };
-                let stores = pick(&[0..1, 1..2, 0..2, 0..2]);
+                let hits_all = world.settings.has_one_fault || one_in(3);
+                let processes = if hits_all { locked(&world.processes).clone() } else { vec![process] };
+                let stores = some_stores(&world);
                 world
                     .model()
                     .note(format_args!("  it affects {} processes, and the links {stores:?}", processes.len()));
@@ -93,15 +93,33 @@ pub(super) async fn cause(world: Arc<World>) {
     }
 }
 
+/// When a fault ends that begins now, or `None` if the run has no further faults.
+fn end_of_fault(world: &World, longest_millis: u64) -> Option<Moment> {
+    let now = world.clock.now();
+    if now > world.busy_until {
+        return None;
+    }
+    if !world.settings.has_one_fault {
+        return Some(now + up_to(longest_millis));
+    }
+    let is_first = !world.is_fault_spent.swap(true, Ordering::Relaxed);
+    is_first.then(|| now + up_to(2_500).min(world.settings.ttl * 2 / 5))
+}
+
+/// The indices of the links that a fault hits.
+fn some_stores(world: &World) -> Range<usize> {
+    if world.settings.has_one_fault { 0..2 } else { pick(&[0..1, 1..2, 0..2, 0..2]) }
+}
+
 /// Now and then, disturbs the links of a process just as it begins a call or ends its work. Faults at random times rarely hit these moments.
 pub(super) fn aim_at(world: &World, process: &Process) {
     let now = world.clock.now();
-    if world.settings.faults.is_empty() || now > world.busy_until || !one_in(world.settings.aim) {
+    if world.settings.faults.is_empty() || !one_in(world.settings.aim) {
         return;
     }
     let Fault::Link(condition) = pick(&world.settings.faults) else { return };
-    let until = now + up_to(pick(&[1_500, 4_000, 8_000]));
-    let stores = pick(&[0..1, 1..2, 0..2, 0..2]);
+    let Some(until) = end_of_fault(world, pick(&[1_500, 4_000, 8_000])) else { return };
+    let stores = some_stores(world);
     world.model().note(format_args!(
         "{condition:?} of process {}, links {stores:?}, for {:?}",
         process.id,
@@ -114,7 +132,7 @@ pub(super) fn aim_at(world: &World, process: &Process) {
 /// Now and then, pauses a process at one of its next writes, until its leases have ended.
 pub(super) fn outlast_lease(world: &World, process: &Process) {
     let now = world.clock.now();
-    if world.settings.faults.is_empty() || now > world.busy_until || !one_in(4) {
+    if world.settings.faults.is_empty() || world.settings.has_one_fault || now > world.busy_until || !one_in(4) {
         return;
     }
     let until = now + world.settings.ttl + up_to(2_000);

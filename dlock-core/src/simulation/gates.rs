@@ -83,7 +83,14 @@ impl Gates<u64> for Records {
         let (sender, answer) = oneshot::channel();
         let served = serve(self.clone(), take.clone(), visit.clone());
         let network = self.link.network().clone();
-        let start = move || drop(network.runtime.spawn(async move { sender.send(served.await) }));
+        let (records, key, id) = (self.clone(), visit.key.clone(), take.entry.id.clone());
+        let reply = async move {
+            // The driver waits for the answer to a dropped request, and then opens the gate.
+            if sender.send(served.await).is_err() && records.link.is_healthy() {
+                drop(Passed { records, key, id });
+            }
+        };
+        let start = move || drop(network.runtime.spawn(reply));
         let request = async {
             self.link.write(start).await?;
             let answer = answer.await.map_err(|_| Error::no_answer(Effect::Unknown))?;

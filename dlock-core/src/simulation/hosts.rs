@@ -14,7 +14,7 @@ pub(super) struct Host {
     pub(super) runtime: Handle,
     /// While the process is paused, none of its tasks runs and none of its timers fires.
     pauses: Mutex<Vec<Range<Moment>>>,
-    /// The pauses, and the faults of the process's links.
+    /// The pauses, and the faults of the process's links, in the order of their beginnings.
     troubles: Mutex<Vec<Range<Moment>>>,
 }
 
@@ -29,7 +29,9 @@ impl Host {
     }
 
     pub(super) fn add_trouble(&self, time: Range<Moment>) {
-        locked(&self.troubles).push(time);
+        let mut troubles = locked(&self.troubles);
+        let index = troubles.partition_point(|other| other.start <= time.start);
+        troubles.insert(index, time);
     }
 
     /// The end of the present pause.
@@ -44,16 +46,14 @@ impl Host {
 
     /// How much of `time` the process has spent in trouble, if each trouble lasts for `aftermath` beyond its end.
     pub(super) fn trouble_within(&self, time: Range<Moment>, aftermath: Duration) -> Duration {
-        let mut troubles = locked(&self.troubles).clone();
-        troubles.sort_by_key(|trouble| trouble.start);
         let mut counted_until = time.start;
-        let count = |trouble: Range<Moment>| {
+        let count = |trouble: &Range<Moment>| {
             let start = trouble.start.max(counted_until);
             let end = (trouble.end + aftermath).min(time.end);
             counted_until = counted_until.max(end);
             end.since(start)
         };
-        troubles.into_iter().map(count).sum()
+        locked(&self.troubles).iter().map(count).sum()
     }
 }
 

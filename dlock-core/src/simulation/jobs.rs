@@ -39,7 +39,7 @@ pub(super) struct Success {
     call: usize,
     process: Process,
     held: Held,
-    occasion: Occasion,
+    pub(super) occasion: Occasion,
     /// The time in which the client must keep trying to record the success.
     rest_of_lease: Range<Moment>,
     /// Whether the call has returned, without an error or a warning.
@@ -49,7 +49,7 @@ pub(super) struct Success {
 }
 
 impl Success {
-    fn covers(&self, key: &str, occasion: Occasion) -> bool {
+    pub(super) fn covers(&self, key: &str, occasion: Occasion) -> bool {
         let is_later =
             matches!((self.occasion, occasion), (Occasion::Period(own), Occasion::Period(other)) if own > other);
         self.held.name() == key && (is_later || self.occasion == occasion)
@@ -69,7 +69,13 @@ impl Call {
         let due = self.clock().wall() - up_to(pick(&[1, 8_000]));
         let occasion = pick(&[Occasion::Id(below(3)), Occasion::Period(Occasion::period_at(due))]);
         let task = Task { lock: self.lock(pick(KEYS)), occasion, is_forced: one_in(10) };
-        let mut job = occasion.select(self.process.locks.job(&task.lock));
+        let mut job = self.process.locks.job(&task.lock);
+        // A caller that is neither late nor near the next period need not name its time.
+        let is_on_time = occasion == Occasion::Period(Occasion::period_at(self.clock().wall()))
+            && occasion == Occasion::Period(Occasion::period_at(self.clock().wall() + PERIOD / 10));
+        job = if is_on_time { job.once_per(PERIOD) } else { occasion.select(job) };
+        let is_done = self.world.model().successes.iter().any(|success| success.covers(&task.lock.0.key, occasion));
+        self.meet_if(Rule::BodyRunsOnce, is_done);
         let waits = task.lock.0.wait_at_most.is_some() || one_in(2);
         job = if waits { job.wait() } else { job };
         job = if task.is_forced { job.force() } else { job };
@@ -113,6 +119,14 @@ impl Call {
     pub(super) fn job_begins(&self, task: &Task, held: &Held) {
         self.acquired(&task.lock, held);
         let mut model = self.world.model();
+        if let Occasion::Period(period) = task.occasion {
+            let now = Occasion::period_at(self.clock().wall());
+            model.meet_if(Rule::RunCountsForItsPeriod, now > period);
+            if held.scheduled_at().map(Occasion::period_at) != Some(period) {
+                let what = format_args!("call {} runs for {:?} instead of {period}", self.number, held.scheduled_at());
+                model.violation(Rule::RunCountsForItsPeriod, what);
+            }
+        }
         if !task.is_forced && !model.dead.contains(&self.process.id) && !model.broken.contains(&held.holder()) {
             let earlier = model.successes.iter_mut().filter(|success| success.covers(held.name(), task.occasion));
             earlier.for_each(|success| success.repeated_by.push(self.number));
@@ -137,6 +151,7 @@ impl Call {
     }
 
     fn check_skip(&self, task: &Task, run: &JobRun) {
+        self.world.model().meet(Rule::OnlyDoneWorkIsSkipped);
         let is_it =
             |success: &Success| success.covers(&task.lock.0.key, task.occasion) && success.held.token() == run.token;
         if task.is_forced || !self.world.model().successes.iter().any(is_it) {
@@ -152,9 +167,17 @@ impl World {
         let confirmed: Vec<_> = {
             let model = self.model();
             let confirmed = model.successes.iter().filter(|success| success.is_confirmed);
-            confirmed.map(|success| (success.call, success.occasion.select(locks.job(success.held.name())))).collect()
+            confirmed.map(|success| (success.call, success.held.clone(), success.occasion)).collect()
         };
-        for (call, job) in confirmed {
+        for (call, held, occasion) in confirmed {
+            let job = occasion.select(locks.job(held.name()));
+            let run = job.history().await.unwrap().runs.into_iter().find(|run| run.token == held.token());
+            let recorded = run.and_then(|run| run.period).map(Occasion::period_at).map(Occasion::Period);
+            if recorded.is_some_and(|recorded| recorded != occasion) {
+                let what = format_args!("the run of call {call} for {occasion:?} is recorded for {recorded:?}");
+                self.model().violation(Rule::RunCountsForItsPeriod, what);
+            }
+            self.model().meet(Rule::JobStaysDone);
             if job.done().await.unwrap().is_none() {
                 self.model()
                     .violation(Rule::JobStaysDone, format_args!("the URL {url:?} lacks the run of call {call}"));

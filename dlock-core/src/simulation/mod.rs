@@ -2,18 +2,21 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `world` | one run: its settings, its processes, and how it ends |
+//! | `search` | tries many seeds, and counts how often they meet the situation of each of the `rules` |
+//! | `world`, `settings`, `phases` | one run: its processes, its choice of calls and faults, and its healthy end |
 //! | `hosts` | gives each process a runtime and a clock, so that it can be paused |
 //! | `call` | one use of the API: how patient its caller is, and how long it may take |
 //! | `work`, `scopes`, `jobs`, `schedules`, `tickets`, `elections` | what the programs do |
 //! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
 //! | `model` | judges what the programs have seen |
 //! | `audit` | compares that with what the stores contain, at every moment |
+//! | `progress` | checks that the clients renew, take and leave their locks in time |
 //! | `network`, `records`, `sessions`, `notes` | the two stores, and the requests to them |
 //! | `chance`, `warnings` | the seeded random numbers, and what the library logs |
 //!
 //! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to try, and
-//! `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`.
+//! `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`. It uses all cores, or
+//! `DLOCK_SIMULATION_THREADS`. A search goes beyond its limits until it has met each situation, and fails if it can't.
 
 mod audit;
 mod call;
@@ -27,12 +30,17 @@ mod model;
 mod network;
 mod notes;
 mod observer;
+mod phases;
+mod progress;
 mod purging;
 mod records;
 mod rollout;
+mod rules;
 mod schedules;
 mod scopes;
+mod search;
 mod sessions;
+mod settings;
 mod tickets;
 mod warnings;
 mod work;
@@ -40,9 +48,8 @@ mod world;
 
 pub(crate) use chance::{is_running, seeded};
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use search::Search;
+use std::time::Duration;
 
 fn variable(name: &str) -> Option<u64> {
     let value = std::env::var(format!("DLOCK_SIMULATION_{name}")).ok()?;
@@ -59,34 +66,15 @@ fn clients_keep_their_promises() {
     let first = variable("FIRST").unwrap_or(0);
     let time = variable("SECONDS").map(Duration::from_secs);
     let seeds = variable("SEEDS").unwrap_or(if time.is_some() { u64::MAX } else { 100 });
-    let began = Instant::now();
-    let tried = AtomicU64::new(0);
-    let search = || {
-        let mut found = Vec::new();
-        while time.is_none_or(|time| began.elapsed() < time) {
-            let next = tried.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < seeds).then_some(n + 1));
-            let Ok(seed) = next.map(|index| first + index) else { break };
-            found.extend(world::run(seed).violations.into_iter().map(|(rule, _)| (rule, seed)));
-        }
-        found
-    };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut broken: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    std::thread::scope(|scope| {
-        let searches: Vec<_> = (0..threads).map(|_| scope.spawn(search)).collect();
-        for (rule, seed) in searches.into_iter().flat_map(|search| search.join().unwrap()) {
-            broken.entry(rule).or_default().push(seed);
-        }
-    });
-    println!("tried {} seeds in {:.1?}", tried.into_inner(), began.elapsed());
-    for (rule, seeds) in &mut broken {
-        seeds.sort_unstable();
-        seeds.dedup();
-        println!("{rule:?} is broken by {} seeds, such as {:?}", seeds.len(), &seeds[..seeds.len().min(8)]);
-    }
-    if let Some(seed) = broken.values().map(|seeds| seeds[0]).min() {
+    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
+    let threads = variable("THREADS").unwrap_or(cores).max(1);
+    let search = Search { seeds: first..first.saturating_add(seeds), time: time.unwrap_or(Duration::MAX), threads };
+    let findings = search.run();
+    if let Some(seed) = findings.first_failure() {
         panic!("{}\nDLOCK_SIMULATION_SEED={seed} repeats these steps", world::run(seed).steps.join("\n"));
     }
+    let unmet = findings.unmet();
+    assert!(unmet.is_empty(), "no run has met the situations of {unmet:?}; let the programs or the faults cause them");
 }
 
 #[test]

@@ -1,53 +1,25 @@
 //! [`Model`]: judges what the programs have seen. It knows nothing of the stores.
 
-use super::audit::Wait;
 use super::call::Call;
 use super::jobs::Success;
+use super::progress::{Interest, Wait};
 use super::tickets::{Issued, Step};
 use super::warnings;
 use super::world::{Process, Url};
 use crate::{Clock, FencingToken, Held, HolderId, Lock, LostCause, Mode, Moment};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::ops::Range;
 use std::time::Duration;
 
-/// What a run can get wrong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rule {
-    OneHolder,
-    TokensGrow,
-    StoreKeepsValidLease,
-    NewGuardIsValid,
-    LossStopsTheBody,
-    LeaseOutlastsShortOutages,
-    HoldEndsAtItsLimit,
-    CallEndsAtItsLimit,
-    HealthyCallSucceeds,
-    FreeLockIsGranted,
-    OneAdoption,
-    CallerGetsOutput,
-    BodyRunsOnce,
-    OnlyDoneWorkIsSkipped,
-    JobStaysDone,
-    EachPeriodRuns,
-    AttemptsAreLimited,
-    JobStaysForItsTime,
-    JobEndsAtItsTime,
-    TicketStaysForItsTime,
-    ElectionOutlastsOutages,
-    HolderIsShownAsItIs,
-    NothingIsLeftBehind,
-    OnlyUnusedRecordsArePurged,
-    WaitersAreServed,
-    DeadlockIsReal,
-    DeadlockIsFound,
-    NoPanic,
-}
+pub(super) use super::rules::Rule;
 
 #[derive(Debug, Default)]
 pub(super) struct History {
     pub(super) steps: Vec<String>,
     pub(super) violations: Vec<(Rule, String)>,
+    /// How often the run has met the situation of each rule.
+    pub(super) met: BTreeMap<Rule, u64>,
 }
 
 /// One guard that a program has received.
@@ -58,7 +30,10 @@ pub(super) struct Hold {
     pub(super) mode: Mode,
     pub(super) held: Held,
     pub(super) since: Moment,
+    /// From the last extension of the lease to the end of its validity.
+    pub(super) lease: Range<Moment>,
     pub(super) margin: Duration,
+    pub(super) has_max_hold: bool,
     /// Whether both stores of a move must have the lease.
     pub(super) is_in_both: bool,
 }
@@ -87,10 +62,13 @@ pub(super) struct Model {
     pub(super) steps: Vec<Step>,
     /// The calls that want a lock now, by their number.
     pub(super) waits: BTreeMap<usize, Wait>,
+    pub(super) interests: Vec<Interest>,
+    /// The process of each call.
+    pub(super) callers: BTreeMap<usize, usize>,
     pub(super) promises: Vec<Promise>,
     pub(super) successes: Vec<Success>,
-    /// How many runs of the scheduled job have begun for each period.
-    pub(super) attempts: BTreeMap<u64, u32>,
+    /// How many runs of each spawned job have begun for each period.
+    pub(super) attempts: BTreeMap<(String, u64), u32>,
     /// The largest token of each key, and the largest exclusive one.
     tokens: BTreeMap<String, [FencingToken; 2]>,
     /// The holders that the operator has tried to break.
@@ -102,24 +80,23 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(clock: Clock) -> Self {
-        let (history, holds, tickets, steps, waits, promises, successes, attempts, tokens, broken, dead, warnings) =
-            Default::default();
-        let began = clock.now();
         Self {
+            began: clock.now(),
             clock,
-            began,
-            history,
-            holds,
-            tickets,
-            steps,
-            waits,
-            promises,
-            successes,
-            attempts,
-            tokens,
-            broken,
-            dead,
-            warnings,
+            history: History::default(),
+            holds: Vec::new(),
+            tickets: Vec::new(),
+            steps: Vec::new(),
+            waits: BTreeMap::new(),
+            interests: Vec::new(),
+            callers: BTreeMap::new(),
+            promises: Vec::new(),
+            successes: Vec::new(),
+            attempts: BTreeMap::new(),
+            tokens: BTreeMap::new(),
+            broken: BTreeSet::new(),
+            dead: BTreeSet::new(),
+            warnings: Vec::new(),
         }
     }
 
@@ -136,6 +113,17 @@ impl Model {
         for warning in warnings::take() {
             self.history.steps.push(format!("          warning:{warning}"));
             self.warnings.push(warning);
+        }
+    }
+
+    /// The run is in the situation in which it could break this rule.
+    pub(super) fn meet(&mut self, rule: Rule) {
+        *self.history.met.entry(rule).or_default() += 1;
+    }
+
+    pub(super) fn meet_if(&mut self, rule: Rule, is_met: bool) {
+        if is_met {
+            self.meet(rule);
         }
     }
 
@@ -198,12 +186,15 @@ impl Model {
             mode,
             held: held.clone(),
             since: now,
+            lease: now..held.valid_until(),
             margin: lock.0.margin,
+            has_max_hold: lock.0.max_hold.is_some(),
             is_in_both: process.url == Url::Both,
         });
     }
 
     pub(super) fn check_new_guard(&mut self, call: &Call, held: &Held) {
+        self.meet_if(Rule::NewGuardIsValid, !call.has_run_since(call.began));
         if self.clock.now() >= held.valid_until() {
             self.violation(Rule::NewGuardIsValid, format_args!("call {} got {held:?}", call.number));
         }
@@ -216,6 +207,7 @@ impl Model {
         let earlier =
             if mode == Mode::Exclusive { std::mem::replace(exclusive, token).max(*largest) } else { *exclusive };
         *largest = token.max(*largest);
+        self.meet_if(Rule::TokensGrow, earlier.0 > 0);
         if token <= earlier {
             self.violation(Rule::TokensGrow, format_args!("call {call} has token {token} after {earlier}"));
         }
@@ -251,6 +243,7 @@ impl Model {
         self.holds.clear();
         self.steps.clear();
         self.waits.clear();
+        self.interests.clear();
         self.read_warnings();
         std::mem::take(&mut self.history)
     }

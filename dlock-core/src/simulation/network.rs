@@ -7,8 +7,8 @@ use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How much trouble one lost request counts as.
-pub(super) const ONE_LOSS: Duration = Duration::from_millis(250);
+/// How much trouble one lost request counts as. The rules add the time until its sender gives up.
+const ONE_LOSS: Duration = Duration::from_millis(1);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Condition {
@@ -71,6 +71,10 @@ impl Link {
                 self.process.add_trouble(self.clock().now()..until);
             }
         }
+    }
+
+    pub(super) fn is_healthy(&self) -> bool {
+        self.clock().now() >= locked(&self.condition).1
     }
 
     pub(super) async fn read<T: Send + 'static>(&self, request: impl FnOnce() -> T + Send + 'static) -> Result<T> {

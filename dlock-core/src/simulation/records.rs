@@ -34,8 +34,8 @@ pub(super) struct Table {
     has_gates: bool,
     /// The time of the present statement.
     now: StoreTime,
-    /// The records that a purge has deleted although they were still needed.
-    pub(super) purged_early: Vec<LockKey>,
+    /// The records that a purge has deleted, and whether each was still needed.
+    pub(super) purged: Vec<(LockKey, bool)>,
     last_version: u64,
     /// How far the store's clock is ahead.
     pub(super) clock_step: Duration,
@@ -70,6 +70,31 @@ impl Table {
         self.rows.get(key).is_some_and(|(_, record)| !record.is_idle())
     }
 
+    /// Whether the lock has holders, and none of them has this label.
+    pub(super) fn blocks(&self, key: &LockKey, label: &str, now: Moment) -> bool {
+        let Some((_, record)) = self.rows.get(key) else { return false };
+        let now = self.time_at(now);
+        let margin = Duration::from_millis(CLOCK_MARGIN_MILLIS);
+        let holders = || record.holders.iter().filter(|holder| now < holder.expires + margin);
+        holders().next().is_some() && !holders().any(|holder| holder.entry.label.ends_with(label))
+    }
+
+    /// The labels of the holders and waiters that have not expired.
+    pub(super) fn labels(&self, key: &LockKey, now: Moment) -> Vec<String> {
+        let entries = self.rows.get(key).into_iter().flat_map(|(_, record)| record.entries());
+        entries.filter(|(_, end)| self.time_at(now) < *end).map(|(entry, _)| entry.label.clone()).collect()
+    }
+
+    /// Whether the clock has stepped, and the record has an entry that has expired.
+    pub(super) fn has_distrusted_entries(&self, key: &LockKey, now: Moment) -> bool {
+        let mut entries = self.rows.get(key).into_iter().flat_map(|(_, record)| record.entries());
+        self.has_stepped() && entries.any(|(_, end)| end <= self.time_at(now))
+    }
+
+    pub(super) fn has_stepped(&self) -> bool {
+        !self.clock_step.is_zero()
+    }
+
     /// If the client has seen a wrong time, it can't tell how long a record has been unused, so the record stays.
     fn delete(&mut self, key: &LockKey, version: u64, is_misled: bool) -> bool {
         let Some((_, record)) = self.rows.get(key).filter(|(present, _)| *present == version) else { return false };
@@ -79,7 +104,7 @@ impl Table {
             true => self.now < last_end,
             false => unused_for < Purger::MIN_UNUSED || self.now.0 <= record.last_token,
         };
-        self.purged_early.extend(is_needed.then(|| key.clone()));
+        self.purged.push((key.clone(), is_needed));
         !is_misled && self.rows.remove(key).is_some()
     }
 

@@ -1,7 +1,7 @@
 //! Jobs that run themselves, with a limit on their attempts.
 
 use super::call::Call;
-use super::chance::{pick, up_to};
+use super::chance::{one_in, pick, up_to};
 use super::jobs::{Occasion, PERIOD, Task};
 use super::model::Rule;
 use crate::{Held, Result};
@@ -15,7 +15,9 @@ const ATTEMPTS: u32 = 2;
 impl Call {
     /// Lets a job run itself for a while, and then stops it in order.
     pub(super) async fn spawn_job(&self) -> Result<()> {
-        let lock = self.process.locks.lock(KEY);
+        // A job with a key of its own has no other replica that could make up for its mistakes.
+        let key = if one_in(3) { format!("{KEY}/{}", self.number) } else { KEY.to_owned() };
+        let lock = self.process.locks.lock(&key);
         let job = self.process.locks.job(&lock).once_per(PERIOD).attempts(ATTEMPTS);
         let unfinished = Arc::new(AtomicUsize::new(0));
         let running = unfinished.clone();
@@ -28,7 +30,7 @@ impl Call {
             let task = Task { lock: lock.clone(), occasion: Occasion::Period(number), is_forced: false };
             running.fetch_add(1, Ordering::Relaxed);
             call.job_begins(&task, &held);
-            call.count_attempt(number);
+            call.count_attempt(held.name(), number);
             async move {
                 call.clock().sleep(up_to(pick(&[1, 1_000]))).await;
                 running.fetch_sub(1, Ordering::Relaxed);
@@ -38,23 +40,39 @@ impl Call {
         self.clock().sleep(up_to(15_000)).await;
         let last = Occasion::period_at(self.clock().wall());
         spawned.stop().await?;
-        if self.world.has_had_faults() {
+        if !self.world.is_calm_since(self.began) {
             return Ok(());
         }
         if unfinished.load(Ordering::Relaxed) > 0 {
             self.violation(Rule::EachPeriodRuns, "has dropped its work at an orderly stop");
         }
-        let missed = (first + 1..last).find(|period| !self.world.model().attempts.contains_key(period));
-        missed.into_iter().for_each(|period| self.violation(Rule::EachPeriodRuns, format_args!("has missed {period}")));
+        (first + 1..last).for_each(|period| self.check_period(&key, period));
         Ok(())
     }
 
-    fn count_attempt(&self, period: u64) {
-        let count = *self.world.model().attempts.entry(period).and_modify(|count| *count += 1).or_insert(1);
+    /// The job has lived through this period without a fault.
+    fn check_period(&self, key: &str, period: u64) {
+        let attempts = self.world.model().attempts.get(&(key.to_owned(), period)).copied().unwrap_or(0);
+        let occasion = Occasion::Period(period);
+        let is_done =
+            self.world.model().successes.iter().any(|run| run.covers(key, occasion) && run.occasion == occasion);
+        self.world.model().meet(Rule::EachPeriodRuns);
+        self.meet_if(Rule::FailedWorkIsRepeated, attempts > u32::from(is_done));
+        if attempts == 0 {
+            self.violation(Rule::EachPeriodRuns, format_args!("has missed {period}"));
+        } else if !is_done && attempts < ATTEMPTS {
+            self.violation(Rule::FailedWorkIsRepeated, format_args!("has given up {period} after {attempts} attempts"));
+        }
+    }
+
+    fn count_attempt(&self, key: &str, period: u64) {
+        let count =
+            *self.world.model().attempts.entry((key.to_owned(), period)).and_modify(|count| *count += 1).or_insert(1);
+        self.meet_if(Rule::AttemptsAreLimited, count == ATTEMPTS);
         if count > ATTEMPTS {
             self.violation(Rule::AttemptsAreLimited, format_args!("makes attempt {count} for period {period}"));
         }
-        if period > Occasion::period_at(self.clock().wall()) && !self.world.has_had_faults() {
+        if period > Occasion::period_at(self.clock().wall()) && self.world.is_calm_since(self.began) {
             self.violation(Rule::EachPeriodRuns, format_args!("runs before period {period}"));
         }
     }

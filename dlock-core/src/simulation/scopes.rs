@@ -135,6 +135,8 @@ impl Call {
         let now = world.clock.now();
         locked(&world.waits).change(self.number, now, |node| {
             let kind = acquired.as_ref().err().map(crate::Error::kind).filter(|_| world.is_calm_since(asked));
+            self.meet_if(Rule::DeadlockIsReal, kind == Some(ErrorKind::Deadlock));
+            self.meet_if(Rule::DeadlockIsFound, node.stuck_since.is_some() && world.is_calm_since(asked));
             if kind == Some(ErrorKind::Deadlock) && !node.was_in_cycle {
                 world.model().violation(Rule::DeadlockIsReal, format_args!("call {}: {acquired:?}", self.number));
             }

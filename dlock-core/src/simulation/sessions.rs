@@ -40,6 +40,7 @@ struct StoredEntry {
     key: LockKey,
     session: i64,
     entry: QueueEntry,
+    label: String,
     is_moved: bool,
     /// Fires when the entry is deleted or moved.
     changed: Cancel,
@@ -54,6 +55,20 @@ impl Server {
     pub(super) fn entries<'a>(&'a self, key: &'a LockKey) -> impl Iterator<Item = (&'a HolderId, Moment)> {
         let entries = self.entries.iter().filter(move |stored| stored.key == *key);
         entries.map(|stored| (&stored.entry.id, self.sessions[&stored.session].ends))
+    }
+
+    /// Whether the lock has entries, and none with this label holds it.
+    pub(super) fn blocks(&self, key: &LockKey, label: &str) -> bool {
+        let entries = || self.entries.iter().filter(|stored| stored.key == *key);
+        let Some(index) = entries().position(|stored| stored.label.ends_with(label)) else {
+            return entries().next().is_some();
+        };
+        let modes: Vec<_> = entries().map(|stored| stored.entry.mode).collect();
+        Standing::of(&modes, index) != Standing::Holds
+    }
+
+    pub(super) fn labels(&self, key: &LockKey) -> Vec<String> {
+        self.entries.iter().filter(|stored| stored.key == *key).map(|stored| stored.label.clone()).collect()
     }
 
     pub(super) fn expire(&mut self, now: Moment) {
@@ -97,6 +112,7 @@ impl Server {
             key: key.clone(),
             session,
             entry: entry.clone(),
+            label: label_of(&entry),
             is_moved: false,
             changed: Cancel::new(),
         });
@@ -163,6 +179,10 @@ impl Session {
         self.gone.fire();
         Error::new(ErrorKind::Unavailable, "there is no such session")
     }
+}
+
+fn label_of(entry: &QueueEntry) -> String {
+    serde_json::json!(entry.metadata)["label"].as_str().unwrap_or_default().to_owned()
 }
 
 fn entry_of(request: &Request, link: &Link) -> QueueEntry {
@@ -350,6 +370,7 @@ impl SessionStore for Sessions {
         let give = move |server: &mut Server, to| {
             let Some(stored) = server.entries.iter_mut().find(|stored| stored.entry == entry) else { return false };
             stored.entry.metadata.clone_from(&metadata);
+            stored.label = label_of(&stored.entry);
             stored.is_moved = true;
             std::mem::take(&mut stored.changed).fire();
             let from = std::mem::replace(&mut stored.session, to);

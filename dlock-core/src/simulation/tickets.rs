@@ -27,8 +27,9 @@ pub(super) struct Issued {
 pub(super) struct Step {
     pub(super) process: usize,
     pub(super) held: Held,
-    /// While this is valid, the work of the step may still run.
     pub(super) share: Held,
+    /// Whether the work of the step may still run while only `share` is valid.
+    has_grace: bool,
 }
 
 impl Model {
@@ -37,7 +38,8 @@ impl Model {
     }
 
     pub(super) fn is_running(&self, step: &Step) -> bool {
-        self.is_intact(step.process, &step.share) && !self.broken.contains(&step.held.holder())
+        let last = if step.has_grace { &step.share } else { &step.held };
+        self.is_intact(step.process, last) && !self.broken.contains(&step.held.holder())
     }
 }
 
@@ -65,6 +67,7 @@ impl Call {
     }
 
     async fn use_ticket(&self, index: usize, ticket: &Ticket) -> Result<()> {
+        self.name(ticket.key().as_str());
         match below(10) {
             0..4 => self.step(index, ticket).await,
             4..7 => self.renew(index, ticket).await,
@@ -92,7 +95,9 @@ impl Call {
         let is_refused =
             result.as_ref().is_err_and(|error| error.kind() == ErrorKind::LeaseLost && error.lost_cause().is_none());
         let mut model = self.world.model();
-        if is_refused && model.is_live(&model.tickets[index]) {
+        let is_live = model.is_live(&model.tickets[index]);
+        model.meet_if(Rule::TicketStaysForItsTime, is_live);
+        if is_refused && is_live {
             model.violation(Rule::TicketStaysForItsTime, format_args!("call {} was refused", self.number));
         }
         result
@@ -114,8 +119,8 @@ impl Call {
             {
                 model.violation(Rule::OneHolder, format_args!("call {} runs a step beside a holder", self.number));
             }
-            let share = if has_grace { share.held() } else { guard.held() };
-            model.steps.push(Step { process: self.process.id, held: guard.held(), share });
+            model.meet(Rule::StepEndsWithItsLock);
+            model.steps.push(Step { process: self.process.id, held: guard.held(), share: share.held(), has_grace });
         }
         let clock = self.clock();
         if clock.timeout_at(clock.now() + up_to(pick(&[10, 3_000, 12_000])), guard.lost()).await.is_some() && has_grace
@@ -157,11 +162,13 @@ impl Call {
         let issued = &mut model.tickets[index];
         issued.adoptions += usize::from(taken.is_ok());
         let had_to_succeed = issued.adopters == 1 && self.clock().now() < issued.until && self.has_run_since(began);
-        if issued.adoptions > 1 {
+        let Issued { adopters, adoptions, .. } = *issued;
+        model.meet_if(Rule::OneAdoption, adopters > 1);
+        if adoptions > 1 {
             model.violation(Rule::OneAdoption, format_args!("call {}", self.number));
         }
         let is_refused = taken.as_ref().is_err_and(|error| error.kind() == ErrorKind::LeaseLost);
-        if is_refused && had_to_succeed && !self.world.has_had_faults() {
+        if is_refused && had_to_succeed && self.world.is_calm_since(began) {
             model.violation(Rule::TicketStaysForItsTime, format_args!("call {} was refused", self.number));
         }
         taken

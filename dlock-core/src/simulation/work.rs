@@ -22,6 +22,7 @@ pub(super) enum Kind {
     Ticket,
     Permit,
     Crowd,
+    Rush,
     All,
     Scope,
     Election,
@@ -39,6 +40,7 @@ pub(super) const KINDS: &[Kind] = &[
     Kind::Ticket,
     Kind::Permit,
     Kind::Crowd,
+    Kind::Rush,
     Kind::All,
     Kind::Scope,
     Kind::Election,
@@ -55,7 +57,7 @@ pub(super) fn number_of(label: &str) -> Option<usize> {
 
 /// One task of the process in this place.
 pub(super) async fn task(world: Arc<World>, slot: usize) {
-    while world.clock.now() < world.busy_until {
+    while world.clock.now() < *locked(&world.calls_until) {
         let process = locked(&world.processes)[slot].clone();
         let kind = pick(&world.settings.calls);
         let call = Call::new(world.clone(), process);
@@ -72,6 +74,7 @@ impl Call {
             }
             Kind::Permit => self.guard(self.lock("permits").permits(2)).await,
             Kind::Crowd => self.crowd().await,
+            Kind::Rush => self.rush().await,
             Kind::Job if one_in(2) => self.guard(self.job(pick(KEYS))).await,
             Kind::Job => self.run(self.job(pick(KEYS))).await,
             Kind::Run => self.run(self.lock(pick(KEYS))).await,
@@ -88,8 +91,9 @@ impl Call {
     }
 
     pub(super) fn lock(&self, key: &str) -> Lock {
+        self.name(key);
         let mark = pick(&["", "", "", "", "", "", "[ticket] ", "[finished] "]);
-        let mut lock = self.process.locks.lock(key).label(format!("{mark}call {}", self.number));
+        let mut lock = self.process.locks.lock(key).label(format!("{mark}{}", self.label()));
         lock.0.wait_at_most = one_in(3).then(|| up_to(5_000));
         lock.0.max_hold = one_in(8).then(|| up_to(2_000) + Duration::from_millis(1));
         if one_in(8) { lock.margin(self.world.settings.ttl / 5) } else { lock }
@@ -134,6 +138,26 @@ impl Call {
         Ok(())
     }
 
+    /// All processes want one lock for a moment, and give up soon. In SQL, they meet at the gate.
+    async fn rush(&self) -> Result<()> {
+        let key = format!("rush/{}", self.number);
+        for process in locked(&self.world.processes).clone() {
+            let key = key.clone();
+            self.start_rival(process, move |rival| async move {
+                let clock = rival.clock();
+                let lock = rival.lock(&key);
+                let acquire = rival.waiting([&lock], Duration::ZERO, lock.acquire());
+                let guard = clock.timeout_at(clock.now() + up_to(pick(&[150, 1_000])), acquire).await;
+                let guard = guard.ok_or_else(dropped)??;
+                rival.acquired(&lock, &guard);
+                clock.sleep(up_to(150)).await;
+                rival.end(guard.held(), guard.release()).await
+            });
+        }
+        self.clock().sleep(up_to(6_000)).await;
+        Ok(())
+    }
+
     /// Awaits a release, or leaves it to the background.
     pub(super) async fn end(&self, held: Held, release: impl Future<Output = Result<()>>) -> Result<()> {
         self.note(format_args!("releases {}", held.key()));
@@ -154,6 +178,9 @@ impl Call {
     /// If a body has returned while its locks were valid, its caller must get the output.
     pub(super) fn check_output<T: Debug>(&self, finished: &[Held], result: &Result<T>) {
         let was_broken = finished.iter().any(|held| self.world.model().broken.contains(&held.holder()));
+        let was_stopped = result.as_ref().is_err_and(|error| error.lost_cause().is_some());
+        self.meet_if(Rule::LossStopsTheBody, was_stopped);
+        self.meet_if(Rule::CallerGetsOutput, !finished.is_empty());
         if !finished.is_empty() && !was_broken && result.is_err() {
             self.violation(Rule::CallerGetsOutput, format_args!("got {result:?}"));
         }

@@ -1,22 +1,20 @@
 //! [`World`]: one run of the simulation.
 
-use super::chance::{below, one_in, pick, up_to, with_seed};
+use super::chance::{one_in, pick, with_seed};
 use super::hosts::{Host, Hosts};
 use super::model::{History, Model, Rule};
-use super::network::{Condition, Delays, Link};
+use super::network::Link;
 use super::notes::{Notes, Texts};
 use super::records::{Records, Table};
 use super::scopes::WaitGraph;
 use super::sessions::{Server, Sessions};
-use super::{faults, observer, purging, rollout, warnings, work};
+use super::settings::{Settings, Stores};
+use super::{warnings, work};
 use crate::moving::offset::OffsetBackend;
-use crate::record::{Purger, RecordBackend};
+use crate::record::RecordBackend;
 use crate::session::SessionBackend;
 use crate::{BoxFuture, Cancel, Clock, LockBackend, Locks, Moment, StoreMove, locked};
-use futures_util::TryStreamExt;
-use futures_util::future::join_all;
-use std::ops::Range;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -25,19 +23,6 @@ use tokio::task::JoinHandle;
 /// Above all tokens of both stores.
 pub(super) const TOKEN_OFFSET: u64 = 4_000_000_000_000_000;
 pub(super) const PROCESSES: usize = 3;
-const TASKS_PER_PROCESS: usize = 2;
-/// For this long, tasks begin calls and faults happen. A night does not count.
-const BUSY: Duration = Duration::from_secs(20);
-/// All calls must end within this time after that.
-const PATIENCE: Duration = Duration::from_secs(400);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stores {
-    Records,
-    Sessions,
-    RecordsToSessions,
-    SessionsToRecords,
-}
 
 /// The stores that a client uses. Without a move, each client has the old store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,21 +30,6 @@ pub(super) enum Url {
     Old,
     Both,
     New,
-}
-
-/// Each run has only some kinds of calls and faults, so that those meet often.
-#[derive(Debug)]
-pub(super) struct Settings {
-    pub(super) stores: Stores,
-    pub(super) ttl: Duration,
-    pub(super) op_timeout: Duration,
-    delays: Delays,
-    pub(super) calls: Vec<work::Kind>,
-    pub(super) faults: Vec<faults::Fault>,
-    /// One in this many calls meets a fault that begins with it.
-    pub(super) aim: u64,
-    /// All processes are paused for this time, which is long enough for a purge.
-    pub(super) night: Option<Range<Moment>>,
 }
 
 #[derive(Clone)]
@@ -79,7 +49,12 @@ pub(super) struct World {
     pub(super) operator: Arc<Host>,
     pub(super) clock: Clock,
     pub(super) settings: Settings,
+    /// Faults begin until this moment.
     pub(super) busy_until: Moment,
+    /// Tasks begin calls until this moment.
+    pub(super) calls_until: Mutex<Moment>,
+    /// Whether a run with only one fault has had it.
+    pub(super) is_fault_spent: AtomicBool,
     pub(super) table: Arc<Mutex<Table>>,
     pub(super) server: Arc<Mutex<Server>>,
     notes: [Texts; 2],
@@ -120,42 +95,12 @@ pub(super) fn run(seed: u64) -> History {
         if let Err(panic) = world.operator.runtime.block_on(run) {
             world.model().violation(Rule::NoPanic, panic);
         }
+        world.model().meet(Rule::NoPanic);
         let history = world.model().finish(world.settings.op_timeout);
         drop(std::mem::take(&mut *locked(&world.kept)));
         world.hosts.shut_down();
         history
     })
-}
-
-/// Each of the choices with a chance of one in `count`.
-fn some_of<T: Copy>(choices: &[T], count: u64) -> Vec<T> {
-    choices.iter().copied().filter(|_| one_in(count)).collect()
-}
-
-impl Settings {
-    fn random(now: Moment) -> Self {
-        let stores = pick(&[Stores::Records, Stores::Sessions, Stores::RecordsToSessions, Stores::SessionsToRecords]);
-        let dusk = now + up_to(12_000);
-        let night = dusk..dusk + Purger::MIN_UNUSED + Duration::from_secs(pick(&[5, 60]));
-        Self {
-            stores,
-            ttl: Duration::from_secs(pick(&[3, 3, 5, 5, 10, 10, 30])),
-            op_timeout: Duration::from_secs(pick(&[1, 1, 4])),
-            delays: Delays { latency_millis: pick(&[1, 5, 20]), latest_millis: pick(&[4_000, 4_000, 15_000]) },
-            calls: [some_of(work::KINDS, pick(&[2, 8])), vec![pick(work::KINDS)]].concat(),
-            faults: if below(5) == 0 { Vec::new() } else { some_of(faults::FAULTS, pick(&[2, 4])) },
-            aim: pick(&[4, 16, 1_000]),
-            night: (stores != Stores::Sessions && one_in(5)).then_some(night),
-        }
-    }
-
-    pub(super) fn has_move(&self) -> bool {
-        matches!(self.stores, Stores::RecordsToSessions | Stores::SessionsToRecords)
-    }
-
-    fn latest_request(&self) -> Duration {
-        Duration::from_millis(self.delays.latest_millis)
-    }
 }
 
 impl World {
@@ -167,10 +112,13 @@ impl World {
         let mut model = Model::new(clock.clone());
         model.note(format_args!("{settings:?}"));
         let night = settings.night.clone().unwrap_or(Moment::MIN..Moment::MIN);
+        let busy_until = clock.now() + settings.busy + night.end.since(night.start);
         Self {
             hosts,
             operator,
-            busy_until: clock.now() + BUSY + night.end.since(night.start),
+            busy_until,
+            calls_until: Mutex::new(busy_until),
+            is_fault_spent: AtomicBool::new(false),
             table: Arc::new(Mutex::new(Table::new(one_in(4).then(|| pick(work::KEYS))))),
             server: Arc::new(Mutex::new(Server::new(one_in(2)))),
             notes: Default::default(),
@@ -268,73 +216,20 @@ impl World {
         *known = end.max(*known);
     }
 
-    /// From this moment on, the stores have forgotten all that the faults have left behind.
-    fn calm_from(&self) -> Moment {
+    pub(super) fn healthy_from(&self) -> Moment {
         *locked(&self.healthy_from)
-            + self.settings.latest_request()
-            + (self.settings.ttl + self.settings.op_timeout) * 3
+    }
+
+    /// From this moment on, the stores have forgotten all that the faults have left behind.
+    pub(super) fn calm_from(&self) -> Moment {
+        self.healthy_from() + self.settings.latest_request() + (self.settings.ttl + self.settings.op_timeout) * 3
     }
 
     pub(super) fn has_had_faults(&self) -> bool {
-        *locked(&self.healthy_from) != Moment::MIN
+        self.healthy_from() != Moment::MIN
     }
 
     pub(super) fn is_calm_since(&self, moment: Moment) -> bool {
         !self.has_had_faults() || moment > self.calm_from()
-    }
-
-    async fn run(self: Arc<Self>) {
-        *locked(&self.processes) = (0..PROCESSES).map(|_| self.start_process()).collect();
-        let observer = self.operator_client();
-        tokio::spawn(faults::expire_sessions(self.clone()));
-        let looking = tokio::spawn(observer::look_after(self.clone(), observer.clone()));
-        let mut tasks = vec![
-            tokio::spawn(faults::cause(self.clone())),
-            tokio::spawn(rollout::move_locks(self.clone())),
-            tokio::spawn(purging::purge(self.clone())),
-        ];
-        tasks.extend(
-            (0..PROCESSES * TASKS_PER_PROCESS).map(|task| tokio::spawn(work::task(self.clone(), task % PROCESSES))),
-        );
-        let all_calls = async {
-            let mut ended = join_all(tasks).await;
-            let rivals = std::mem::take(&mut *locked(&self.rivals));
-            ended.extend(join_all(rivals).await);
-            ended
-        };
-        let Some(ended) = self.clock.timeout_at(self.busy_until + PATIENCE, all_calls).await else {
-            let locks: Result<Vec<_>, _> = observer.locks.list("").try_collect().await;
-            return self.model().violation(
-                Rule::WaitersAreServed,
-                format_args!("a call does not end: {}", observer::describe(&locks.unwrap())),
-            );
-        };
-        ended.into_iter().filter_map(Result::err).for_each(|panic| self.model().violation(Rule::NoPanic, panic));
-        self.model().note("all calls have ended");
-        self.check_that_nothing_stays(&observer).await;
-        let url = *locked(&self.url);
-        self.check_that_jobs_stay_done(url).await;
-        assert!(!looking.is_finished(), "the observer has panicked");
-    }
-
-    async fn check_that_nothing_stays(&self, observer: &Process) {
-        let clock = &self.clock;
-        // Each kept future may still get its lock for a second.
-        let kept = u32::try_from(locked(&self.kept).len()).unwrap();
-        let mut limit = clock.now() + work::LONGEST_JOB + Duration::from_secs(4) + Duration::from_millis(1_500) * kept;
-        // A release that the store has refused is left to the clean-up of its session (rule R5).
-        let was_refused = self.settings.faults.contains(&faults::Fault::Link(Condition::Maintenance));
-        limit = limit.max(self.calm_from() - if was_refused { Duration::ZERO } else { self.settings.ttl });
-        loop {
-            let mut locks: Vec<_> = observer.locks.list("").try_collect().await.unwrap();
-            locks.retain(|lock| !lock.key.as_str().starts_with("dlock-move/"));
-            if locks.is_empty() && clock.now() > *locked(&self.healthy_from) + self.settings.latest_request() {
-                return;
-            }
-            if clock.now() > limit {
-                return self.model().violation(Rule::NothingIsLeftBehind, observer::describe(&locks));
-            }
-            clock.sleep(Duration::from_secs(1)).await;
-        }
     }
 }

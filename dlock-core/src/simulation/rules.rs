@@ -1,0 +1,49 @@
+//! [`Rule`]: what a run can get wrong, and the situation in which it can.
+
+/// Each rule names its situation. The code that judges the rule reports that situation with [`Model::meet`](super::model::Model::meet).
+macro_rules! rules {
+    ($($rule:ident: $situation:literal,)*) => {
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub(super) enum Rule {
+            $($rule,)*
+        }
+
+        pub(super) const SITUATIONS: &[(Rule, &str)] = &[$((Rule::$rule, $situation),)*];
+    };
+}
+
+rules! {
+    OneHolder: "a call wants a lock that has a valid holder",
+    TokensGrow: "a key gets a further token",
+    StoreKeepsValidLease: "a lease is extended",
+    NewGuardIsValid: "a call returns a guard after a pause",
+    LossStopsTheBody: "a body loses its lock",
+    LeaseIsRenewedInTime: "a renewal is due during a fault",
+    LeaseOutlastsShortOutages: "a holder loses its lock",
+    HoldEndsAtItsLimit: "a hold reaches its max_hold",
+    CallEndsAtItsLimit: "a call reaches its wait_at_most",
+    HealthyCallSucceeds: "a call runs after the faults have ended",
+    FreeLockIsGranted: "a lock becomes free for a waiter",
+    AbandonedEntryIsRemoved: "a process no longer wants a lock, soon after a fault",
+    OneAdoption: "a second call wants to adopt a ticket",
+    CallerGetsOutput: "a body returns under a valid lock",
+    BodyRunsOnce: "a call wants work that has succeeded",
+    OnlyDoneWorkIsSkipped: "a call skips its work",
+    JobStaysDone: "a new client looks for a confirmed success",
+    RunCountsForItsPeriod: "a run begins after the period in which it was called",
+    EachPeriodRuns: "a spawned job lives through a healthy period",
+    FailedWorkIsRepeated: "the first attempt of a healthy period fails",
+    AttemptsAreLimited: "a period uses its last attempt",
+    JobStaysForItsTime: "a call wants a lock during its at_least",
+    JobEndsAtItsTime: "the operator sees a finished job",
+    TicketStaysForItsTime: "a call uses a live ticket",
+    StepEndsWithItsLock: "a step runs under a ticket",
+    ElectionOutlastsOutages: "a candidate leads after a fault",
+    HolderIsShownAsItIs: "the operator sees a running holder",
+    NothingIsLeftBehind: "a store still has entries when all calls have ended",
+    OnlyUnusedRecordsArePurged: "a purge deletes a record",
+    WaitersAreServed: "the clients of a run with faults take all locks again",
+    DeadlockIsReal: "a healthy scope is told of a deadlock",
+    DeadlockIsFound: "a healthy scope waits in a cycle",
+    NoPanic: "a run ends",
+}
