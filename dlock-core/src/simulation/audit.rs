@@ -11,6 +11,7 @@ impl World {
         let mut model = self.model();
         self.audit_holds(&mut model);
         self.audit_renewals(&mut model);
+        self.audit_breaks(&mut model);
         self.audit_tickets(&mut model);
         self.audit_waits(&mut model);
         while let Some((key, was_needed)) = locked(&self.table).purged.pop() {

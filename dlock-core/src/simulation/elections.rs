@@ -1,7 +1,7 @@
 //! Programs that take part in elections.
 
 use super::call::Call;
-use super::chance::pick;
+use super::chance::{pick, up_to};
 use super::model::Rule;
 use super::work::KEYS;
 use crate::{ErrorKind, Held, Result};
@@ -46,6 +46,14 @@ impl Call {
             std::future::pending()
         });
         self.impatiently(candidate.changed()).await?;
+        let until = self.clock().now() + up_to(4_000);
+        while let Some(changed) = self.clock().timeout_at(until, candidate.changed()).await {
+            self.meet_if(Rule::CandidateStays, matches!(changed, Ok(None)));
+            if changed.is_err() && self.process.locks.0.store.check_open().is_ok() {
+                self.violation(Rule::CandidateStays, format_args!("got {changed:?}"));
+            }
+            changed?;
+        }
         self.work().await;
         self.impatiently(candidate.resign()).await
     }

@@ -1,6 +1,7 @@
 //! What goes wrong around the programs.
 
 use super::chance::{below, one_in, pick, up_to};
+use super::model::Rule;
 use super::network::Condition;
 use super::records::CLOCK_MARGIN_MILLIS;
 use super::world::{PROCESSES, Process, World};
@@ -74,13 +75,7 @@ pub(super) async fn cause(world: Arc<World>) {
                 locked(&world.processes)[slot] = world.start_process();
                 closing.push(close(&world, process));
             }
-            Fault::Break => {
-                let victim = world.model().holds.last().map(|hold| hold.held.clone());
-                if let Some(held) = victim {
-                    world.model().broken.insert(held.holder());
-                    breaker.locks.break_lock(held.key().as_str(), &held.holder()).await.unwrap();
-                }
-            }
+            Fault::Break => break_a_lock(&world, &breaker).await,
             Fault::ClockStep => {
                 locked(&world.table).clock_step = up_to(CLOCK_MARGIN_MILLIS);
                 process.host.clock.set_wall(clock.wall() + up_to(500));
@@ -90,6 +85,22 @@ pub(super) async fn cause(world: Arc<World>) {
     }
     for closed in closing {
         closed.await.unwrap();
+    }
+}
+
+async fn break_a_lock(world: &World, breaker: &Process) {
+    let holds: Vec<_> = world.model().holds.iter().map(|hold| hold.held.clone()).collect();
+    if holds.is_empty() {
+        return;
+    }
+    let held = pick(&holds);
+    world.model().broken.insert(held.holder());
+    if breaker.locks.break_lock(held.key().as_str(), &held.holder()).await.unwrap() {
+        let mut model = world.model();
+        model.meet(Rule::BreakIsNoticed);
+        let victims =
+            model.holds.iter_mut().filter(|hold| hold.held.token() == held.token() && hold.held.key() == held.key());
+        victims.for_each(|hold| hold.broken_at = hold.broken_at.or(Some(world.clock.now())));
     }
 }
 

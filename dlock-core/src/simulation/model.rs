@@ -34,6 +34,8 @@ pub(super) struct Hold {
     pub(super) lease: Range<Moment>,
     pub(super) margin: Duration,
     pub(super) has_max_hold: bool,
+    /// When the operator has removed the lease from the stores.
+    pub(super) broken_at: Option<Moment>,
     /// Whether both stores of a move must have the lease.
     pub(super) is_in_both: bool,
 }
@@ -189,6 +191,7 @@ impl Model {
             lease: now..held.valid_until(),
             margin: lock.0.margin,
             has_max_hold: lock.0.max_hold.is_some(),
+            broken_at: None,
             is_in_both: process.url == Url::Both,
         });
     }

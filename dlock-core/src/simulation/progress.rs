@@ -1,6 +1,7 @@
 //! Checks that the clients do in time what they must do. A fault excuses only the process that it has hit, and only for a while.
 
 use super::model::{Hold, Model, Rule};
+use super::settings::Stores;
 use super::work::number_of;
 use super::world::{Process, World};
 use crate::record::queue_ttl;
@@ -70,6 +71,21 @@ impl World {
             }
         }
         model.holds = holds;
+    }
+
+    /// A holder notices a break at its next renewal. In a store with sessions, it watches its entry.
+    pub(super) fn audit_breaks(&self, model: &mut Model) {
+        let now = self.clock.now();
+        let renewal = if self.settings.stores == Stores::Sessions { Duration::ZERO } else { self.settings.ttl / 3 };
+        let aftermath = self.settings.op_timeout + LONGEST_PAUSE;
+        let is_unaware = |hold: &&Hold| {
+            let is_late =
+                |at| now > at + renewal + A_MOMENT && hold.process.host.trouble_within(at..now, aftermath).is_zero();
+            hold.broken_at.is_some_and(is_late) && !hold.process.crashed.is_fired()
+        };
+        if let Some(call) = model.holds.iter().find(is_unaware).map(|hold| hold.call) {
+            model.violation(Rule::BreakIsNoticed, format_args!("call {call} still treats its lock as valid"));
+        }
     }
 
     /// Only a break, or trouble for a good part of the lease, may cost a holder its lock.
