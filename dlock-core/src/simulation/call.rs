@@ -1,14 +1,16 @@
 //! [`Call`]: one use of the API. Its caller may drop a future or stop polling it, and checks the time limits.
 
 use super::chance::{one_in, pick, up_to};
-use super::faults;
+use super::faults::{self, Fault};
 use super::model::Rule;
+use super::network::{Condition, LONGEST_DENIAL};
 use super::progress::{Interest, Wait, WantedKey};
 use super::world::{Process, World};
 use crate::client::machine::{FIRST_ANSWER, GRACE};
 use crate::{Clock, Error, ErrorKind, Held, Lock, LockKey, LostCause, Moment, Result, locked};
 use futures_util::FutureExt;
 use std::fmt::Display;
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -246,9 +248,28 @@ impl Call {
     ) -> impl Future<Output = Result<T>> + use<N, T, F> {
         let wanting = self.want(&locks);
         let call = self.limited(&locks, slack, call);
+        let limit = locks.iter().filter_map(|lock| lock.0.wait_at_most).min().unwrap_or(Duration::MAX);
         async move {
-            let _wanting = wanting;
-            call.await
+            let this = &wanting.0;
+            let began = this.clock().now();
+            let result = call.await;
+            this.check_patience(began..began + limit, result.as_ref().err());
+            result
+        }
+    }
+
+    /// A call that has had the time to join its queue must outlast a short refusal, unless its `wait` is over.
+    fn check_patience(&self, wait: Range<Moment>, error: Option<&Error>) {
+        let now = self.clock().now();
+        let trouble = |time| self.process.host.trouble_within(time, Duration::from_secs(1));
+        let must_go_on = self.world.settings.faults.contains(&Fault::Link(Condition::Denying))
+            && trouble(wait.start..wait.start + FIRST_ANSWER).is_zero()
+            && trouble(wait.start..now) <= LONGEST_DENIAL + Duration::from_secs(1)
+            && now < wait.end
+            && self.has_run_since(wait.start);
+        self.meet_if(Rule::WaiterOutlastsRefusals, must_go_on && !trouble(wait.start..now).is_zero());
+        if must_go_on && error.is_some_and(|error| error.kind() == ErrorKind::Unauthorized) {
+            self.violation(Rule::WaiterOutlastsRefusals, format_args!("got {error:?}"));
         }
     }
 

@@ -25,6 +25,7 @@ pub(super) enum Fault {
     Restart,
 }
 
+/// Refusals are listed twice, because each call has its own rule for them.
 pub(super) const FAULTS: &[Fault] = &[
     Fault::Link(Condition::Lossy),
     Fault::Link(Condition::LosesOne),
@@ -32,6 +33,8 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault::Link(Condition::Refusing),
     Fault::Link(Condition::Silent),
     Fault::Link(Condition::Maintenance),
+    Fault::Link(Condition::Denying),
+    Fault::Link(Condition::Denying),
     Fault::Link(Condition::AboutToBreak),
     Fault::Link(Condition::AboutToPause),
     Fault::Pause,

@@ -10,6 +10,8 @@ use std::time::Duration;
 /// How much trouble one lost request counts as. The rules add the time until its sender gives up.
 const ONE_LOSS: Duration = Duration::from_millis(1);
 
+pub(super) const LONGEST_DENIAL: Duration = Duration::from_secs(2);
+
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Condition {
     #[default]
@@ -22,8 +24,10 @@ pub(super) enum Condition {
     Slow,
     Refusing,
     Silent,
-    /// The store answers with an error that does not look temporary.
+    /// The store answers with an error that no backend knows.
     Maintenance,
+    /// The store answers with an error that looks final, for [`LONGEST_DENIAL`] at most.
+    Denying,
     /// One of the next writes is sent, but the link is silent from then on.
     AboutToBreak,
     /// The process is paused just before or after one of its next writes.
@@ -66,6 +70,8 @@ impl Link {
     pub(super) fn set(&self, condition: Condition, until: Moment) {
         let mut present = locked(&self.condition);
         if present.1 != Moment::MAX {
+            let until =
+                if condition == Condition::Denying { until.min(self.clock().now() + LONGEST_DENIAL) } else { until };
             *present = (condition, until);
             if ![Condition::LosesOne, Condition::AboutToBreak, Condition::AboutToPause].contains(&condition) {
                 self.process.add_trouble(self.clock().now()..until);
@@ -102,6 +108,7 @@ impl Link {
             }
             Condition::Refusing => Err(Error::new(ErrorKind::Unavailable, "the connection was refused")),
             Condition::Maintenance => Err(Error::new(ErrorKind::Unexpected, "the store is closed for maintenance")),
+            Condition::Denying => Err(Error::new(ErrorKind::Unauthorized, "the user lacks a right")),
             Condition::AboutToBreak if is_write && one_in(2) => {
                 self.set(Condition::Silent, until);
                 self.deliver(self.lateness(), request);

@@ -2,9 +2,7 @@
 //! nothing excuses a failure.
 
 use super::call::Call;
-use super::faults::Fault;
 use super::model::Rule;
-use super::network::Condition;
 use super::world::{PROCESSES, Process, World};
 use super::{faults, observer, purging, rollout, work};
 use crate::{LockInfo, Result, locked};
@@ -72,9 +70,7 @@ impl World {
         // Each kept future may still get its lock for a second.
         let kept = u32::try_from(locked(&self.kept).len()).unwrap();
         let mut limit = clock.now() + work::LONGEST_JOB + Duration::from_secs(4) + Duration::from_millis(1_500) * kept;
-        // A release that the store has refused is left to the clean-up of its session (rule R5).
-        let was_refused = self.settings.faults.contains(&Fault::Link(Condition::Maintenance));
-        limit = limit.max(self.calm_from() - if was_refused { Duration::ZERO } else { self.settings.ttl });
+        limit = limit.max(self.calm_from() - self.settings.ttl);
         loop {
             let locks = used_locks(observer).await;
             let last_request = self.healthy_from() + self.settings.latest_request();

@@ -57,7 +57,15 @@ impl World {
             let host = &hold.process.host;
             let due = hold.lease.start + hold.lease.end.since(hold.lease.start) / 3;
             let valid_until = hold.held.valid_until();
+            // Only a lease that has inherited the time of its queue entry is this short without a fault (rule E6).
+            let is_inherited = self.settings.stores == Stores::Records
+                && hold.lease.end.since(hold.lease.start) + hold.margin < ttl * 3 / 5
+                && host.trouble_within(hold.since - ttl..now, Duration::ZERO).is_zero();
+            if is_inherited && now > hold.lease.start + A_MOMENT * 2 && model.is_intact(hold.process.id, &hold.held) {
+                model.violation(Rule::FullTtlFollowsAWait, format_args!("call {}", hold.call));
+            }
             if valid_until > hold.lease.end {
+                model.meet_if(Rule::FullTtlFollowsAWait, is_inherited);
                 model.meet(Rule::StoreKeepsValidLease);
                 model.meet_if(Rule::LeaseIsRenewedInTime, !host.trouble_within(due..now, Duration::ZERO).is_zero());
                 hold.lease = now..valid_until;
