@@ -9,6 +9,7 @@ mod migration;
 mod moved_job;
 mod periods;
 mod resources;
+mod rollout;
 mod spawned;
 
 use common::TestStore;

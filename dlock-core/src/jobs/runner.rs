@@ -114,14 +114,12 @@ impl Runner {
                     Verdict::TooLate(error) | Verdict::Final(error) => return Err(error),
                 },
             };
-            let end = turn.occasion.as_ref().and_then(Occasion::period).map(|[_, end, next]| self.spread(end, next));
-            match (next, end) {
-                (Next::Done, None) => break,
-                (Next::DueAt(due), _) if turn.bounds().is_some_and(|[_, end]| due < end) => {
-                    self.rest(&turn, Some(due), Moment::MAX).await?;
-                }
-                (Next::Done | Next::DueAt(_), end) => self.rest(&turn, end, Moment::MAX).await?,
-                (Next::LookAt(moment), end) => self.rest(&turn, end, moment).await?,
+            let end = turn.bounds().map(|[_, end]| end);
+            match next {
+                Next::Done if end.is_none() => break,
+                Next::Done => self.rest(&turn, end, Moment::MAX).await?,
+                Next::DueAt(due) => self.rest(&turn, Some(due), Moment::MAX).await?,
+                Next::LookAt(moment) => self.rest(&turn, end, moment).await?,
             }
         }
         Ok(())
@@ -206,17 +204,16 @@ impl Runner {
         }
     }
 
-    /// When this replica calls for the period from `start` to `end`.
-    fn spread(&self, start: Millis, end: Millis) -> Millis {
-        let is_simulated = false;
+    /// How long after the end of this turn's period this replica calls for the next one.
+    fn spread(&self, turn: &Turn) -> Duration {
+        // A test moves its clock to the scheduled time, and then waits for the run.
+        let is_a_test = self.book.store.clock.is_manual();
         #[cfg(test)]
-        let is_simulated = is_simulated || crate::simulation::is_running();
-        if self.book.store.clock.is_manual() && !is_simulated {
-            // A test moves the clock to the scheduled time, and then waits for the run.
-            return start;
-        }
-        let longest = SPREAD.min(Duration::from_millis((end - start) / 5));
-        start + crate::types::ledger::millis(jitter(longest * 2).saturating_sub(longest))
+        let is_a_test = is_a_test && !crate::simulation::is_running();
+        let next = turn.occasion.as_ref().and_then(Occasion::period).filter(|_| !is_a_test);
+        let longest =
+            next.map_or(Duration::ZERO, |[_, start, end]| SPREAD.min(Duration::from_millis((end - start) / 5)));
+        jitter(longest * 2).saturating_sub(longest)
     }
 
     /// Waits until the wall clock shows `time`, or is set back to an earlier period. Returns at the moment `latest` in any case, and at
@@ -230,7 +227,11 @@ impl Runner {
             let left = time.map_or(LONGEST_SLEEP, |time| time_at(time).duration_since(wall).unwrap_or_default());
             let is_set_back = turn.bounds().is_some_and(|[start, _]| wall < time_at(start));
             let is_over = left.is_zero() || is_set_back || now >= latest;
-            let until = if is_over { now } else { latest.min(now + left.min(LONGEST_SLEEP)) };
+            let until = match time.filter(|_| left.is_zero()) {
+                Some(time) => now + (time_at(time) + self.spread(turn)).duration_since(wall).unwrap_or_default(),
+                None if is_over => now,
+                None => latest.min(now + left.min(LONGEST_SLEEP)),
+            };
             tokio::select! {
                 biased;
                 slept = self.control.sleep_until(until) => slept?,
