@@ -73,6 +73,12 @@ pub(crate) fn is_cut_off(error: &sqlx::Error) -> bool {
     mysql_number(error) == Some(1047)
 }
 
+/// Whether the server has answered that it does not run this statement, or not for this user.
+pub(crate) fn is_refused(error: &sqlx::Error) -> bool {
+    error.as_database_error().is_some()
+        && matches!(classify(error).0, Problem::Unsupported | Problem::Right | Problem::Other)
+}
+
 pub(crate) fn mysql_number(error: &sqlx::Error) -> Option<u16> {
     Some(error.as_database_error()?.try_downcast_ref::<MySqlDatabaseError>()?.number())
 }
@@ -89,11 +95,13 @@ pub(crate) fn is_disconnected(error: &sqlx::Error) -> bool {
         || matches!(mysql_number(error), Some(1927 | 4031))
 }
 
+pub(crate) fn driver_error(error: &Error) -> Option<&sqlx::Error> {
+    std::error::Error::source(error)?.downcast_ref()
+}
+
 /// Whether the client has refused the server's certificate.
 pub(crate) fn is_untrusted(error: &Error) -> bool {
-    let Some(sqlx::Error::Io(error)) = std::error::Error::source(error).and_then(|source| source.downcast_ref()) else {
-        return false;
-    };
+    let Some(sqlx::Error::Io(error)) = driver_error(error) else { return false };
     matches!(error.get_ref().and_then(|inner| inner.downcast_ref()), Some(rustls::Error::InvalidCertificate(_)))
 }
 

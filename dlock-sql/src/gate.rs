@@ -1,9 +1,9 @@
 //! [`SqlGates`]: one advisory or named lock per key, in whose queue the server orders the waiters (rules G1 to G4).
 
 use crate::columns::Columns;
-use crate::connections::{Session, SharedSession};
+use crate::connections::{SEEMS_POOLED, Session, SharedSession};
 use crate::dialect::Dialect;
-use crate::error::{Caller, Problem, classify, has_state, no_row};
+use crate::error::{Caller, Problem, classify, has_state, is_refused, no_row};
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, snapshot};
 use crate::statements::Arg;
@@ -19,6 +19,9 @@ use tokio::sync::{Semaphore, watch};
 
 /// How long a write waits for the gate's connection, if another statement has borrowed it.
 const BORROWED: Duration = Duration::from_millis(50);
+
+const REFUSED: &str = "the database has refused a statement of the gate, so it no longer orders this client's waiters; \
+                       with pooler=true in the URL, the client sends no such statement";
 
 #[derive(Debug)]
 pub(crate) struct SqlGates<DB: Dialect> {
@@ -98,15 +101,8 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
             }
             Err(error) => error,
         };
-        let (problem, effect) = classify(&error);
-        // A missing right on the table has nothing to do with the gate.
-        let may_not_lock = problem == Problem::Right && error.to_string().contains("pg_");
-        if may_not_lock
-            || error.as_database_error().is_some() && matches!(problem, Problem::Unsupported | Problem::Other)
-        {
-            self.table.connections.do_without_sessions(&error);
-        }
-        match (problem, effect) {
+        note_refusal(&self.table, &error);
+        match classify(&error) {
             // If the cause lies elsewhere, the record's own statement reports it.
             (Problem::Conflict | Problem::Right | Problem::Unsupported, Effect::NotApplied) => Ok(None),
             _ => Err(self.table.explain(error, Caller::Store)),
@@ -154,16 +150,28 @@ impl<DB: Dialect> Passed<DB> {
 /// Opens the session's gate. If that fails, the connection is closed, which opens the gate too.
 async fn open<DB: Dialect>(table: &LockTable<DB>, mut session: Session<DB>, id: Option<i64>) {
     let answer_by = table.connections.limit(Moment::MAX);
-    if let Ok(reply) = session.send(table.connections.statement(&table.sql.gate.open, &[]), answer_by).await {
-        check_session(table, id, &reply);
-        session.give_back();
+    match session.send(table.connections.statement(&table.sql.gate.open, &[]), answer_by).await {
+        Ok(reply) => {
+            check_session(table, id, &reply);
+            session.give_back();
+        }
+        Err(error) => note_refusal(table, &error),
+    }
+}
+
+/// Turns the gates off if the server has refused one of their statements.
+fn note_refusal<DB: Dialect>(table: &LockTable<DB>, error: &sqlx::Error) {
+    // A missing right on the table has nothing to do with the gate.
+    let concerns_table = classify(error).0 == Problem::Right && !error.to_string().contains("pg_");
+    if is_refused(error) && !concerns_table {
+        table.connections.do_without_sessions(REFUSED, error);
     }
 }
 
 /// Behind a transaction pooler, the gate stays with another session, until the server ends that for being idle.
 fn check_session<DB: Dialect>(table: &LockTable<DB>, id: Option<i64>, reply: &Reply) {
     if id.zip(reply.rows.first().and_then(|row| row.token)).is_some_and(|(before, now)| before != now) {
-        table.connections.do_without_sessions(&"a connection has changed its session");
+        table.connections.do_without_sessions(SEEMS_POOLED, &"a connection has changed its session");
     }
 }
 
@@ -190,7 +198,7 @@ impl<DB: Dialect> Gate<i64> for Passed<DB> {
         let write = connections.runtime.spawn(async move {
             let reply = match session.send(query, answer_by).await {
                 Err(error) if classify(&error).0 == Problem::Conflict => Reply::default(),
-                reply => reply?,
+                reply => reply.inspect_err(|error| note_refusal(&table, error))?,
             };
             if reply.affected > 0 && then != Then::Keep {
                 check_session(&table, id, &reply);

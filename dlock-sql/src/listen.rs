@@ -1,7 +1,7 @@
 //! Receives the notifications that PostgreSQL uses to wake waiters.
 
 use crate::config::POLL_INTERVAL;
-use crate::error::{Problem, classify};
+use crate::error::{Problem, classify, is_refused};
 use crate::idle::SPARE;
 use crate::lock_table::LockTable;
 use dlock_core::record::{Change, Entry, Holder};
@@ -127,6 +127,7 @@ impl ListenTask {
             }
             let room = self.table.connections.run_errand(ROOM, Moment::MAX).await;
             // A user may lack the right to ask.
+            let room = room.inspect_err(|cause| tracing::info!(%cause, "could not count the free connections"));
             let is_full = room.is_ok_and(|room| room.number <= Some(0));
             if !is_full && let Some(listener) = self.test(self.table.connections.op_timeout).await {
                 self.set_listening(true);
@@ -158,17 +159,24 @@ impl ListenTask {
         let limit = self.clock.now() + within;
         let mut connected = None;
         let test = async {
-            let listener = connected.insert(self.connect().await.ok()?);
-            listener.listen_all([CHANNEL, &self.own_channel]).await.ok()?;
+            let listener = connected.insert(self.connect().await?);
+            listener.listen_all([CHANNEL, &self.own_channel]).await?;
             let word = format!("test {:016x}", dlock_core::backend::random_id());
             let notify = format!("SELECT pg_notify('{}', '{word}')", self.own_channel);
-            self.table.connections.run_errand(&notify, limit).await.ok()?;
-            while listener.recv().await.ok()?.payload() != word {}
-            Some(())
+            self.table.connections.run_errand(&notify, limit).await?;
+            while listener.recv().await?.payload() != word {}
+            Ok::<_, sqlx::Error>(())
         };
-        let arrived = self.clock.timeout_at(limit, Box::pin(test)).await.flatten();
+        let arrived = self.clock.timeout_at(limit, Box::pin(test)).await;
+        if let Some(Err(error)) = &arrived
+            && is_refused(error)
+        {
+            let warning =
+                "the database has refused notifications, so waiters poll; with pooler=true in the URL, they don't ask";
+            self.table.connections.warn_once(warning, error);
+        }
         let mut listener = connected?;
-        if arrived.is_none() {
+        if !matches!(arrived, Some(Ok(()))) {
             // A transaction pooler may have run `LISTEN` on one of its own connections to the server. Cancel that subscription,
             // because its notifications don't reach this client.
             self.clock.timeout_at(self.clock.now() + SELF_TEST, listener.unlisten_all()).await;

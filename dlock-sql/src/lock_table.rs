@@ -154,18 +154,9 @@ impl<DB: Dialect> LockTable<DB> {
 
     /// Sends a statement once (rule R3). After a conflict with another transaction, the reply reports zero updated rows.
     pub(crate) async fn write(&self, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> Result<Reply> {
-        let error = match self.connections.run(sql, args, answer_by).await {
-            Ok(reply) => return Ok(reply),
-            Err(error) => error,
-        };
-        match classify(&error).0 {
-            Problem::Conflict => return Ok(Reply::default()),
-            Problem::Unsupported => {
-                tracing::info!("this server can't update many rows in one statement, so each renewal is sent alone");
-                self.updates_many.store(false, Ordering::Relaxed);
-            }
-            _ => {}
+        match self.connections.run(sql, args, answer_by).await {
+            Err(error) if classify(&error).0 == Problem::Conflict => Ok(Reply::default()),
+            reply => reply.map_err(|error| self.explain(error, Caller::Store)),
         }
-        Err(self.explain(error, Caller::Store))
     }
 }

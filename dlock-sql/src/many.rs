@@ -2,15 +2,27 @@
 
 use crate::columns::Columns;
 use crate::dialect::Dialect;
-use crate::error::no_row;
+use crate::error::{Problem, classify, driver_error, is_refused, no_row};
 use crate::lock_table::LockTable;
 use crate::reply::{reading, snapshot};
 use crate::statements::Arg;
 use dlock_core::record::{Change, Snapshot, SwapOutcome};
-use dlock_core::{Clock, Effect, LockKey, Moment, Result};
+use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+
+/// Reports that the server has refused a statement for many rows. The callers then send their requests alone, which may succeed.
+pub(crate) fn note_refusal<DB: Dialect>(table: &LockTable<DB>, error: &Error) {
+    let Some(error) = driver_error(error).filter(|error| is_refused(error)) else { return };
+    if classify(error).0 == Problem::Unsupported {
+        table.updates_many.store(false, Ordering::Relaxed);
+    }
+    table
+        .connections
+        .warn_once("the database has refused a statement for many locks, so each lock gets its own", error);
+}
 
 pub(crate) async fn read<DB: Dialect>(
     table: &LockTable<DB>,
@@ -22,6 +34,7 @@ pub(crate) async fn read<DB: Dialect>(
     let reply = match table.run(&table.sql.read_many, &[Arg::Text(&names)], answer_by).await {
         // Older servers have no `JSON_TABLE`.
         Err(error) if !error.is_retryable() => {
+            note_refusal(table, &error);
             return Ok(join_all(keys.iter().map(|key| table.read(key, answer_by))).await);
         }
         reply => reply?,
@@ -38,7 +51,7 @@ pub(crate) async fn swap<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i
     let versions: Vec<i64> = changes.iter().map(|_| dlock_core::backend::random_id().cast_signed()).collect();
     let mut outcomes: Vec<_> = changes.iter().map(|_| SwapOutcome::Conflict(None)).collect();
     let mut has_written = false;
-    let in_doubt = |error: dlock_core::Error| error.with_effect(Effect::Unknown);
+    let in_doubt = |error: Error| error.with_effect(Effect::Unknown);
     for (statement, is_new) in [(&sql.update_many, false), (&sql.insert_many, true)] {
         let some: Vec<_> = (0..changes.len()).filter(|index| changes[*index].expected.is_none() == is_new).collect();
         if some.is_empty() {
@@ -46,6 +59,7 @@ pub(crate) async fn swap<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i
         }
         let rows = Value::from_iter(some.iter().map(|index| row(&changes[*index], versions[*index]))).to_string();
         let reply = table.write(statement, &[Arg::Text(&rows)], answer_by).await;
+        let reply = reply.inspect_err(|error| note_refusal(table, error));
         let reply = if has_written { reply.map_err(in_doubt)? } else { reply? };
         has_written |= reply.affected > 0;
         let written = |index: usize| SwapOutcome::Written {

@@ -78,10 +78,11 @@ fn gate_statements(table: &str, full_name: &str, update: impl Fn(&str) -> String
          {floor}, @dlock_token, {expires}, $4, {end})"
     );
     // The name of a named lock has at most 64 characters. The server assigns the columns in order, so only the first has the condition.
+    // For MySQL, `IF` with a signed and an unsigned number is a decimal, which `wait_timeout` refuses.
     let take = format!(
         "SET @dlock_gate = CONCAT('dlock:', SHA2(CONCAT(CAST({full_name} AS BINARY), $6), 224)); \
          SET @dlock_passed = GET_LOCK(@dlock_gate, $9 / 1000) <=> 1; \
-         SET @dlock_token = {MICROS}, SESSION wait_timeout = IF(@dlock_passed, 1, @@session.wait_timeout); \
+         SET @dlock_token = {MICROS}, SESSION wait_timeout = CAST(IF(@dlock_passed, 1, @@session.wait_timeout) AS UNSIGNED); \
          INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
          SELECT $1, {record}, $3, {EXPIRES}, @dlock_token + $5, $6, UTC_TIMESTAMP(6) FROM DUAL \
          WHERE @dlock_passed AND @dlock_token < $4 AND NOT {READ_ONLY} ON DUPLICATE KEY UPDATE \
@@ -95,7 +96,8 @@ fn gate_statements(table: &str, full_name: &str, update: impl Fn(&str) -> String
     );
     let update = update(SELDOM_CHANGED);
     let update_and_open = format!(
-        "{update}; SET SESSION wait_timeout = IF(ROW_COUNT() > 0 AND RELEASE_LOCK(@dlock_gate), @@global.wait_timeout, 1)"
+        "{update}; SET SESSION wait_timeout = \
+         CAST(IF(ROW_COUNT() > 0 AND RELEASE_LOCK(@dlock_gate), @@global.wait_timeout, 1) AS UNSIGNED)"
     );
     GateStatements {
         look: take.clone(),

@@ -3,12 +3,14 @@
 
 mod common;
 
-use common::{Server, connect};
+use common::{Server, connect, warnings};
 use dlock_core::record::Record;
 use dlock_core::{ErrorKind, LockGuard, Locks, Result};
 use dlock_fixtures::{Relay, wait_until};
+use futures_util::future::join_all;
 use sqlx::postgres::PgListener;
 use sqlx::{Connection, MySqlConnection, PgConnection};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::task::{JoinHandle, block_in_place};
 
@@ -123,6 +125,47 @@ async fn the_server_orders_the_waiters_and_each_needs_one_connection() {
             guard.release().await.unwrap();
         }
     }
+}
+
+/// Lets each client take the lock `k` in a loop. Returns the most grants to others that one call has waited for.
+async fn most_grants_during_a_wait(clients: &[Locks]) -> usize {
+    let grants = AtomicUsize::new(0);
+    let take_turns = async |locks: &Locks| {
+        let mut most = 0;
+        while grants.load(Ordering::SeqCst) < 60 {
+            let before = grants.load(Ordering::SeqCst);
+            let guard = locks.lock("k").acquire().await.unwrap();
+            most = most.max(grants.fetch_add(1, Ordering::SeqCst) - before);
+            guard.release().await.unwrap();
+        }
+        most
+    };
+    join_all(clients.iter().map(take_turns)).await.into_iter().max().unwrap()
+}
+
+#[tokio::test]
+async fn two_looping_clients_keep_their_order_without_a_warning() {
+    warnings::take();
+    for server in Server::both() {
+        let relay = Relay::slow(server.port(), Duration::from_millis(20));
+        let clients = clients(&format!("{}?create=true&tls=disable", relay.url(&server.url())), 2).await;
+        let most = most_grants_during_a_wait(&clients).await;
+        assert_eq!(warnings::take(), "");
+        assert!(most <= 4, "[delay] a waiter was overtaken {most} times");
+    }
+}
+
+#[tokio::test]
+async fn a_refused_gate_is_reported_once_with_its_cause() {
+    let server = Server::postgres();
+    let clients = clients(&limited_user(&server, 100).await, 1).await;
+    server.sql("REVOKE ALL ON FUNCTION pg_try_advisory_lock(bigint), pg_try_advisory_xact_lock(bigint) FROM public");
+    warnings::take();
+    for _ in 0..3 {
+        clients[0].lock("k").acquire().await.unwrap().release().await.unwrap();
+    }
+    let text = warnings::take();
+    assert!(text.lines().count() == 1 && text.contains("has refused") && text.contains("permission denied"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -276,5 +319,5 @@ async fn an_idle_client_falls_silent() {
         assert_eq!(relay.take_round_trips(), 0);
         clients[1].lock("k").acquire().await.unwrap().release().await.unwrap();
     };
-    futures_util::future::join_all(Server::both().map(idle)).await;
+    join_all(Server::both().map(idle)).await;
 }

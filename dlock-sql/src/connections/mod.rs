@@ -13,13 +13,13 @@ use crate::prepared::{OTHER_SESSION, Prepared};
 use crate::reply::Reply;
 use crate::statements::{Arg, Query};
 use crate::target::Target;
-use dlock_core::{Clock, Moment};
+use dlock_core::{Clock, Moment, locked};
 use session::Slot;
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection, Pool};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, Once, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, RwLock, Semaphore};
@@ -49,11 +49,15 @@ pub(crate) struct Connections<DB: Dialect> {
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
     pub(crate) demoted: Notify,
     pub(crate) closed: CancellationToken,
-    read_only_warning: Once,
+    /// The warnings that this client has logged.
+    warnings: Mutex<Vec<&'static str>>,
 }
 
 /// A statement as text, and in its prepared form if it has one.
 pub(crate) struct Statement(Query, Option<Prepared>);
+
+pub(crate) const SEEMS_POOLED: &str =
+    "the server can't order this client's waiters; behind a pooler, add pooler=true to the URL";
 
 /// The client pings the server before it uses a connection that has been in the pool for this long.
 const PING_AFTER: Duration = Duration::from_secs(1);
@@ -97,7 +101,7 @@ impl<DB: Dialect> Connections<DB> {
             avoids_settings: AtomicBool::new(options.pooler),
             demoted: Notify::new(),
             closed: CancellationToken::new(),
-            read_only_warning: Once::new(),
+            warnings: Mutex::default(),
             pool,
             login,
             op_timeout: options.op_timeout,
@@ -114,10 +118,19 @@ impl<DB: Dialect> Connections<DB> {
         Statement(DB::query(sql, args), prepared.flatten())
     }
 
-    pub(crate) fn do_without_sessions(&self, cause: &dyn std::fmt::Display) {
-        if self.has_sessions.swap(false, Ordering::Relaxed) {
-            tracing::warn!(%cause, "the server can't order this client's waiters; behind a pooler, add pooler=true to the URL");
+    /// Reports a failure that no caller sees, because the client goes on without the statement.
+    pub(crate) fn warn_once(&self, warning: &'static str, cause: &dyn std::fmt::Display) {
+        let mut warnings = locked(&self.warnings);
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
+            drop(warnings);
+            tracing::warn!(%cause, "{warning}");
         }
+    }
+
+    pub(crate) fn do_without_sessions(&self, warning: &'static str, cause: &dyn std::fmt::Display) {
+        self.has_sessions.store(false, Ordering::Relaxed);
+        self.warn_once(warning, cause);
     }
 
     /// Runs a statement. Returns by `answer_by`. If that is [`Moment::MAX`], `op_timeout` applies instead.
@@ -194,7 +207,7 @@ impl<DB: Dialect> Connections<DB> {
         let send = async {
             if let Some(prepared) = prepared {
                 match DB::send(&mut borrowed.connection, prepared.query(&mut borrowed.prepared)).await {
-                    Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(&error),
+                    Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(SEEMS_POOLED, &error),
                     reply => return reply.inspect_err(|_| borrowed.prepared.clear()),
                 }
             }
@@ -206,8 +219,7 @@ impl<DB: Dialect> Connections<DB> {
             Err(error) if is_wrong_server(error) => {
                 // Reads still work, so a waiter would otherwise see a free lock, and no reason why it does not get it.
                 if has_state(error, &["25006"]) {
-                    let warning = "the database refuses writes, because it or this user is read-only";
-                    self.read_only_warning.call_once(|| tracing::warn!("{warning}"));
+                    self.warn_once("the database refuses writes, because it or this user is read-only", error);
                 }
                 self.idle.discard_all();
                 self.demoted.notify_one();

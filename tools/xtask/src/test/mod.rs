@@ -120,8 +120,8 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     jobs.sort_by_key(|job| LONG.iter().position(|long| job.name.ends_with(long)).unwrap_or(LONG.len()));
     let mut not_run =
         selection.left_out.iter().map(|package| format!("the package {package}: it needs protoc")).collect();
+    jobs.extend(versions::jobs(&built, options, &mut not_run));
     if options.full {
-        jobs.extend(versions::jobs(&built, options, &mut not_run));
         jobs.extend(further_jobs(options, &missing));
     }
     jobs.retain(|job| options.selects(&job.name));

@@ -1,4 +1,4 @@
-//! The further server versions that `cargo xtask test --full` tests.
+//! The further server versions that `cargo xtask test` tests, most of them only with `--full`.
 
 use super::pace::Pace;
 use super::run::Job;
@@ -15,8 +15,27 @@ struct Version {
     replaces: &'static str,
     /// Installs the server, and returns the path of its program.
     install: fn() -> TaskResult<PathBuf>,
-    /// The test programs that run once more with this server.
+    /// The test programs that run once more with this server at the full level.
     tests: &'static [&'static str],
+    /// Those that also run at the short level, each with the groups of its suite or the names of its tests.
+    short: &'static [(&'static str, &'static [&'static str])],
+}
+
+impl Version {
+    /// The job that runs this program with the server, if it runs at this level.
+    fn job(&self, built: &Built, options: &Test) -> Option<Job> {
+        let pace = Pace::of(&built.name);
+        let mut command = test_command(built, options);
+        if !options.full {
+            let (_, parts) = self.short.iter().find(|(name, _)| *name == built.name)?;
+            match pace {
+                Pace::Suite => command.env("DLOCK_CONFORMANCE_GROUPS", parts.join(",")),
+                Pace::Normal | Pace::Alone => command.args(*parts),
+            };
+        }
+        let name = format!("{}@{}", built.name, self.name);
+        (self.tests.contains(&built.name.as_str()) && options.selects(&name)).then(|| Job::new(&name, command, pace))
+    }
 }
 
 const VERSIONS: &[Version] = &[
@@ -24,19 +43,31 @@ const VERSIONS: &[Version] = &[
         name: "mysql-8.4",
         replaces: "mysqld",
         install: || conda(&["mysql-server=8.4.2", "mysql-client=8.4.2"], "mysqld"),
-        tests: &["dlock-sql/mariadb", "dlock-sql/fence"],
+        tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting"],
+        short: &[
+            ("dlock-sql/mariadb", &["harness", "basics", "exclusion", "record_store", "notes"]),
+            (
+                "dlock-sql/waiting",
+                &[
+                    "the_server_orders_the_waiters_and_each_needs_one_connection",
+                    "two_looping_clients_keep_their_order_without_a_warning",
+                ],
+            ),
+        ],
     },
     Version {
         name: "postgres-18",
         replaces: "postgres",
         install: || conda(&["postgresql=18.6"], "postgres"),
         tests: &["dlock-sql/postgres", "dlock-sql/fence"],
+        short: &[],
     },
     Version {
         name: "etcd-3.6",
         replaces: "etcd",
         install: build_etcd_server,
         tests: &["dlock-etcd/conformance", "dlock-etcd/security"],
+        short: &[],
     },
 ];
 
@@ -49,20 +80,18 @@ fn conda(packages: &[&str], program: &str) -> TaskResult<PathBuf> {
 pub(super) fn jobs(built: &[Built], options: &Test, not_run: &mut Vec<String>) -> Vec<Job> {
     let mut jobs = Vec::new();
     for version in VERSIONS {
-        let name = |built: &Built| format!("{}@{}", built.name, version.name);
-        let is_selected =
-            |built: &&Built| version.tests.contains(&built.name.as_str()) && options.selects(&name(built));
-        let tests: Vec<_> = built.iter().filter(is_selected).collect();
-        if tests.is_empty() {
+        let mut own: Vec<_> = built.iter().filter_map(|built| version.job(built, options)).collect();
+        if own.is_empty() {
             continue;
         }
         match (version.install)() {
             Err(why) => not_run.push(format!("{}: {why}", version.name)),
-            Ok(server) => jobs.extend(tests.into_iter().map(|built| {
-                let mut command = test_command(built, options);
-                command.env(program_variable(version.replaces), &server);
-                Job::new(&name(built), command, Pace::of(&built.name))
-            })),
+            Ok(server) => {
+                for job in &mut own {
+                    job.command.env(program_variable(version.replaces), &server);
+                }
+                jobs.append(&mut own);
+            }
         }
     }
     jobs
