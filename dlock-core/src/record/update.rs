@@ -100,6 +100,8 @@ impl<S: RecordStore> Update<'_, S> {
                     }));
                 }
                 Swapped::Throttled(error) => {
+                    // A store may throttle a write that it has carried out. The release must then not report a loss (rule R4).
+                    update.is_repeated |= matches!(purpose, Purpose::Release { .. } | Purpose::BulkRelease);
                     let pause = update.retries.throttled(throttled_pauses.next().unwrap_or_default(), clock.now());
                     let (pause, is_current) = pause.ok_or_else(|| update.failed(error))?;
                     drop(turn.take());
