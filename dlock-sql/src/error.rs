@@ -168,6 +168,10 @@ fn classify_mysql(number: u16) -> (Problem, Effect) {
     }
 }
 
+/// Follows the advice to update a table.
+pub(crate) const FOREIGN: &str = "(if it is another library's table, such as ShedLock's, name another one, and hold both locks for as \
+                                  long as that library runs)";
+
 /// The source of the failed statement. It determines what advice the error message gives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
@@ -203,7 +207,7 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
             "the table {table} is missing; run `dlock init` with this URL, add create=true to it, or run: {create}"
         ),
         Problem::Column => {
-            format!("the table {table} has an older schema; run `dlock init` with this URL, or add create=true to it")
+            format!("the table {table} has an older schema; run `dlock init` with this URL, or add create=true to it {FOREIGN}")
         }
         Problem::Conflict => "another transaction changed the same row; try again".into(),
         Problem::ReadOnly => {

@@ -1,5 +1,6 @@
 //! The tables' schema version, which is stored in the comment on the lock table.
 
+use crate::error::FOREIGN;
 use crate::reply::Row;
 use dlock_core::{Error, ErrorKind, Result};
 use std::cmp::Ordering;
@@ -50,8 +51,10 @@ impl Found {
 pub(crate) fn check(table: &str, version: i64) -> Result<()> {
     let (kind, advice) = match version.cmp(&VERSION) {
         Ordering::Equal => return Ok(()),
-        Ordering::Less => (ErrorKind::InvalidConfig, "run `dlock init` with this URL, or add create=true to it"),
-        Ordering::Greater => (ErrorKind::Unsupported, "update dlock on this machine"),
+        Ordering::Less => {
+            (ErrorKind::InvalidConfig, format!("run `dlock init` with this URL, or add create=true to it {FOREIGN}"))
+        }
+        Ordering::Greater => (ErrorKind::Unsupported, "update dlock on this machine".to_owned()),
     };
     Err(Error::new(kind, format!("the table {table} has schema {version}, and this dlock needs {VERSION}; {advice}")))
 }

@@ -182,8 +182,8 @@ impl Record {
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
         // The parser's own error would quote the data, which may be another program's secret.
         let corrupt = || {
-            let message =
-                "the data that the store has under this key is not a lock record; remove the data if it is not needed";
+            let message = "the data that the store has under this key is not a lock record; remove the data if it is not needed, \
+                           but if it is another library's lock, use another key, and hold both locks for as long as that library runs";
             Error::new(ErrorKind::Corrupt, message)
         };
         let document = serde_json::from_slice::<ReadDocument>(bytes);
