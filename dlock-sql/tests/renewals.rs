@@ -5,12 +5,14 @@ mod common;
 
 use common::{Server, connect, connect_backend};
 use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockGuard, LockKey, LostCause, Request, Ttl};
-use dlock_fixtures::PostgresServer;
+use dlock_fixtures::{PostgresServer, Relay};
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use std::any::Any;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::task::JoinSet;
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -107,6 +109,77 @@ async fn bad_rows_fail_only_their_own_renewals_in_postgres() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_rows_fail_only_their_own_renewals_in_mariadb() {
     bad_rows_fail_only_their_own_renewals(Server::mariadb()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_renewal_overtakes_the_statements_that_wait_for_a_connection() {
+    const READS: usize = 500;
+    for server in Server::both() {
+        let relay = Relay::slow(server.port(), Duration::from_millis(50));
+        let url = format!("{}?create=true&op_timeout=1m&pooler=true", relay.url(&server.url()));
+        let backend = connect_backend(&url).await.unwrap();
+        let lease = acquire(&backend, "k").await;
+        let read = async |backend: Arc<dyn LockBackend>| {
+            backend.notes().unwrap().read_note(&LockKey::new("job").unwrap()).await.unwrap()
+        };
+        let mut reads: JoinSet<_> = (0..READS).map(|_| read(backend.clone())).collect();
+        reads.join_next().await.unwrap().unwrap();
+        lease.renew(backend.clock().now() + TTL).await.unwrap();
+        let earlier = std::iter::from_fn(|| reads.try_join_next()).count();
+        assert!(earlier < READS / 2, "the renewal has waited for {earlier} reads");
+        assert!(relay.peak_connections() <= 5, "{} connections", relay.peak_connections());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_that_hang_leave_a_connection_to_renewals() {
+    for server in Server::both() {
+        let backend = connect_backend(&format!("{}?create=true&pooler=true", server.url())).await.unwrap();
+        let lease = acquire(&backend, "k").await;
+        acquire(&backend, "k/7").await;
+        let _locked = lock_row(&server).await;
+        let withdraw = async |backend: Arc<dyn LockBackend>| {
+            let request = Request::new(LockKey::new("k/7").unwrap()).with_op_timeout(2 * TTL);
+            backend.withdraw(&request).await
+        };
+        let _writes: JoinSet<_> = (0..8).map(|_| withdraw(backend.clone())).collect();
+        let waiting = match server {
+            Server::Postgres(_) => "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'",
+            Server::MariaDb(_) => "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'UPDATE%'",
+        };
+        let all_hang = || server.sql(waiting).parse::<u32>().unwrap() >= 4;
+        tokio::task::block_in_place(|| dlock_fixtures::wait_until("the writes hang", TTL, all_hang));
+        lease.renew(backend.clock().now() + Duration::from_secs(3)).await.expect("[delay] the renewal");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes a minute"]
+async fn standbys_cost_their_own_replica_no_lock() {
+    const KEYS: usize = 1_000;
+    let replicas = async |server: Server| {
+        let relay = Relay::slow(server.port(), Duration::from_millis(30));
+        let url = format!("{}?create=true&tls=disable", relay.url(&server.url()));
+        let replicas = [connect(&url).await.unwrap(), connect(&url).await.unwrap(), connect(&url).await.unwrap()];
+        let (finished, lost) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let mut jobs = JoinSet::new();
+        for (number, locks) in (0..KEYS).flat_map(|number| replicas.iter().map(move |locks| (number, locks))) {
+            let lock = locks.lock(format!("job/{number}"));
+            let (finished, lost) = (finished.clone(), lost.clone());
+            jobs.spawn(async move {
+                let guard = lock.acquire().await.unwrap();
+                let is_lost = tokio::time::timeout(Duration::from_secs(45), guard.lost()).await.is_ok();
+                if is_lost { lost } else { finished }.fetch_add(1, Ordering::SeqCst);
+                std::future::pending::<()>().await;
+            });
+        }
+        while finished.load(Ordering::SeqCst) < KEYS {
+            replicas[0].lock("plain").acquire().await.unwrap().release().await.unwrap();
+            assert_eq!(lost.load(Ordering::SeqCst), 0, "runs were cut short");
+            assert!(jobs.try_join_next().is_none(), "a job has failed");
+        }
+    };
+    join_all(Server::both().map(replicas)).await;
 }
 
 /// Waits until every guard's lease has been renewed one more time.

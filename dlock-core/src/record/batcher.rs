@@ -1,5 +1,6 @@
 //! [`Batcher`]: combines the reads and the writes for many locks into a few requests.
 
+use super::urgency::with_urgency;
 use super::{Change, RecordStore, Snapshot, SwapOutcome};
 use crate::types::mutex::locked;
 use crate::{Clock, Effect, Error, LockKey, Moment, Result};
@@ -121,7 +122,7 @@ impl<S: RecordStore> Sender<S> {
             };
             let batch = inner.clone().send(reads, writes);
             match inner.batch {
-                Batch::Renewals => drop(tokio::spawn(batch)),
+                Batch::Renewals => drop(tokio::spawn(with_urgency(true, batch))),
                 Batch::Bulk => batch.await,
             }
         }

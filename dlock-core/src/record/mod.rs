@@ -51,7 +51,7 @@
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
 // - update.rs: the compare-and-swap of one update
-// - updater.rs, write_order.rs, joint_renewals.rs, batcher.rs: what the updates of a client share
+// - updater.rs, write_order.rs, joint_renewals.rs, batcher.rs, urgency.rs: what the updates of a client share
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
 // - purge.rs: deletes the records of unused locks
@@ -81,6 +81,7 @@ mod streaks;
 mod transitions;
 mod update;
 mod updater;
+mod urgency;
 mod write_order;
 
 pub use crate::backend::notifier::WaiterNotifier;
@@ -99,6 +100,8 @@ pub use store::{Change, RecordStore, Snapshot, SwapOutcome};
 pub use store_clock::{ClockReading, StoreClock, StoreNow, StoreTime};
 #[doc(hidden)]
 pub use transitions::MAX_TOKEN_LEAD;
+#[doc(hidden)]
+pub use urgency::is_urgent;
 
 pub(crate) use transitions::queue_ttl;
 pub use transitions::{AcquireKind, AcquireOutcome, MAX_ENTRIES, MAX_QUEUE};

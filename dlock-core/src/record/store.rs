@@ -147,7 +147,7 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// If the store can send several changes in one request, override this method and [`max_batch_size`](Self::max_batch_size).
     ///
     /// If another transaction has locked a record, return [`SwapOutcome::Conflict`] for it instead of delaying the other changes.
-    /// dlock then retries the change to that record in a separate request.
+    /// If that happens twice, dlock sends the change to that record in a separate request.
     ///
     /// Return the present record with each conflict. In a batch, `Conflict(None)` means that the change may have been written, and
     /// then replaced by another client's.

@@ -3,6 +3,7 @@
 use super::gate::{Gate, Then};
 use super::retry::{Purpose, Retries};
 use super::updater::RecordUpdater;
+use super::urgency::with_urgency;
 use super::{
     Change, Entry, ExpiryView, HandOver, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update,
 };
@@ -197,9 +198,9 @@ impl<S: RecordStore> Update<'_, S> {
         sent: Moment,
     ) -> Result<Swapped<S::Version>> {
         let updater = self.updater;
-        let is_first_renewal = matches!(self.retries.purpose, Purpose::Renew(_)) && self.retries.is_first_write();
-        let batcher =
-            if is_first_renewal { Some(&updater.renewals) } else { self.is_in_bulk().then_some(&updater.bulk) };
+        // Waiters write the record too, so behind a standby the first attempt of each renewal meets a conflict.
+        let is_renewal = matches!(self.retries.purpose, Purpose::Renew(_)) && self.retries.may_stay_in_bulk();
+        let batcher = if is_renewal { Some(&updater.renewals) } else { self.is_in_bulk().then_some(&updater.bulk) };
         let outcome = match batcher.filter(|batcher| batcher.accepts(&change)) {
             Some(batcher) => Box::pin(batcher.swap(change.clone())).await?,
             None => Some(self.swap_alone(&change).await?),
@@ -231,7 +232,9 @@ impl<S: RecordStore> RecordUpdater<S> {
         answer_by: Moment,
         transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
     ) -> Result<Updated<T, S::Version>> {
-        Update::run(self, key, purpose, None, answer_by, answer_by, transition).await?.ok_or_else(crowded)
+        let is_urgent = matches!(purpose, Purpose::Renew(_));
+        let updated = with_urgency(is_urgent, Update::run(self, key, purpose, None, answer_by, answer_by, transition));
+        updated.await?.ok_or_else(crowded)
     }
 
     /// Renews a lease. Returns its entry and the time from which it counts, or `None` if the record has no such holder.

@@ -1,5 +1,6 @@
 //! [`Connections`]: runs statements on the connections of a pool.
 
+mod permits;
 mod session;
 
 pub(crate) use session::{Session, SharedSession};
@@ -13,7 +14,9 @@ use crate::prepared::{OTHER_SESSION, Prepared};
 use crate::reply::Reply;
 use crate::statements::{Arg, Query};
 use crate::target::Target;
+use dlock_core::record::is_urgent;
 use dlock_core::{Clock, Moment, locked};
+use permits::Permits;
 use session::Slot;
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection, Pool};
@@ -22,7 +25,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, RwLock, Semaphore};
+use tokio::sync::{Notify, RwLock};
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug)]
@@ -30,8 +33,7 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) pool: Pool<DB>,
     /// `None` if the pool belongs to the application. dlock then returns each connection at once, and leaves the pool open.
     pub(crate) login: Option<Login>,
-    /// One permit for each connection of the pool. Statements wait here in order of arrival.
-    permits: Arc<Semaphore>,
+    permits: Permits,
     pub(crate) idle: Arc<Idle<DB>>,
     /// Statements borrow these connections before they open another one.
     shared: Mutex<Vec<Weak<Slot<DB>>>>,
@@ -91,7 +93,7 @@ impl<DB: Dialect> Connections<DB> {
     /// Must be called on the client's runtime, which runs the statements.
     pub(crate) fn new(pool: Pool<DB>, login: Option<Login>, options: &SqlOptions) -> Arc<Self> {
         Arc::new(Self {
-            permits: Arc::new(Semaphore::new(pool.options().get_max_connections() as usize)),
+            permits: Permits::new(pool.options().get_max_connections() as usize),
             idle: Idle::new(pool.clone(), login.is_some()),
             shared: Mutex::default(),
             errands: RwLock::new(()),
@@ -163,11 +165,12 @@ impl<DB: Dialect> Connections<DB> {
 
     async fn spawn(self: &Arc<Self>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
         let this = self.clone();
-        let task = self.runtime.spawn(async move { this.send(query, answer_by).await });
+        let is_urgent = is_urgent();
+        let task = self.runtime.spawn(async move { this.send(query, is_urgent, answer_by).await });
         task.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
     }
 
-    async fn send(self: &Arc<Self>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
+    async fn send(self: &Arc<Self>, query: Statement, is_urgent: bool, answer_by: Moment) -> sqlx::Result<Reply> {
         let clock = Clock::system();
         if let Some((mut shared, mut session)) = self.borrow_shared() {
             let reply = session.send(query, answer_by).await;
@@ -180,7 +183,7 @@ impl<DB: Dialect> Connections<DB> {
         // time limit, time out, and close a healthy connection.
         let start_by = answer_by - answer_by.since(clock.now()) / 4;
         let answers_before = self.answers.load(Ordering::Relaxed);
-        let Some(_permit) = clock.timeout_at(start_by, self.permits.acquire()).await else {
+        let Some(_permit) = clock.timeout_at(start_by, self.permits.acquire(is_urgent)).await.flatten() else {
             // Wait until the time limit. Otherwise, the caller would retry with too little time left.
             clock.sleep_until(answer_by).await;
             // If the server has answered other statements, the size of the pool is the cause.
@@ -235,7 +238,7 @@ impl<DB: Dialect> Connections<DB> {
         if self.pool.size() as usize > count {
             return true;
         }
-        let Ok(permit) = self.permits.clone().try_acquire_owned() else { return false };
+        let Some(permit) = self.permits.try_acquire() else { return false };
         let this = self.clone();
         let open = self.runtime.spawn(async move {
             let spare = this.borrow(Clock::system().now() + PING.min(this.op_timeout / 5)).await;

@@ -1,5 +1,6 @@
 //! [`Session`]: a connection that one caller keeps, because the server has state for it.
 
+use super::permits::Permit;
 use super::{Connections, Statement};
 use crate::dialect::Dialect;
 use crate::idle::Borrowed;
@@ -13,7 +14,7 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 pub(crate) struct Session<DB: Dialect> {
     connections: Arc<Connections<DB>>,
     borrowed: Option<Borrowed<DB>>,
-    _permits: [OwnedSemaphorePermit; 2],
+    _permits: (Permit, OwnedSemaphorePermit),
 }
 
 /// `None` after the session has ended.
@@ -44,11 +45,11 @@ impl<DB: Dialect> Connections<DB> {
         slot: OwnedSemaphorePermit,
         answer_by: Moment,
     ) -> sqlx::Result<Option<Session<DB>>> {
-        let Ok(permit) = self.permits.clone().try_acquire_owned() else { return Ok(None) };
+        let Some(permit) = self.permits.try_acquire() else { return Ok(None) };
         let this = self.clone();
         let borrow = async move {
             let borrowed = Some(this.borrow(answer_by).await?);
-            Ok(Some(Session { connections: this, borrowed, _permits: [permit, slot] }))
+            Ok(Some(Session { connections: this, borrowed, _permits: (permit, slot) }))
         };
         self.runtime.spawn(borrow).await.unwrap_or(Err(sqlx::Error::PoolClosed))
     }
