@@ -25,7 +25,7 @@ pub struct LockTable<DB: Dialect> {
     pub(crate) notifier: WaiterNotifier,
     /// The name by which other clients wake this client's waiters.
     pub(crate) origin: String,
-    /// Whether the server supports `update_many`, which needs MariaDB 10.6 or newer.
+    /// Whether the client may send `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
 }
 
@@ -66,6 +66,8 @@ impl<DB: Dialect> LockTable<DB> {
         // The sessions of a pooler or of the application's pool are not dlock's to keep.
         let has_sessions = self.connections.login.is_some() && !options.pooler;
         self.connections.has_sessions.store(has_sessions && session.version == Some(1), Ordering::Relaxed);
+        // A replica would write the locked rows that the primary has skipped, and then miss all later changes of them.
+        self.updates_many.store(session.token != Some(1), Ordering::Relaxed);
         let found = Found::of(reply.rows.drain(..).nth(2), options.names_schema);
         schema::check(&options.table, found.version)?;
         if let Some(error) = found.second_table() {

@@ -45,7 +45,10 @@ const ADDED: &str = "expires datetime(6) NULL, last_token bigint NOT NULL DEFAUL
 const MICROS: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
 
 /// True if the server is read-only. In newer versions of MariaDB, the value of `read_only` is a word, not a number.
-const READ_ONLY: &str = "(CONCAT(@@global.read_only) NOT IN ('0', 'OFF') OR @@global.innodb_read_only)";
+///
+/// With `binlog_format=STATEMENT`, a read-only replica repeats each write, and must get the same result. Its thread has no real user.
+const READ_ONLY: &str = "((CONCAT(@@global.read_only) NOT IN ('0', 'OFF') OR @@global.innodb_read_only) \
+                         AND USER() NOT IN ('', '<replication_slave>@'))";
 
 /// Converts the JSON argument of `update_many` to rows.
 const CHANGES: &str = "JSON_TABLE($1, '$[*]' COLUMNS (name varchar(255) CHARACTER SET utf8mb4 PATH '$.name', \
@@ -225,7 +228,8 @@ impl Dialect for MySql {
                 "SELECT IF(table_comment LIKE 'dlock schema %', CAST(SUBSTRING(table_comment, 14) AS SIGNED), 1) AS version \
                  FROM information_schema.tables WHERE {is_table}"
             ),
-            session: "SELECT CAST(@@autocommit AS SIGNED) AS number, CAST(@dlock_cluster IS NULL AS SIGNED) AS version",
+            session: "SELECT CAST(@@autocommit AS SIGNED) AS number, CAST(@dlock_cluster IS NULL AS SIGNED) AS version, \
+                      CAST(@@log_bin AND @@binlog_format = 'STATEMENT' AS SIGNED) AS token",
             read: format!(
                 "SELECT {MICROS} AS number, version, record, {READ_ONLY} AS read_only \
                  FROM (SELECT 1) one LEFT JOIN {table} ON `key` = $1"

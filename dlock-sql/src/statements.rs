@@ -27,7 +27,7 @@ pub struct Statements {
     /// Returns one row, even if the lock does not exist. Argument: key.
     pub read: String,
     /// Returns the number 1 if the session is as dlock likes it: in PostgreSQL without signs of a pooler, in MySQL with `autocommit`. Returns
-    /// the version 1 if the server can have gates.
+    /// the version 1 if the server can have gates, and the token 1 if replicas repeat the text of each statement.
     pub session: &'static str,
     /// Inserts a row. If the key already has a row, returns that row.
     pub insert: String,

@@ -108,3 +108,23 @@ async fn locks_survive_a_failover_of_mariadb() {
         locks_survive_a_failover(Server::MariaDb(primary), Server::MariaDb(replica), user).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn read_only_replica_that_repeats_statements_gets_the_same_rows() {
+    let primary = MariaDbServer::start_with(&["--log-bin", "--server-id=1", "--binlog-format=STATEMENT"], None);
+    let replica = primary.start_replica();
+    replica.sql("SET GLOBAL read_only = 1");
+    let mut guards = Vec::new();
+    for has_pooler in [false, true] {
+        let locks = connect(&format!("{}?create=true&pooler={has_pooler}", primary.url())).await.unwrap();
+        let keys: Vec<_> = (0..20).map(|number| format!("{has_pooler}/{number}")).collect();
+        locks.all(keys.clone()).acquire().await.unwrap().release().await.unwrap();
+        for key in keys.iter().chain([&format!("{has_pooler}/new")]) {
+            guards.push(locks.lock(key).ttl(SOON * 10).acquire().await.unwrap());
+        }
+    }
+    let rows = "SELECT * FROM dlock_locks ORDER BY dlock_locks.key";
+    let has_table = || !replica.sql("SHOW TABLES LIKE 'dlock_locks'").is_empty();
+    let is_equal = || has_table() && replica.sql(rows) == primary.sql(rows);
+    tokio::task::block_in_place(|| wait_until("the replica has the same rows", SOON, is_equal));
+}
