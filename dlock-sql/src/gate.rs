@@ -11,7 +11,7 @@ use crate::swap::Swap;
 use async_trait::async_trait;
 use dlock_core::record::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Then, Visit};
 use dlock_core::record::{Change, SwapOutcome};
-use dlock_core::{Clock, Effect, Moment, Result};
+use dlock_core::{Clock, Effect, LockKey, Moment, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -69,6 +69,7 @@ impl<DB: Dialect> SqlGates<DB> {
         ];
         let query = connections.statement(if waiting.is_some() { &sql.gate.wait } else { &sql.gate.look }, &args);
         let table = self.table.clone();
+        let key = visit.key.clone();
         let answer_by = visit.answer_by;
         let request = connections.runtime.spawn(async move {
             let reply = table.connections.closed.run_until_cancelled(session.send(query, answer_by)).await;
@@ -76,12 +77,12 @@ impl<DB: Dialect> SqlGates<DB> {
             let reply = reply.unwrap_or_else(|| Err(sqlx::Error::WorkerCrashed));
             // A failed statement may have left the session with the gate.
             if reply.as_ref().is_err_and(|error| has_state(error, &["55P03"])) {
-                open(&table, session, None).await;
+                open(&table, &key, session, None).await;
                 return Ok(None);
             }
             let reply = reply?;
             let id = reply.rows.last().and_then(|row| row.token);
-            Ok(Some((Passed::new(table, session, id), reply)))
+            Ok(Some((Passed::new(table, key, session, id), reply)))
         });
         request.await.unwrap_or(Err(sqlx::Error::WorkerCrashed))
     }
@@ -121,7 +122,7 @@ struct Passed<DB: Dialect> {
 }
 
 impl<DB: Dialect> Passed<DB> {
-    fn new(table: Arc<LockTable<DB>>, session: Session<DB>, id: Option<i64>) -> Self {
+    fn new(table: Arc<LockTable<DB>>, key: LockKey, session: Session<DB>, id: Option<i64>) -> Self {
         let clock = Clock::system();
         let (until, mut changes) = watch::channel(clock.now() + LONGEST_HOLD);
         if id.is_none() {
@@ -140,7 +141,7 @@ impl<DB: Dialect> Passed<DB> {
             let _errand = table.connections.errands.read().await;
             let session = session.lock().await.take();
             if let Some(session) = session {
-                open(&table, session, id).await;
+                open(&table, &key, session, id).await;
             }
         });
         this
@@ -148,9 +149,9 @@ impl<DB: Dialect> Passed<DB> {
 }
 
 /// Opens the session's gate. If that fails, the connection is closed, which opens the gate too.
-async fn open<DB: Dialect>(table: &LockTable<DB>, mut session: Session<DB>, id: Option<i64>) {
+async fn open<DB: Dialect>(table: &LockTable<DB>, key: &LockKey, mut session: Session<DB>, id: Option<i64>) {
     let answer_by = table.connections.limit(Moment::MAX);
-    match session.send(table.connections.statement(&table.sql.gate.open, &[]), answer_by).await {
+    match session.send(table.connections.statement(&table.sql.gate.open, &[Arg::key(key)]), answer_by).await {
         Ok(reply) => {
             check_session(table, id, &reply);
             session.give_back();

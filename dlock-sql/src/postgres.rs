@@ -70,9 +70,6 @@ const INIT_LOCK: i64 = 0x646c_6f63_6b00;
 const CHANGES: &str = "unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) change CROSS JOIN jsonb_to_record(change) \
                        c (name text, expected bigint, next bigint, record text, holders text, expires bigint, last_token bigint)";
 
-/// Opens the session's gate. A waiter that passes it before the commit then waits for the row.
-const OPEN: &str = "pg_advisory_unlock_all()::text || set_config('idle_session_timeout', NULL, false)";
-
 /// The value of the column `changed` after a write through a gate.
 const SELDOM_CHANGED: &str = "CASE WHEN l.changed BETWEEN clock_timestamp() - interval '1 minute' AND clock_timestamp() \
                               THEN l.changed ELSE clock_timestamp() END";
@@ -93,7 +90,12 @@ fn update(table: &str, changed: &str, then: &str) -> String {
 }
 
 fn gate_statements(table: &str) -> GateStatements {
-    let gate = format!("hashtextextended($6, '{table}'::regclass::oid::bigint)");
+    let gate_of = |key: &str| format!("hashtextextended({key}, '{table}'::regclass::oid::bigint)");
+    let gate = gate_of("$6");
+    // A waiter that passes the gate before the commit then waits for the row. Only a session with the gate has dlock's setting.
+    let open = |gate: &str| {
+        format!("CASE WHEN pg_advisory_unlock({gate}) THEN set_config('idle_session_timeout', NULL, false) END")
+    };
     // One statement, so that the server has planned it before the wait. It sees the table as it was then, except where it locks a row.
     let take = |settings: &str, is_passed: String| {
         format!(
@@ -121,14 +123,21 @@ fn gate_statements(table: &str) -> GateStatements {
         look: take("", format!("pg_try_advisory_lock({gate})")),
         wait: take(limits, format!("pg_advisory_lock({gate})::text IS NOT NULL")),
         update: update(table, SELDOM_CHANGED, "NULL::text"),
-        update_and_open: update(table, SELDOM_CHANGED, OPEN),
+        update_and_open: update(table, SELDOM_CHANGED, &open(&gate)),
         // The next waiter stands still during this statement. The record becomes idle, so there is nobody to notify.
         update_and_open_unflushed: format!(
             "{FREQUENT}UPDATE {table} l SET version = $1, record = $2, holders = $3, expires = NULL, last_token = $5, \
              changed = {SELDOM_CHANGED} WHERE key = $6 AND version = $7 \
-             RETURNING {MICROS}, pg_backend_pid()::bigint AS token, {OPEN}, set_config('synchronous_commit', 'off', true)"
+             RETURNING {MICROS}, pg_backend_pid()::bigint AS token, {}, set_config('synchronous_commit', 'off', true)",
+            open(&gate)
         ),
-        open: format!("SELECT pg_backend_pid()::bigint AS token, {OPEN}"),
+        // After a failed request, the session may lack the gate, and the server would log a warning.
+        open: format!(
+            "SELECT pg_backend_pid()::bigint AS token, (SELECT {} FROM pg_locks WHERE locktype = 'advisory' \
+             AND pid = pg_backend_pid() AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = {})",
+            open(&gate_of("$1")),
+            gate_of("$1")
+        ),
     }
 }
 
@@ -212,8 +221,9 @@ impl Dialect for Postgres {
             read: format!(
                 "{FREQUENT}SELECT {MICROS}, version, record, {READ_ONLY} FROM (VALUES (1)) one LEFT JOIN {table} ON key = $1"
             ),
-            // The driver sends both settings when it logs in. A pooler has logged in before, and applies them with `SET`.
-            session: "SELECT count(*) FILTER (WHERE name IN ('DateStyle', 'TimeZone') AND source = 'client') / 2 AS number, \
+            // The driver sends these settings when it logs in. A pooler has logged in before, and applies those that differ with `SET`.
+            session: "SELECT count(*) FILTER (WHERE name IN ('DateStyle', 'TimeZone') AND source = 'client' \
+                      OR name = 'application_name' AND source <> 'session') / 3 AS number, \
                       count(*) FILTER (WHERE name = 'idle_session_timeout') AS version FROM pg_settings",
             // The second SELECT does not see the row that this statement inserts.
             insert: format!(

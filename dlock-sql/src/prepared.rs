@@ -3,6 +3,7 @@
 //! Planning takes the server about a millisecond. The driver would prepare a statement in a round trip of its own, so the client sends
 //! `PREPARE` together with the first `EXECUTE`.
 
+use crate::error::has_state;
 use crate::statements::{Arg, Query, in_text};
 use sqlx::AssertSqlSafe;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,6 +13,20 @@ pub(crate) const FREQUENT: &str = "/* frequent */ ";
 
 /// The states of errors by which the server says that the session is not the one that the client has prepared.
 pub(crate) const OTHER_SESSION: [&str; 2] = ["26000", "42P05"];
+
+/// Whether an administrator has taken away the language of [`FORGET`].
+pub(crate) fn lacks_language(error: &sqlx::Error) -> bool {
+    has_state(error, &["42501", "42704"]) && error.to_string().contains("plpgsql")
+}
+
+/// Makes the server keep one plan, which stays good when a small table grows. A scan that it can't avoid then seems costly enough for the
+/// JIT compiler. Like all of dlock's changes to a session, these must do no harm if a pooler has passed for a direct connection.
+const ONE_PLAN: &str =
+    "SET LOCAL plan_cache_mode = force_generic_plan; SET LOCAL enable_seqscan = off; SET LOCAL jit = off; ";
+
+/// Removes dlock's prepared statements from the session, and no others.
+const FORGET: &str = "DO 'DECLARE own text; BEGIN FOR own IN SELECT name FROM pg_prepared_statements \
+                      WHERE name ~ ''^dlock_[0-9a-f]+$'' LOOP EXECUTE ''DEALLOCATE '' || own; END LOOP; END'; ";
 
 /// A request whose last statement is prepared.
 #[derive(Debug)]
@@ -42,9 +57,9 @@ impl Prepared {
     /// The request for a session that has the statements `known`. If that list is empty, the session may have any.
     pub(crate) fn query(&self, known: &mut Vec<u64>) -> Query {
         let Self { name, before, prepare, execute } = self;
-        let start = if known.is_empty() { "DEALLOCATE ALL; SET plan_cache_mode = force_generic_plan; " } else { "" };
+        let start = if known.is_empty() { FORGET } else { "" };
         let prepare = if known.contains(name) { "" } else { prepare };
         known.extend((!prepare.is_empty()).then_some(name));
-        AssertSqlSafe(format!("{before}{start}{prepare}{execute}"))
+        AssertSqlSafe(format!("{before}{start}{ONE_PLAN}{prepare}{execute}"))
     }
 }

@@ -70,7 +70,7 @@ pub struct GateStatements {
     pub update_and_open: String,
     /// The same for a record that becomes idle, without a flush where the database allows that.
     pub update_and_open_unflushed: String,
-    /// Opens the session's gate. On PostgreSQL, each statement that does so returns the session's id as the token.
+    /// Opens the session's gate. On PostgreSQL, each statement that does so returns the session's id as the token. Argument: key.
     pub open: String,
 }
 

@@ -166,6 +166,38 @@ async fn a_pooler_is_detected_and_may_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_pooler_that_resembles_a_direct_connection_keeps_its_sessions_as_they_are() {
+    let server = Server::postgres();
+    let like_driver = "timezone=UTC datestyle=ISO";
+    for (settings, is_detected) in [(like_driver, true), (&format!("{like_driver} application_name=dlock"), false)] {
+        let pooler = PgBouncer::start_with(server.port(), 1, settings);
+        let application = sqlx::postgres::PgConnectOptions::new_without_pgpass().extra_float_digits(None);
+        let port = pooler.url().rsplit_once(':').unwrap().1.trim_end_matches("/test").parse().unwrap();
+        let application = application.host("127.0.0.1").port(port).username("postgres").database("test");
+        let application = sqlx::PgPool::connect_lazy_with(application);
+        let own = "PREPARE own AS SELECT 1; SELECT pg_advisory_lock_shared(7)";
+        sqlx::raw_sql(own).execute(&application).await.unwrap();
+
+        let locks = connect(&format!("{}?create=true", pooler.url())).await.unwrap();
+        assert_eq!(locks.capabilities().wake != Wake::Event, is_detected, "{settings}");
+        let guard = locks.lock("k").acquire().await.unwrap();
+        let waiting = tokio::spawn(locks.lock("k").ttl(SOON * 2).acquire());
+        while locks.inspect("k").await.unwrap().waiters.unwrap().is_empty() {
+            tokio::task::yield_now().await;
+        }
+        guard.release().await.unwrap();
+        waiting.await.unwrap().unwrap().release().await.unwrap();
+        locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+        locks.close().await.unwrap();
+
+        let state = "SELECT concat_ws(' ', current_setting('plan_cache_mode'), current_setting('enable_seqscan'), \
+                     (SELECT name FROM pg_prepared_statements WHERE name = 'own'), pg_advisory_unlock_shared(7))";
+        let state = sqlx::raw_sql(state).fetch_one(&application).await.unwrap();
+        assert_eq!(sqlx::Row::get::<String, _>(&state, 0), "auto on own t", "{settings}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn election_outlasts_a_database_that_accepts_no_connections() {
     use futures_util::StreamExt;
     let server = Server::postgres();

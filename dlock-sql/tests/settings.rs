@@ -132,3 +132,32 @@ async fn refused_listener_pauses_between_its_attempts() {
     let attempts = (relay.connections() - before) as u64;
     assert!((1..=8 + began.elapsed().as_secs() / 2).contains(&attempts), "{attempts} attempts");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn table_that_has_grown_since_its_analysis_is_not_scanned() {
+    let server = PostgresServer::start_with(&["autovacuum=off"], None);
+    let locks = connect(&format!("{}?create=true", server.url())).await.unwrap();
+    let pair = async || locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    pair().await;
+    server.sql("ANALYZE dlock_locks");
+    pair().await;
+    server.sql("INSERT INTO dlock_locks SELECT n, 1, '', '', NULL, 0, now() FROM generate_series(1, 3000) n");
+    for _ in 0..3 {
+        pair().await;
+    }
+    locks.close().await.unwrap();
+    let counter = |name: &str| {
+        let sql = format!("SELECT {name} FROM pg_stat_user_tables WHERE relname = 'dlock_locks'");
+        server.sql(&sql).parse::<u32>().unwrap()
+    };
+    dlock_fixtures::wait_until("the server has counted", Duration::from_secs(30), || counter("n_tup_upd") >= 9);
+    assert!(counter("seq_tup_read") < 3_000, "{} rows were scanned", counter("seq_tup_read"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_work_without_plpgsql() {
+    let server = Server::postgres();
+    drop(connect(&format!("{}?create=true", server.url())).await.unwrap());
+    server.sql("DROP EXTENSION plpgsql");
+    connect(&server.url()).await.unwrap().lock("k").acquire().await.unwrap().release().await.unwrap();
+}

@@ -10,7 +10,7 @@ use crate::error::{Problem, classify, has_state, is_cut_off, pool_exhausted};
 use crate::idle::{Borrowed, Idle, PING, SILENT};
 use crate::login::Login;
 use crate::options::SqlOptions;
-use crate::prepared::{OTHER_SESSION, Prepared};
+use crate::prepared::{OTHER_SESSION, Prepared, lacks_language};
 use crate::reply::Reply;
 use crate::statements::{Arg, Query};
 use crate::target::Target;
@@ -46,6 +46,7 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) op_timeout: Duration,
     /// Whether the client may leave gates and prepared statements in its sessions.
     pub(crate) has_sessions: AtomicBool,
+    prepares: AtomicBool,
     /// Whether statements first try to do without a setting. At the mere sight of one, RDS Proxy stops sharing the connection.
     avoids_settings: AtomicBool,
     /// Signals that a server is read-only. The task that receives notifications then checks its connection.
@@ -100,6 +101,7 @@ impl<DB: Dialect> Connections<DB> {
             answers: AtomicU64::new(0),
             runtime: Handle::current(),
             has_sessions: AtomicBool::new(false),
+            prepares: AtomicBool::new(true),
             avoids_settings: AtomicBool::new(options.pooler),
             demoted: Notify::new(),
             closed: CancellationToken::new(),
@@ -208,9 +210,13 @@ impl<DB: Dialect> Connections<DB> {
     async fn exchange(&self, borrowed: &mut Borrowed<DB>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
         let Statement(text, prepared) = query;
         let send = async {
-            if let Some(prepared) = prepared {
+            if let Some(prepared) = prepared.filter(|_| self.prepares.load(Ordering::Relaxed)) {
                 match DB::send(&mut borrowed.connection, prepared.query(&mut borrowed.prepared)).await {
                     Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(SEEMS_POOLED, &error),
+                    Err(error) if lacks_language(&error) => {
+                        self.prepares.store(false, Ordering::Relaxed);
+                        self.warn_once("the database has refused PL/pgSQL, so it plans each statement again", &error);
+                    }
                     reply => return reply.inspect_err(|_| borrowed.prepared.clear()),
                 }
             }
