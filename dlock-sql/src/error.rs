@@ -91,7 +91,7 @@ pub(crate) fn has_state(error: &sqlx::Error, states: &[&str]) -> bool {
 pub(crate) fn is_disconnected(error: &sqlx::Error) -> bool {
     use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
     matches!(error, sqlx::Error::Io(error) if matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof))
-        || has_state(error, &["57P01", "57P02", "57P05", "25P03"])
+        || has_state(error, &["57P01", "57P02", "57P05", "25P03", "25P04"])
         || matches!(mysql_number(error), Some(1927 | 4031))
 }
 
@@ -131,8 +131,8 @@ fn classify_postgres(state: &str) -> (Problem, Effect) {
         "55000" | "55P03" | "57P03" | "57P05" | "25P03" => (Problem::Busy, NotApplied),
         // The server has run out of disk space, memory or connections.
         state if state.starts_with("53") => (Problem::Busy, NotApplied),
-        // The server is shutting down, the statement was cancelled, or a pooler has lost its connection to the server.
-        "57P01" | "57P02" | "57014" | "40003" => (Problem::Busy, Unknown),
+        // The server is shutting down, the statement was cancelled or took too long, or a pooler has lost its connection to the server.
+        "57P01" | "57P02" | "57014" | "25P04" | "40003" => (Problem::Busy, Unknown),
         state if state.starts_with("08") || state.starts_with("58") => (Problem::Busy, Unknown),
         _ => (Problem::Other, Unknown),
     }
@@ -278,6 +278,7 @@ mod tests {
             ("53300", Problem::Busy, NotApplied),
             ("57P03", Problem::Busy, NotApplied),
             ("57P01", Problem::Busy, Unknown),
+            ("25P04", Problem::Busy, Unknown),
             ("08P01", Problem::Busy, Unknown),
             ("XX000", Problem::Other, Unknown),
         ] {

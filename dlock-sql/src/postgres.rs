@@ -96,11 +96,12 @@ fn gate_statements(table: &str) -> GateStatements {
     let open = |gate: &str| {
         format!("CASE WHEN pg_advisory_unlock({gate}) THEN set_config('idle_session_timeout', NULL, false) END")
     };
-    // One statement, so that the server has planned it before the wait. It sees the table as it was then, except where it locks a row.
-    let take = |settings: &str, is_passed: String| {
+    // The statement sees the table as it was at its start, except where it locks a row.
+    let take = |before: &str| {
         format!(
-            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {settings}{FREQUENT}\
-             WITH gate AS MATERIALIZED (SELECT {MICROS}, set_config('idle_session_timeout', '1s', false) WHERE {is_passed}), \
+            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {before}{FREQUENT}\
+             WITH gate AS MATERIALIZED (SELECT {MICROS}, set_config('idle_session_timeout', '1s', false) \
+             WHERE pg_try_advisory_lock({gate})), \
              taken AS (INSERT INTO {table} AS l (version, record, holders, expires, last_token, key, changed) \
              SELECT $1, concat('{{\"v\":1,\"last_token\":', number + $5, ',\"last_exclusive\":', number + $5, ',\"holders\":[', \
              $2, number, $7, number, ',\"floor\":', number, ',\"expires\":', $4, '}}]}}'), \
@@ -116,12 +117,21 @@ fn gate_statements(table: &str) -> GateStatements {
              UNION ALL SELECT version, record FROM {table} WHERE key = $6 AND NOT EXISTS (SELECT FROM gate)) found ON true"
         )
     };
-    // Without the second setting, the request of a client that has gone would go on waiting. PostgreSQL 14 has it only on Linux.
-    let limits = "SELECT set_config('lock_timeout', $9::text, true), \
-                  CASE WHEN version() LIKE '%linux%' THEN set_config('client_connection_check_interval', '250', true) END; ";
+    let half_of =
+        |limit: &str| format!("nullif(ceil(extract(epoch FROM current_setting('{limit}', true)::interval) * 500), 0)");
+    // The wait is a statement of its own, so that a waiter has no lock on the table, behind which `VACUUM FULL` and then the holder would
+    // wait. It ends before the server's own limits. Without the second setting, the request of a client that has gone would go on
+    // waiting. PostgreSQL 14 has it only on Linux.
+    let wait = format!(
+        "SELECT set_config('lock_timeout', least($9, {}, {})::bigint::text, true), \
+         CASE WHEN version() LIKE '%linux%' THEN set_config('client_connection_check_interval', '250', true) END; \
+         SELECT pg_advisory_xact_lock({gate}); ",
+        half_of("statement_timeout"),
+        half_of("transaction_timeout")
+    );
     GateStatements {
-        look: take("", format!("pg_try_advisory_lock({gate})")),
-        wait: take(limits, format!("pg_advisory_lock({gate})::text IS NOT NULL")),
+        look: take(""),
+        wait: take(&wait),
         update: update(table, SELDOM_CHANGED, "NULL::text"),
         update_and_open: update(table, SELDOM_CHANGED, &open(&gate)),
         // The next waiter stands still during this statement. The record becomes idle, so there is nobody to notify.

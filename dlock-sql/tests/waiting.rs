@@ -209,6 +209,39 @@ async fn a_request_that_still_waits_at_the_gate_takes_nothing_after_its_withdraw
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_waiter_at_the_gate_holds_no_lock_on_the_table() {
+    for server in Server::both() {
+        let locks = connect(&format!("{}?create=true", server.url())).await.unwrap();
+        let gate = close_gate(&server).await;
+        let waiting = tokio::spawn(locks.lock("k").acquire());
+        wait_for(&server, at_gate(&server), "1");
+        server.sql(match server {
+            Server::Postgres(_) => "VACUUM FULL dlock_locks",
+            Server::MariaDb(_) => "ALTER TABLE dlock_locks FORCE",
+        });
+        assert_eq!(server.sql(at_gate(&server)), "1", "[delay] the administrator has waited for the waiter");
+        drop(gate);
+        granted(waiting).await.release().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wait_at_the_gate_ends_before_the_servers_time_limit() {
+    let server = Server::postgres();
+    let url = limited_user(&server, 100).await;
+    server.sql("ALTER ROLE app SET statement_timeout = '3s'");
+    let relay = Relay::to(server.port());
+    let locks = connect(&relay.url(&url)).await.unwrap();
+    let _gate = close_gate(&server).await;
+    for _ in 0..2 {
+        let waiting = tokio::spawn(locks.lock("k").acquire());
+        wait_for(&server, at_gate(&server), "1");
+        granted(waiting).await.release().await.unwrap();
+    }
+    assert_eq!(relay.connections(), 1, "[delay] a wait has failed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_closed_gate_never_grants_and_delays_only_for_a_while() {
     for server in Server::both() {
         let clients = clients(&format!("{}?create=true&ttl=3s", server.url()), 2).await;
