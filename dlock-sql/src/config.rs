@@ -7,6 +7,9 @@ use std::time::Duration;
 /// The poll interval of waiters that get no notifications.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Behind a long hold, these waiters slow down to this interval.
+pub(crate) const LONGEST_POLL_INTERVAL: Duration = Duration::from_millis(800);
+
 /// How long an expired lease may still block other clients, in addition to the clock margin.
 const LATENESS: Duration = Duration::from_millis(100);
 
@@ -28,7 +31,8 @@ pub const POSTGRES_CAPABILITIES: Capabilities = Capabilities {
 };
 
 /// The default capabilities of the MySQL and MariaDB backend.
-pub const MYSQL_CAPABILITIES: Capabilities = Capabilities { wake: Wake::Poll(POLL_INTERVAL), ..POSTGRES_CAPABILITIES };
+pub const MYSQL_CAPABILITIES: Capabilities =
+    Capabilities { wake: Wake::Poll(LONGEST_POLL_INTERVAL), ..POSTGRES_CAPABILITIES };
 
 impl SqlOptions {
     pub(crate) fn capabilities(&self, wake: Wake) -> Capabilities {

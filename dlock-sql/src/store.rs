@@ -1,6 +1,6 @@
 //! [`SqlStore`]: stores lock records in a table.
 
-use crate::config::POLL_INTERVAL;
+use crate::config::{LONGEST_POLL_INTERVAL, POLL_INTERVAL};
 use crate::database::SqlDatabase;
 use crate::gate::SqlGates;
 use crate::listen::Listener;
@@ -134,7 +134,8 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.table.options.capabilities(if self.listener.is_some() { Wake::Event } else { Wake::Poll(POLL_INTERVAL) })
+        let wake = if self.listener.is_some() { Wake::Event } else { Wake::Poll(LONGEST_POLL_INTERVAL) };
+        self.table.options.capabilities(wake)
     }
 
     fn clock_margin(&self) -> Duration {

@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use sqlx::postgres::PgListener;
 use sqlx::{Connection, MySqlConnection, PgConnection};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::{JoinHandle, block_in_place};
 
 const SOON: Duration = Duration::from_secs(30);
@@ -296,6 +296,24 @@ async fn long_waits_leave_a_third_of_the_connections_free_and_give_theirs_back()
         }
         wait_for(&server, sessions(&server), "8");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_polls_calms_down_behind_a_long_hold() {
+    let server = Server::mariadb();
+    let holder = connect(&format!("{}?create=true&pooler=true", server.url())).await.unwrap();
+    let guard = holder.lock("k").ttl(SOON * 10).acquire().await.unwrap();
+    server.sql(r#"UPDATE dlock_locks SET record = REGEXP_REPLACE(record, '"since":[0-9]+', '"since":1')"#);
+    let relay = Relay::to(server.port());
+    let waiting = queue_up(&connect(&format!("{}?tls=disable", relay.url(&server.url()))).await.unwrap()).await;
+    relay.take_round_trips();
+    let begun = Instant::now();
+    block_in_place(|| wait_until("the standby polls", SOON, || relay.round_trips() >= 8));
+    assert!(begun.elapsed() > Duration::from_secs(3), "eight requests in {:?}", begun.elapsed());
+    guard.release().await.unwrap();
+    let released = Instant::now();
+    let _guard = granted(waiting).await;
+    assert!(released.elapsed() < Duration::from_millis(1_500), "[delay] {:?}", released.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -154,7 +154,9 @@ impl<S: RecordStore> RecordBackend<S> {
             let pause = speed.pause(&snapshot.record, &id, &view, updater.clock.now());
             let reads_early = updater.store.poll_interval().is_some_and(|interval| pause < interval);
             let at_most = time_left.min(at_most);
-            let woken_within = updater.store.expect_turn(key, &id, &snapshot.record).map(|limit| limit.min(at_most));
+            let woken_within = updater.store.expect_turn(key, &id, &snapshot.record);
+            let woken_within = woken_within.or_else(|| updater.standby_pause(&snapshot.record, &view));
+            let woken_within = woken_within.map(|limit| limit.min(at_most));
             tokio::select! {
                 biased;
                 () = subscription.notified() => {}

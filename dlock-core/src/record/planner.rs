@@ -98,6 +98,12 @@ impl QueueSpeed {
     }
 }
 
+/// How long a polling waiter sleeps behind a lease of this age, if that is much longer than the `usual` interval. The lock then stays
+/// unused for at most an eighth of the time for which it was held.
+pub(super) fn pause_behind_long_hold(age: Duration, usual: Duration, longest: Duration) -> Option<Duration> {
+    Some(longest.min(age / 8)).filter(|pause| *pause > usual.saturating_mul(2))
+}
+
 /// Returns a lower bound for the age of the newest lease. The bound allows for the uncertainty of the store's clock.
 pub(super) fn age_of_newest_lease(record: &Record, view: &ExpiryView) -> Duration {
     let granted = record.holders.iter().map(|holder| holder.entry.since).max().unwrap_or(u64::MAX);
@@ -129,6 +135,14 @@ mod tests {
         assert_eq!(speed.pause(&record, &waiter, &at(100), after(260)), Duration::from_millis(100));
         // For a waiter that has just arrived, only the age of the lease counts.
         assert_eq!(QueueSpeed::default().pause(&record, &waiter, &at(108), after(0)), Duration::from_secs(4));
+    }
+
+    #[test]
+    fn waiter_slows_down_only_behind_a_long_hold_and_only_as_far_as_the_store_declares() {
+        let millis = Duration::from_millis;
+        let pause = |(age, longest)| pause_behind_long_hold(millis(age), millis(50), millis(longest));
+        let pauses = [(800, 800), (2_000, 800), (60_000, 800), (60_000, 63)].map(pause);
+        assert_eq!(pauses, [None, Some(millis(250)), Some(millis(800)), None]);
     }
 
     #[test]

@@ -203,7 +203,8 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
 
     /// How long [`wait_for_change`](Self::wait_for_change) usually sleeps. `None` if waiters are usually notified.
     ///
-    /// If a lock changes hands more than once per interval, its waiters read the record before the interval ends.
+    /// If a lock changes hands more than once per interval, its waiters read the record before the interval ends. If the
+    /// capabilities declare more than twice this interval, waiters slow down to that behind a long hold.
     fn poll_interval(&self) -> Option<Duration> {
         match self.capabilities().wake {
             Wake::Poll(interval) => Some(interval),

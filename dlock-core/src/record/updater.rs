@@ -2,12 +2,14 @@
 
 use super::batcher::{Batch, Batcher};
 use super::joint_renewals::JointRenewals;
+use super::planner::{age_of_newest_lease, pause_behind_long_hold};
 use super::retry::{MAX_PAUSE, Purpose};
 use super::streaks::Streaks;
 use super::write_order::{Write, WriteOrder};
 use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
+use crate::time::backoff::jitter;
 use crate::types::mutex::locked;
-use crate::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
+use crate::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result, Wake};
 use lru::LruCache;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -100,6 +102,13 @@ impl<S: RecordStore> RecordUpdater<S> {
     pub(super) fn shortest_hold(&self, key: &LockKey) -> Duration {
         let round_trip = Duration::from_nanos(self.round_trip.load(Ordering::Relaxed));
         self.streaks.shortest_hold(key, round_trip, self.clock.now())
+    }
+
+    /// How long a polling waiter sleeps instead of the store's usual interval, if the hold in front of it is long.
+    pub(super) fn standby_pause(&self, record: &Record, view: &ExpiryView) -> Option<Duration> {
+        let Wake::Poll(longest) = self.store.capabilities().wake else { return None };
+        let pause = pause_behind_long_hold(age_of_newest_lease(record, view), self.store.poll_interval()?, longest)?;
+        Some(pause * 3 / 5 + jitter(pause * 2 / 5))
     }
 
     pub(super) fn has_leases(&self) -> bool {
