@@ -13,6 +13,7 @@ mod error;
 pub mod fence;
 mod gate;
 mod idle;
+mod index;
 mod listen;
 mod lock_table;
 mod login;

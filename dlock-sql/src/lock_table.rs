@@ -1,6 +1,7 @@
 //! [`LockTable`]: one client's access to the table of locks.
 
 use crate::connections::Connections;
+use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
 use crate::error::{Caller, Problem, classify, explain, is_disconnected, no_row};
 use crate::login::Login;
@@ -77,14 +78,19 @@ impl<DB: Dialect> LockTable<DB> {
     }
 
     /// Creates or updates the tables, and closes the connections. Returns a message for `dlock init`.
-    pub(crate) async fn init(&self) -> Result<String> {
+    pub(crate) async fn init(&self) -> Result<String>
+    where
+        DB: SqlDatabase,
+    {
         let before = self.explained(self.migrate().await).await?;
         let found = self.find().await?;
+        let summary = schema::summary(&self.options.table, before);
+        let index = if summary.is_ok() { Box::pin(crate::index::add(self)).await } else { String::new() };
         self.connections.close().await;
-        let summary = schema::summary(&self.options.table, before)?;
+        let summary = summary?;
         Ok(match found.full_name.filter(|name| *name != self.options.table) {
-            Some(name) => format!("{summary}; its full name is {name}"),
-            None => summary,
+            Some(name) => format!("{summary}; its full name is {name}{index}"),
+            None => summary + &index,
         })
     }
 

@@ -9,7 +9,7 @@ use crate::listen::Listener;
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::statements::{Arg, GateStatements, PAGE, Query, Statements, in_text};
+use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, in_text};
 use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
 use async_trait::async_trait;
@@ -24,8 +24,8 @@ pub fn mysql_schema(table: &str) -> String {
     let fences = mysql_fences(&fences_beside(table));
     format!(
         "{fences}; CREATE TABLE IF NOT EXISTS {table} (`key` varbinary(255) PRIMARY KEY, version bigint NOT NULL, record mediumtext \
-         CHARACTER SET utf8mb4 NOT NULL, holders text CHARACTER SET utf8mb4 NOT NULL, {ADDED}, changed datetime(6) NOT NULL) \
-         ENGINE = InnoDB COMMENT = 'dlock schema {VERSION}'"
+         CHARACTER SET utf8mb4 NOT NULL, holders text CHARACTER SET utf8mb4 NOT NULL, {ADDED}, changed datetime(6) NOT NULL, \
+         {INDEX}) ENGINE = InnoDB COMMENT = 'dlock schema {VERSION}'"
     )
 }
 
@@ -40,6 +40,10 @@ pub fn mysql_fences(table: &str) -> String {
 
 /// The columns that schema version 2 added.
 const ADDED: &str = "expires datetime(6) NULL, last_token bigint NOT NULL DEFAULT 0";
+
+/// The index for listings. MySQL can't index a part of a table, but the rows of idle locks are a range of their own: they have no expiry
+/// time, and a token. Notes have neither.
+const INDEX: &str = "INDEX in_use (expires, last_token)";
 
 /// The server's time in microseconds since 1970.
 const MICROS: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
@@ -210,6 +214,12 @@ impl Dialect for MySql {
              CAST(SUBSTRING_INDEX(SUBSTRING_INDEX(record, '\"last_token\":', -1), ',', 1) AS UNSIGNED) \
              WHERE last_token = 0 AND record LIKE '{{\"v\":1,\"last_token\":%,\"last_exclusive\":%'"
         );
+        // The join returns a row even if the table is empty, because the client always needs `read_only`. The range lets the server
+        // use the primary key; UTF-8 has no byte FF.
+        let scan = format!(
+            "SELECT {MICROS} AS number, `key`, version, record, {READ_ONLY} AS read_only FROM (SELECT 1) one \
+             LEFT JOIN {table} l ON `key` >= $1 AND `key` < CONCAT($1, X'FF')"
+        );
         Statements {
             // An unqualified name always means the URL's database, so no user gets a table of its own.
             create_only_table: migrate.clone(),
@@ -262,14 +272,20 @@ impl Dialect for MySql {
                 "SELECT {MICROS} AS number, CAST(c.name AS BINARY) AS `key`, l.version, l.record, {READ_ONLY} AS read_only \
                  FROM {CHANGES} LEFT JOIN {table} l ON l.`key` = CAST(c.name AS BINARY)"
             ),
-            // The join returns a row even if the table is empty, because the client always needs `read_only`. The range lets the server
-            // use the primary key; UTF-8 has no byte FF.
-            scan: format!(
-                "SELECT {MICROS} AS number, `key`, version, record, {READ_ONLY} AS read_only \
-                 FROM (SELECT CAST($1 AS BINARY) AS prefix) one \
-                 LEFT JOIN {table} l ON `key` >= prefix AND `key` < CONCAT(prefix, X'FF')"
+            // With `IS NULL` in an outer join, MySQL would not use the index.
+            scan_used: format!(
+                "{scan} AND (expires > UTC_TIMESTAMP(6) - INTERVAL $2 SECOND OR expires <=> NULL AND last_token = 0) AND {NOT_IDLE}"
             ),
-            now: "UTC_TIMESTAMP(6)",
+            scan_notes: format!("{scan} AND expires IS NULL AND last_token = 0"),
+            scan,
+            index: format!(
+                "SELECT 1 AS number FROM information_schema.statistics WHERE {is_table} AND index_name = 'in_use'"
+            ),
+            // At its start and its end, the statement waits for open transactions on the table, and all others wait behind it.
+            add_index: vec![
+                "SET SESSION lock_wait_timeout = 1".to_owned(),
+                format!("ALTER TABLE {table} ADD {INDEX}, ALGORITHM = INPLACE, LOCK = NONE"),
+            ],
             unused: format!(
                 "SELECT {MICROS} AS number, `key`, version, record FROM {table} \
                  WHERE `key` > $1 AND changed < UTC_TIMESTAMP(6) - INTERVAL $2 SECOND ORDER BY `key` LIMIT {PAGE}"

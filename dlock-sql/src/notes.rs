@@ -40,7 +40,7 @@ impl<DB: Dialect> NoteStore for Notes<DB> {
         let table = self.0.clone();
         let prefix = prefix.to_owned();
         let notes = async move {
-            let sql = format!("{} AND l.key LIKE '%{NOTE_MARK}'", table.sql.scan);
+            let sql = format!("{} AND l.key LIKE '%{NOTE_MARK}'", table.sql.scan_notes);
             let reply = table.run(&sql, &[Arg::Key(prefix.as_bytes())], Moment::MAX).await?;
             Ok::<_, Error>(stream::iter(reply.rows.into_iter().filter_map(listed)))
         };

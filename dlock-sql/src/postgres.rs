@@ -8,7 +8,7 @@ use crate::lock_table::LockTable;
 use crate::prepared::{FREQUENT, Prepared};
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::statements::{Arg, GateStatements, PAGE, Query, Statements, in_text};
+use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, in_text};
 use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
 use async_trait::async_trait;
@@ -24,6 +24,7 @@ use std::sync::atomic::Ordering;
 /// Each write creates a new version of a row. The `fillfactor` leaves space for it on the same page.
 pub fn postgres_schema(table: &str) -> String {
     let fences = postgres_fences(&fences_beside(table));
+    let index = index(table);
     format!(
         "CREATE TABLE IF NOT EXISTS {table} (key text COLLATE \"C\" PRIMARY KEY, version bigint NOT NULL, record text NOT NULL, \
          holders text NOT NULL, expires timestamptz, last_token bigint NOT NULL DEFAULT 0, changed timestamptz NOT NULL) \
@@ -32,8 +33,18 @@ pub fn postgres_schema(table: &str) -> String {
          ADD COLUMN IF NOT EXISTS last_token bigint NOT NULL DEFAULT 0; \
          UPDATE {table} SET last_token = substring(record FROM '\"last_token\":([0-9]{{1,18}})')::bigint \
          WHERE last_token = 0 AND record ~ '\"last_token\":[0-9]{{1,18}}'; \
-         {fences}; COMMENT ON TABLE {table} IS 'dlock schema {VERSION}'"
+         CREATE INDEX {index}; {fences}; COMMENT ON TABLE {table} IS 'dlock schema {VERSION}'"
     )
+}
+
+/// PostgreSQL cuts a name after 63 bytes.
+fn index_name(table: &str) -> String {
+    format!("{:.56}_in_use", table.rsplit('.').next().unwrap_or(table))
+}
+
+/// The index for listings. It has only the locks in use and the notes.
+fn index(table: &str) -> String {
+    format!("IF NOT EXISTS {} ON {table} (expires) WHERE {NOT_IDLE} OR key LIKE '%note'", index_name(table))
 }
 
 /// The SQL that creates the table for fencing tokens in PostgreSQL. If your locks are in another store, such as Redis, you need
@@ -207,6 +218,11 @@ impl Dialect for Postgres {
             "pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
              WHERE c.relname = lower('{name}') AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'"
         );
+        // The join returns a row even if the table is empty, because the client always needs `read_only`.
+        let scan = format!(
+            "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} \
+             FROM (VALUES (1)) one LEFT JOIN {table} l ON starts_with(l.key, $1)"
+        );
         Statements {
             migrate: format!("{alone}; {create}"),
             create_only_table: format!(
@@ -261,12 +277,19 @@ impl Dialect for Postgres {
                 "SELECT {MICROS}, convert_to(c.name, 'UTF8') AS key, l.version, l.record, {READ_ONLY} \
                  FROM {CHANGES} LEFT JOIN {table} l ON l.key = c.name COLLATE \"C\""
             ),
-            // The join returns a row even if the table is empty, because the client always needs `read_only`.
-            scan: format!(
-                "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} \
-                 FROM (VALUES (1)) one LEFT JOIN {table} l ON starts_with(l.key, $1)"
+            // With the upper bound, the planner expects few rows even if it has no statistics.
+            scan_used: format!(
+                "{scan} AND {NOT_IDLE} AND (expires IS NULL \
+                 OR expires BETWEEN statement_timestamp() - $2 * interval '1 second' AND 'infinity')"
             ),
-            now: "statement_timestamp()",
+            scan_notes: format!("{scan} AND expires IS NULL AND l.key LIKE '%note'"),
+            scan,
+            index: format!(
+                "SELECT indisvalid::int::bigint AS number, 'DROP INDEX CONCURRENTLY ' || indexrelid::regclass AS record \
+                 FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = to_regclass('{table}') AND relname = lower('{}')",
+                index_name(table)
+            ),
+            add_index: vec![format!("CREATE INDEX CONCURRENTLY {}", index(table)), format!("ANALYZE {table}")],
             unused: format!(
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record FROM {table} l WHERE l.key > $1 \
                  AND changed < clock_timestamp() - $2 * interval '1 second' ORDER BY l.key LIMIT {PAGE}"

@@ -9,6 +9,9 @@ pub(crate) const PAGE: usize = 200;
 /// Follows a note's name in the column `key`. No lock key has a control character, and all releases skip a row that has one.
 pub(crate) const NOTE_MARK: &str = "\u{1f}note";
 
+/// True unless the record is idle. It also holds for records that dlock can't read, so that a listing reports them.
+pub(crate) const NOT_IDLE: &str = r#"(record NOT LIKE '{"v":1,"last_token":%}' OR record LIKE '%]}')"#;
+
 /// The statements for one lock table. The arguments of `insert` are: new version, record, holders, expiry, last token, key.
 /// `update` also takes the expected version, and a JSON array of the channels to notify, each with its text.
 #[derive(Debug)]
@@ -43,8 +46,16 @@ pub struct Statements {
     /// Returns the locks whose keys begin with the argument. If no lock matches, returns one row in which the lock's columns are
     /// NULL.
     pub scan: String,
-    /// An expression for the time at which the statement began, comparable with the column `expires`.
-    pub now: &'static str,
+    /// Like `scan`, but only the rows in use, in a form that the index serves. The second argument says for how many seconds after its
+    /// expiry a lease counts.
+    pub scan_used: String,
+    /// Like `scan`, but the index serves it, and it may leave out rows that are not notes.
+    pub scan_notes: String,
+    /// Returns a row if the table has the index for listings. Its number is 1 if the index is complete. Otherwise, its record is the
+    /// statement that drops the index.
+    pub index: String,
+    /// Add that index while clients use the table. They run one after the other in a session of their own.
+    pub add_index: Vec<String>,
     /// Returns the rows that have been idle for a given number of seconds, ordered by key. Arguments: the last key of the
     /// previous page, and the minimum idle time in seconds.
     pub unused: String,

@@ -22,6 +22,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+/// A queue entry expires within 15 s of the last write (rule E5), at which the lease in front of it was still valid.
+const QUEUE_OUTLASTS_LEASE: Duration = Duration::from_secs(17);
+
 /// Stores lock records in PostgreSQL.
 pub type PostgresStore = SqlStore<Postgres>;
 
@@ -109,13 +112,14 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         Ok(store)
     }
 
-    fn scan_with(&self, sql: String, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
+    fn scan_with(&self, sql: &str, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
         let table = self.table.clone();
         let sql = format!("{sql} AND l.key NOT LIKE '%{NOTE_MARK}'");
         let prefix = prefix.to_owned();
         let locks = async move {
             let sent = Clock::system().now();
-            let reply = table.run(&sql, &[Arg::Key(prefix.as_bytes())], Moment::MAX).await?;
+            let seconds = (table.options.clock_margin + QUEUE_OUTLASTS_LEASE).as_secs().cast_signed();
+            let reply = table.run(&sql, &[Arg::Key(prefix.as_bytes()), Arg::Int(Some(seconds))], Moment::MAX).await?;
             let locks: Vec<_> = reply.rows.into_iter().filter_map(|row| listed(row, sent)).collect();
             Ok::<_, Error>(stream::iter(locks))
         };
@@ -199,18 +203,11 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
-        self.scan_with(self.table.sql.scan.clone(), prefix)
+        self.scan_with(&self.table.sql.scan, prefix)
     }
 
     fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<i64>)>> {
-        // Both databases accept this condition. It keeps records that dlock can't read, so that the listing reports them. The record
-        // of a finished job or a crashed client keeps its holder after the expiry.
-        let margin = self.table.options.clock_margin.as_secs() + 1;
-        let is_held = format!("(expires IS NULL OR expires > {} - INTERVAL '{margin}' SECOND)", self.table.sql.now);
-        let is_used = format!(
-            r#"(record LIKE '%"holders"%' AND {is_held} OR record LIKE '%"queue"%' OR record NOT LIKE '{{"v":1,"last_token":%}}')"#
-        );
-        self.scan_with(format!("{} AND {is_used}", self.table.sql.scan), prefix)
+        self.scan_with(&self.table.sql.scan_used, prefix)
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
@@ -219,12 +216,11 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
         let settings = self.table.run(&self.table.sql.settings, &[], Moment::MAX).await?;
-        Ok(crate::diagnosis::judge(
-            &settings,
-            &self.table.options.table,
-            &self.table.find().await?,
-            &DB::replication(&self.table).await?,
-        ))
+        let found = self.table.find().await?;
+        let replication = DB::replication(&self.table).await?;
+        let mut diagnosis = crate::diagnosis::judge(&settings, &self.table.options.table, &found, &replication);
+        crate::index::judge(&self.table, &mut diagnosis).await?;
+        Ok(diagnosis)
     }
 
     async fn close(&self) -> Result<()> {

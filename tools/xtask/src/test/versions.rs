@@ -43,7 +43,7 @@ const VERSIONS: &[Version] = &[
         name: "mysql-8.4",
         replaces: "mysqld",
         install: || conda(&["mysql-server=8.4.2", "mysql-client=8.4.2"], "mysqld"),
-        tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting"],
+        tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting", "dlock-sql/list"],
         short: &[
             ("dlock-sql/mariadb", &["harness", "basics", "exclusion", "record_store", "notes"]),
             (
