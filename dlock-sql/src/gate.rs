@@ -1,6 +1,5 @@
-//! [`SqlGates`]: one advisory or named lock per key, in whose queue the server orders the waiters (rules G1 to G4).
+//! [`SqlGates`]: one advisory or named lock per key, in whose queue the server orders the waiters (rules G1 to G5).
 
-use crate::columns::Columns;
 use crate::connections::{SEEMS_POOLED, Session, SharedSession};
 use crate::dialect::Dialect;
 use crate::error::{Caller, Problem, classify, has_state, is_refused, no_row};
@@ -8,8 +7,9 @@ use crate::lock_table::LockTable;
 use crate::reply::{Reply, snapshot};
 use crate::statements::Arg;
 use crate::swap::Swap;
+use crate::take::{self, TakeArgs};
 use async_trait::async_trait;
-use dlock_core::record::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Then, Visit};
+use dlock_core::record::gate::{Entered, Gate, Gates, LONGEST_HOLD, MAX_TAKES, Take, Then, Visit};
 use dlock_core::record::{Change, SwapOutcome};
 use dlock_core::{Clock, Effect, LockKey, Moment, Result};
 use std::sync::Arc;
@@ -42,6 +42,14 @@ impl<DB: Dialect> SqlGates<DB> {
         self.table.connections.has_sessions.load(Ordering::Relaxed)
     }
 
+    fn failed(&self, error: sqlx::Error) -> Result<Option<Entered<i64>>> {
+        match classify(&error) {
+            // If the cause lies elsewhere, the record's own statement reports it.
+            (Problem::Conflict | Problem::Right | Problem::Unsupported, Effect::NotApplied) => Ok(None),
+            _ => Err(self.table.explain(error, Caller::Store)),
+        }
+    }
+
     /// Sends the statement in a task of its own. If the caller has gone by the reply, the gate opens at once.
     async fn send(&self, take: &Take, visit: &Visit) -> sqlx::Result<Option<(Passed<DB>, Reply)>> {
         let LockTable { connections, sql, .. } = &*self.table;
@@ -53,21 +61,8 @@ impl<DB: Dialect> SqlGates<DB> {
             session.give_back();
             return Ok(None);
         }
-        let [before, between] = take.texts();
-        let label = Columns::label(&take.entry.label).collect::<String>();
-        let number = |number: u64| Arg::Int(Some(i64::try_from(number).unwrap_or(i64::MAX)));
-        let args = [
-            Arg::Int(Some(dlock_core::backend::random_id().cast_signed())),
-            Arg::Text(&before),
-            Arg::Text(&label),
-            number(take.expires.0),
-            number(u64::from(take.entry.tokens.max(1)) - 1),
-            Arg::key(&visit.key),
-            Arg::Text(&between),
-            number(take.sent.0),
-            number(u64::try_from(visit.wait.as_micros().div_ceil(1_000)).unwrap_or(0)),
-        ];
-        let query = connections.statement(if waiting.is_some() { &sql.gate.wait } else { &sql.gate.look }, &args);
+        let statement = if waiting.is_some() { &sql.gate.wait } else { &sql.gate.look };
+        let query = connections.statement(statement, &TakeArgs::new(take, visit).args());
         let table = self.table.clone();
         let key = visit.key.clone();
         let answer_by = visit.answer_by;
@@ -103,11 +98,27 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
             Err(error) => error,
         };
         note_refusal(&self.table, &error);
-        match classify(&error) {
-            // If the cause lies elsewhere, the record's own statement reports it.
-            (Problem::Conflict | Problem::Right | Problem::Unsupported, Effect::NotApplied) => Ok(None),
-            _ => Err(self.table.explain(error, Caller::Store)),
-        }
+        self.failed(error)
+    }
+
+    async fn take_where_open(&self, takes: &[(Take, Visit)]) -> Result<Vec<Result<Option<Entered<i64>>>>> {
+        let [(take, visit)] = takes else { return take::many(&self.table, takes).await };
+        let entered = take::one(&self.table, take, visit).await.unwrap_or_else(|error| {
+            // A trigger or a constraint may have refused only this key.
+            if is_refused(&error) && classify(&error).0 == Problem::Other {
+                self.table
+                    .connections
+                    .warn_once("the database has refused a request for a lock; trying another statement", &error);
+            } else {
+                note_refusal(&self.table, &error);
+            }
+            self.failed(error)
+        });
+        Ok(vec![entered])
+    }
+
+    fn max_takes(&self) -> usize {
+        if self.table.updates_many.load(Ordering::Relaxed) { MAX_TAKES } else { 1 }
     }
 }
 

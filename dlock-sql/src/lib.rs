@@ -31,6 +31,7 @@ mod statements;
 mod store;
 mod swap;
 mod table;
+mod take;
 mod target;
 mod tls;
 

@@ -61,45 +61,97 @@ const CHANGES: &str = "JSON_TABLE($1, '$[*]' COLUMNS (name varchar(255) CHARACTE
                        holders text CHARACTER SET utf8mb4 PATH '$.holders', expires bigint PATH '$.expires', \
                        last_token bigint PATH '$.last_token')) c";
 
+/// The key of the row `c` of such an argument.
+const NAME: &str = "CAST(c.name AS BINARY)";
+
+/// Joins the rows `c` of a JSON argument with those rows `l` of the table that meet a condition, and that no other transaction has locked.
+///
+/// MySQL needs `OF l`, which MariaDB lacks, so it stands in a comment that only MySQL runs. Without the limit, MySQL would merge the
+/// subquery into the statement, and without the hints it might scan a small table. Both would wait for locked rows.
+fn unlocked_rows(table: &str, argument: &str, condition: &str) -> String {
+    let join = format!("STRAIGHT_JOIN {table} l FORCE INDEX (PRIMARY) ON l.`key` = {NAME}");
+    format!(
+        "(SELECT c.* FROM {argument} {join} AND {condition} LIMIT 1000000 FOR UPDATE /*!80001 OF l */ SKIP LOCKED) c {join}"
+    )
+}
+
 const EXPIRES: &str = "TIMESTAMPADD(MICROSECOND, $4, '1970-01-01')";
 
 /// The value of the column `changed` after a write through a gate.
 const SELDOM_CHANGED: &str =
     "IF(changed BETWEEN UTC_TIMESTAMP(6) - INTERVAL 1 MINUTE AND UTC_TIMESTAMP(6), changed, UTC_TIMESTAMP(6))";
 
+/// Converts the JSON argument of `take_many` to rows.
+const TAKES: &str = "JSON_TABLE(@dlock_takes, '$[*]' COLUMNS (n FOR ORDINALITY, name varchar(255) CHARACTER SET utf8mb4 PATH '$.name', \
+                     next bigint PATH '$.next', first_text text CHARACTER SET utf8mb4 PATH '$.first_text', \
+                     second_text text CHARACTER SET utf8mb4 PATH '$.second_text', labels text CHARACTER SET utf8mb4 PATH '$.holders', \
+                     ends bigint PATH '$.expires', further bigint PATH '$.further', sent bigint PATH '$.sent')) c";
+
+/// The record after a take. The arguments are expressions.
+fn taken_record(token: &str, first_text: &str, second_text: &str, expires: &str, further: &str) -> String {
+    format!(
+        "CONCAT(_utf8mb4'{{\"v\":1,\"last_token\":', {token} + {further}, _utf8mb4',\"last_exclusive\":', {token} + {further}, \
+         _utf8mb4',\"holders\":[', {first_text}, {token}, {second_text}, {token}, _utf8mb4',\"floor\":', {token}, \
+         _utf8mb4',\"expires\":', {expires}, _utf8mb4'}}]}}')"
+    )
+}
+
+/// Whether a take may write the row (rules G1 and G2). The arguments are expressions.
+fn is_free(token: &str, sent: &str) -> String {
+    format!(
+        "CAST(record AS BINARY) = CAST(CONCAT(_utf8mb4'{{\"v\":1,\"last_token\":', last_token, _utf8mb4',\"last_exclusive\":', \
+         last_token, _utf8mb4'}}') AS BINARY) AND last_token < {token} AND changed < TIMESTAMPADD(MICROSECOND, {sent}, '1970-01-01')"
+    )
+}
+
+/// The name of a named lock has at most 64 characters.
+fn gate_name(full_name: &str, key: &str) -> String {
+    format!("CONCAT('dlock:', SHA2(CONCAT(CAST({full_name} AS BINARY), {key}), 224))")
+}
+
+/// An insertion would wait for a row that another transaction has locked. So a read first sorts the keys, with one bit for each.
+fn take_many(table: &str, full_name: &str) -> String {
+    let gate = gate_name(full_name, NAME);
+    let record = taken_record(MICROS, "first_text", "second_text", "ends", "further");
+    let is_free = format!("{} AND {MICROS} < ends", is_free(MICROS, "sent"));
+    let bit = "(1 << (n - 1))";
+    let expires = "TIMESTAMPADD(MICROSECOND, ends, '1970-01-01')";
+    let rows = format!("{TAKES} LEFT JOIN {table} l FORCE INDEX (PRIMARY) ON l.`key` = {NAME}");
+    let idle = unlocked_rows(table, TAKES, &format!("@dlock_idle & {bit} AND {is_free}"));
+    format!(
+        "SET @dlock_takes = $1; \
+         SELECT BIT_OR({bit}), BIT_OR(IF(version IS NULL, {bit}, 0)), BIT_OR(IF({is_free}, {bit}, 0)) \
+         INTO @dlock_open, @dlock_new, @dlock_idle FROM {rows} WHERE IS_FREE_LOCK({gate}); \
+         INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
+         SELECT next, {record}, labels, {expires}, {MICROS} + further, {NAME}, UTC_TIMESTAMP(6) FROM {TAKES} \
+         WHERE @dlock_new & {bit} AND {MICROS} < ends AND NOT {READ_ONLY} ORDER BY 6 ON DUPLICATE KEY UPDATE version = version; \
+         UPDATE {idle} SET version = next, record = {record}, holders = labels, expires = {expires}, \
+         last_token = {MICROS} + further, changed = {SELDOM_CHANGED} WHERE NOT {READ_ONLY}; \
+         SELECT {MICROS} AS number, {NAME} AS `key`, version, record, CAST(IF(@dlock_open & {bit}, 1, NULL) AS SIGNED) AS token, \
+         {READ_ONLY} AS read_only FROM {rows}"
+    )
+}
+
 /// `update` makes the statement of that name from a value for the column `changed`. `full_name` is an expression for the table's name.
 fn gate_statements(table: &str, full_name: &str, update: impl Fn(&str) -> String) -> GateStatements {
-    let text = |text: &str| format!("_utf8mb4'{text}'");
-    let [start, exclusive, holders, floor, expires, end, idle_end] = [
-        r#"{"v":1,"last_token":"#,
-        r#","last_exclusive":"#,
-        r#","holders":["#,
-        r#","floor":"#,
-        r#","expires":"#,
-        "}]}",
-        "}",
-    ]
-    .map(text);
-    let record = format!(
-        "CONCAT({start}, @dlock_token + $5, {exclusive}, @dlock_token + $5, {holders}, $2, @dlock_token, $7, @dlock_token, \
-         {floor}, @dlock_token, {expires}, $4, {end})"
-    );
-    // The name of a named lock has at most 64 characters. The server assigns the columns in order, so only the first has the condition.
-    // For MySQL, `IF` with a signed and an unsigned number is a decimal, which `wait_timeout` refuses.
+    let gate = gate_name(full_name, "$6");
+    let record = taken_record("@dlock_token", "$2", "$7", "$4", "$5");
+    let is_free = is_free("@dlock_token", "$8");
+    // The server assigns the columns in order, so only the first has the condition.
     let take = format!(
-        "SET @dlock_gate = CONCAT('dlock:', SHA2(CONCAT(CAST({full_name} AS BINARY), $6), 224)); \
-         SET @dlock_passed = GET_LOCK(@dlock_gate, $9 / 1000) <=> 1; \
-         SET @dlock_token = {MICROS}, SESSION wait_timeout = CAST(IF(@dlock_passed, 1, @@session.wait_timeout) AS UNSIGNED); \
-         INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
+        "INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
          SELECT $1, {record}, $3, {EXPIRES}, @dlock_token + $5, $6, UTC_TIMESTAMP(6) FROM DUAL \
-         WHERE @dlock_passed AND @dlock_token < $4 AND NOT {READ_ONLY} ON DUPLICATE KEY UPDATE \
-         version = IF(CAST(record AS BINARY) = CAST(CONCAT({start}, last_token, {exclusive}, last_token, {idle_end}) AS BINARY) \
-         AND last_token < @dlock_token AND changed < TIMESTAMPADD(MICROSECOND, $8, '1970-01-01'), $1, version), \
+         WHERE @dlock_passed AND @dlock_token < $4 AND NOT {READ_ONLY} ON DUPLICATE KEY UPDATE version = IF({is_free}, $1, version), \
          record = IF(version = $1, {record}, record), holders = IF(version = $1, $3, holders), \
          expires = IF(version = $1, {EXPIRES}, expires), last_token = IF(version = $1, @dlock_token + $5, last_token), \
          changed = IF(version = $1, {SELDOM_CHANGED}, changed); \
          SELECT {MICROS} AS number, version, record, CAST(IF(@dlock_passed, CONNECTION_ID(), NULL) AS SIGNED) AS token, \
          {READ_ONLY} AND NOT version <=> $1 AS read_only FROM (SELECT 1) one LEFT JOIN {table} ON `key` = $6"
+    );
+    // For MySQL, `IF` with a signed and an unsigned number is a decimal, which `wait_timeout` refuses.
+    let pass = format!(
+        "SET @dlock_gate = {gate}; SET @dlock_passed = GET_LOCK(@dlock_gate, $9 / 1000) <=> 1; \
+         SET @dlock_token = {MICROS}, SESSION wait_timeout = CAST(IF(@dlock_passed, 1, @@session.wait_timeout) AS UNSIGNED); {take}"
     );
     let update = update(SELDOM_CHANGED);
     let update_and_open = format!(
@@ -107,8 +159,10 @@ fn gate_statements(table: &str, full_name: &str, update: impl Fn(&str) -> String
          CAST(IF(ROW_COUNT() > 0 AND RELEASE_LOCK(@dlock_gate), @@global.wait_timeout, 1) AS UNSIGNED)"
     );
     GateStatements {
-        look: take.clone(),
-        wait: take,
+        look: pass.clone(),
+        wait: pass,
+        take: format!("SET @dlock_passed = IS_FREE_LOCK({gate}) <=> 1, @dlock_token = {MICROS}; {take}"),
+        take_many: take_many(table, full_name),
         update,
         update_and_open_unflushed: update_and_open.clone(),
         update_and_open,
@@ -252,16 +306,11 @@ impl Dialect for MySql {
             ),
             update: update("UTC_TIMESTAMP(6)"),
             gate: gate_statements(table, &format!("CONCAT({schema}, '.{name}/')"), update),
-            // MySQL needs `OF l`, which MariaDB lacks, so it stands in a comment that only MySQL runs. Without the limit, MySQL would merge
-            // the subquery into the update, and wait for locked rows.
             update_many: format!(
-                "UPDATE {table} l JOIN (SELECT c.* FROM {CHANGES} STRAIGHT_JOIN {table} l \
-                 ON l.`key` = CAST(c.name AS BINARY) AND l.version = c.expected \
-                 LIMIT 1000000 FOR UPDATE /*!80001 OF l */ SKIP LOCKED) c \
-                 ON l.`key` = CAST(c.name AS BINARY) SET l.version = IF({returns_time}, c.next, NULL), \
-                 l.record = c.record, l.holders = c.holders, l.last_token = c.last_token, \
-                 l.expires = TIMESTAMPADD(MICROSECOND, c.expires, '1970-01-01'), l.changed = UTC_TIMESTAMP(6) \
-                 WHERE NOT {READ_ONLY}"
+                "UPDATE {} SET l.version = IF({returns_time}, c.next, NULL), l.record = c.record, l.holders = c.holders, \
+                 l.last_token = c.last_token, l.expires = TIMESTAMPADD(MICROSECOND, c.expires, '1970-01-01'), \
+                 l.changed = UTC_TIMESTAMP(6) WHERE NOT {READ_ONLY}",
+                unlocked_rows(table, CHANGES, "l.version = c.expected")
             ),
             insert_many: format!(
                 "INSERT INTO {table} (`key`, version, record, holders, expires, last_token, changed) \

@@ -100,6 +100,48 @@ fn update(table: &str, changed: &str, then: &str) -> String {
     )
 }
 
+/// The record after a take whose token is the column `number`. The arguments are expressions.
+fn taken_record(first_text: &str, second_text: &str, expires: &str, further: &str) -> String {
+    format!(
+        "concat('{{\"v\":1,\"last_token\":', number + {further}, ',\"last_exclusive\":', number + {further}, ',\"holders\":[', \
+         {first_text}, number, {second_text}, number, ',\"floor\":', number, ',\"expires\":', {expires}, '}}]}}')"
+    )
+}
+
+/// Whether a take may write the row `l` (rules G1 and G2). The arguments are expressions.
+fn is_free(token: &str, sent: &str) -> String {
+    format!(
+        "l.record = concat('{{\"v\":1,\"last_token\":', l.last_token, ',\"last_exclusive\":', l.last_token, '}}') \
+         AND l.last_token < {token} AND l.changed < timestamptz 'epoch' + {sent} * interval '1 microsecond'"
+    )
+}
+
+/// Only the insertions can wait, and they come first.
+fn take_many(table: &str, gate: &str) -> String {
+    let record = taken_record("first_text", "second_text", "expires", "further");
+    let is_free = is_free("c.number", "c.sent");
+    format!(
+        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+         WITH asked AS MATERIALIZED (SELECT c.*, {MICROS}, pg_try_advisory_xact_lock({gate}) AS is_open \
+         FROM unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) take CROSS JOIN jsonb_to_record(take) c (name text, next bigint, \
+         first_text text, second_text text, holders text, expires bigint, further bigint, sent bigint)), \
+         wanted AS (SELECT name COLLATE \"C\" AS name, next, {record} AS record, holders, number, number + further AS last_token, sent, \
+         timestamptz 'epoch' + expires * interval '1 microsecond' AS expires FROM asked WHERE is_open AND number < expires), \
+         inserted AS (INSERT INTO {table} (version, record, holders, expires, last_token, key, changed) \
+         SELECT next, record, holders, expires, last_token, name, clock_timestamp() FROM wanted c \
+         WHERE NOT EXISTS (SELECT FROM {table} WHERE key = c.name) ORDER BY name \
+         ON CONFLICT (key) DO NOTHING RETURNING key, version, record, {COMMIT}), \
+         updated AS (UPDATE {table} l SET version = c.next, record = c.record, holders = c.holders, expires = c.expires, \
+         last_token = c.last_token, changed = {SELDOM_CHANGED} \
+         FROM (SELECT c.* FROM wanted c JOIN {table} l ON l.key = c.name AND {is_free} FOR UPDATE OF l SKIP LOCKED) c \
+         WHERE l.key = c.name AND {is_free} RETURNING l.key, l.version, l.record, {COMMIT}) \
+         SELECT {MICROS}, convert_to(name, 'UTF8') AS key, coalesce(taken.version, l.version) AS version, \
+         coalesce(taken.record, l.record) AS record, CASE WHEN is_open THEN 1::bigint END AS token FROM asked \
+         LEFT JOIN (SELECT key, version, record FROM inserted UNION ALL SELECT key, version, record FROM updated) taken \
+         ON taken.key = name COLLATE \"C\" LEFT JOIN {table} l ON l.key = name COLLATE \"C\""
+    )
+}
+
 fn gate_statements(table: &str) -> GateStatements {
     let gate_of = |key: &str| format!("hashtextextended({key}, '{table}'::regclass::oid::bigint)");
     let gate = gate_of("$6");
@@ -107,21 +149,18 @@ fn gate_statements(table: &str) -> GateStatements {
     let open = |gate: &str| {
         format!("CASE WHEN pg_advisory_unlock({gate}) THEN set_config('idle_session_timeout', NULL, false) END")
     };
+    let record = taken_record("$2", "$7", "$4", "$5");
+    let is_free = is_free("excluded.last_token - $5", "$8");
     // The statement sees the table as it was at its start, except where it locks a row.
-    let take = |before: &str| {
+    let take = |before: &str, passing: &str| {
         format!(
             "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {before}{FREQUENT}\
-             WITH gate AS MATERIALIZED (SELECT {MICROS}, set_config('idle_session_timeout', '1s', false) \
-             WHERE pg_try_advisory_lock({gate})), \
+             WITH gate AS MATERIALIZED (SELECT {MICROS}{passing}), \
              taken AS (INSERT INTO {table} AS l (version, record, holders, expires, last_token, key, changed) \
-             SELECT $1, concat('{{\"v\":1,\"last_token\":', number + $5, ',\"last_exclusive\":', number + $5, ',\"holders\":[', \
-             $2, number, $7, number, ',\"floor\":', number, ',\"expires\":', $4, '}}]}}'), \
-             $3, {EXPIRES}, number + $5, $6, clock_timestamp() FROM gate WHERE number < $4 \
+             SELECT $1, {record}, $3, {EXPIRES}, number + $5, $6, clock_timestamp() FROM gate WHERE number < $4 \
              ON CONFLICT (key) DO UPDATE SET version = excluded.version, record = excluded.record, holders = excluded.holders, \
              expires = excluded.expires, last_token = excluded.last_token, changed = {SELDOM_CHANGED} \
-             WHERE l.record = concat('{{\"v\":1,\"last_token\":', l.last_token, ',\"last_exclusive\":', l.last_token, '}}') \
-             AND l.last_token < excluded.last_token - $5 AND l.changed < timestamptz 'epoch' + $8 * interval '1 microsecond' \
-             RETURNING version, record, {COMMIT}) \
+             WHERE {is_free} RETURNING version, record, {COMMIT}) \
              SELECT {MICROS}, version, record, (SELECT pg_backend_pid()::bigint FROM gate) AS token FROM (VALUES (1)) one LEFT JOIN \
              (SELECT version, record FROM taken UNION ALL SELECT * FROM (SELECT version, record FROM {table} WHERE key = $6 \
              AND EXISTS (SELECT FROM gate) AND NOT EXISTS (SELECT FROM taken) FOR SHARE) latest \
@@ -140,9 +179,12 @@ fn gate_statements(table: &str) -> GateStatements {
         half_of("statement_timeout"),
         half_of("transaction_timeout")
     );
+    let pass = format!(", set_config('idle_session_timeout', '1s', false) WHERE pg_try_advisory_lock({gate})");
     GateStatements {
-        look: take(""),
-        wait: take(&wait),
+        look: take("", &pass),
+        wait: take(&wait, &pass),
+        take: take("", &format!(" WHERE pg_try_advisory_xact_lock({gate})")),
+        take_many: take_many(table, &gate_of("name")),
         update: update(table, SELDOM_CHANGED, "NULL::text"),
         update_and_open: update(table, SELDOM_CHANGED, &open(&gate)),
         // The next waiter stands still during this statement. The record becomes idle, so there is nobody to notify.

@@ -75,6 +75,11 @@ pub struct GateStatements {
     pub look: String,
     /// Like `look`, but waits for the gate.
     pub wait: String,
+    /// Like `look`, but only tests the gate. The row has a token if the gate is open.
+    pub take: String,
+    /// Like `take` for up to `MAX_TAKES` keys, with one row for each. It skips rows that other transactions have locked, and inserts in the order
+    /// of the keys, so two such statements can't wait for each other. Argument: a JSON array with one object per take.
+    pub take_many: String,
     /// Like [`Statements::update`], but changes the column `changed` only once per minute (rule G2).
     pub update: String,
     /// Like `update`, and opens the gate if it has written the row.

@@ -3,12 +3,11 @@
 
 mod common;
 
-use common::{Server, connect, connect_backend};
+use common::{Server, connect, connect_backend, lock_row};
 use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockGuard, LockKey, LostCause, Request, Ttl};
 use dlock_fixtures::{PostgresServer, Relay};
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
-use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -37,20 +36,6 @@ fn statements(server: &Server) -> u64 {
         Server::MariaDb(server) => server.sql("SHOW GLOBAL STATUS LIKE 'Questions'"),
     };
     count.split_whitespace().last().unwrap().parse().unwrap()
-}
-
-/// Locks the row of `k/7` until the returned value is dropped.
-async fn lock_row(server: &Server) -> Box<dyn Any + Send> {
-    let sql = "SELECT 1 FROM dlock_locks WHERE dlock_locks.key = 'k/7' FOR UPDATE";
-    if let Server::Postgres(_) = server {
-        let mut transaction = sqlx::PgPool::connect(&server.url()).await.unwrap().begin().await.unwrap();
-        sqlx::raw_sql(sql).execute(&mut *transaction).await.unwrap();
-        Box::new(transaction)
-    } else {
-        let mut transaction = sqlx::MySqlPool::connect(&server.url()).await.unwrap().begin().await.unwrap();
-        sqlx::raw_sql(sql).execute(&mut *transaction).await.unwrap();
-        Box::new(transaction)
-    }
 }
 
 async fn acquire(backend: &Arc<dyn LockBackend>, key: &str) -> Arc<dyn Lease> {

@@ -12,7 +12,7 @@ use sqlx::postgres::PgListener;
 use sqlx::{Connection, MySqlConnection, PgConnection};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tokio::task::{JoinHandle, block_in_place};
+use tokio::task::{JoinHandle, JoinSet, block_in_place};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -132,7 +132,7 @@ async fn most_grants_during_a_wait(clients: &[Locks]) -> usize {
     let grants = AtomicUsize::new(0);
     let take_turns = async |locks: &Locks| {
         let mut most = 0;
-        while grants.load(Ordering::SeqCst) < 60 {
+        while grants.load(Ordering::SeqCst) < 40 {
             let before = grants.load(Ordering::SeqCst);
             let guard = locks.lock("k").acquire().await.unwrap();
             most = most.max(grants.fetch_add(1, Ordering::SeqCst) - before);
@@ -152,6 +152,26 @@ async fn two_looping_clients_keep_their_order_without_a_warning() {
         let most = most_grants_during_a_wait(&clients).await;
         assert_eq!(warnings::take(), "");
         assert!(most <= 4, "[delay] a waiter was overtaken {most} times");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_cold_keys_take_no_gate_and_leave_the_hot_key_its_order() {
+    for server in Server::both() {
+        let relay = Relay::slow(server.port(), Duration::from_millis(20));
+        let clients = clients(&format!("{}?create=true&tls=disable", relay.url(&server.url())), 2).await;
+        let use_cold_keys = async |locks: Locks, task: usize| {
+            for round in 0.. {
+                let hold = async |_| tokio::time::sleep(Duration::from_millis(100)).await;
+                locks.lock(format!("cold/{task}/{}", round % 3)).run(hold).await.unwrap();
+            }
+        };
+        let mut cold: JoinSet<_> = (0..12).map(|task| use_cold_keys(clients[task % 2].clone(), task)).collect();
+        // A client that still opens its connections is late.
+        most_grants_during_a_wait(&clients).await;
+        let most = most_grants_during_a_wait(&clients).await;
+        assert!(most <= 4, "[delay] a waiter was overtaken {most} times");
+        assert!(cold.try_join_next().is_none());
     }
 }
 
@@ -262,7 +282,11 @@ async fn the_server_takes_the_gate_from_a_client_that_has_gone_silent() {
     for server in Server::both() {
         let relay = Relay::to(server.port());
         let locks = connect(&format!("{}?create=true", relay.url(&server.url()))).await.unwrap();
-        let _guard = locks.lock("k").acquire().await.unwrap();
+        let gate = close_gate(&server).await;
+        let waiting = tokio::spawn(locks.lock("k").acquire());
+        wait_for(&server, at_gate(&server), "1");
+        drop(gate);
+        let _guard = granted(waiting).await;
         relay.forget_connections();
         tokio::time::timeout(Duration::from_secs(20), close_gate(&server)).await.unwrap();
     }

@@ -1,135 +1,163 @@
-//! [`Batcher`]: combines the reads and the writes for many locks into a few requests.
+//! [`Batcher`]: sends the requests that have gathered as one, and a single request at once.
 
-use super::urgency::with_urgency;
-use super::{Change, RecordStore, Snapshot, SwapOutcome};
+use super::RecordStore;
+use super::updater::yield_once;
+use super::urgency::{is_urgent, with_urgency};
 use crate::types::mutex::locked;
-use crate::{Clock, Effect, Error, LockKey, Moment, Result};
+use crate::{Clock, Effect, Error, Moment, Result};
+use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// The renewal of a record with more holders and waiters than this goes alone.
-const MAX_ENTRIES: usize = 16;
+/// While this many batches are in flight, further requests gather.
+const SLOTS: usize = 2;
 
-/// How long a request waits for others to join its batch.
+/// A request waits for a slot for at most this share of its time, because the earlier batches may hang (rule K1).
+const PATIENCE_SHARE: u32 = 16;
+
+const LONGEST_PATIENCE: Duration = Duration::from_millis(200);
+
+/// How long a request waits for [others that are on their way](Company::Expected).
 const GATHER: Duration = Duration::from_millis(1);
 
-/// `None` if the change may have been written, and must be computed again from the present record (rule E10).
-type Outcome<V> = Result<Option<SwapOutcome<V>>>;
-type Reply<V> = oneshot::Sender<Outcome<V>>;
+/// A kind of request that a store can serve for many locks at once.
+pub(super) trait Batchable<S: RecordStore>: Sized + Send + 'static {
+    type Reply: Send + 'static;
 
-type Write<V> = (Change<V>, Reply<V>);
+    fn answer_by(&self) -> Moment;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Batch {
-    /// Renewals that are due at the same time. A batch never waits for an earlier one, whose connection may hang (rule K1).
-    Renewals,
-    /// The requests for many locks. One batch is in flight at a time, and the next one carries all that has arrived in the meantime.
-    Bulk,
+    /// Returns the replies in the order of the requests, no later than the latest time limit.
+    fn send(store: &S, requests: Vec<Self>) -> impl Future<Output = Vec<Result<Self::Reply>>> + Send;
 }
 
-#[derive(Debug)]
-pub(super) struct Batcher<S: RecordStore>(Arc<Inner<S>>);
+/// Whether a request shares a batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Company {
+    /// It goes alone.
+    Unwanted,
+    /// It goes at once, unless earlier requests are in flight.
+    Welcome,
+    /// It is one of many locks or of the renewals that are due together, so it waits a moment for the others.
+    Expected,
+}
 
-#[derive(Debug)]
-struct Inner<S: RecordStore> {
-    batch: Batch,
+pub(super) struct Batcher<S: RecordStore, R: Batchable<S>>(Arc<Inner<S, R>>);
+
+struct Inner<S: RecordStore, R: Batchable<S>> {
     store: Arc<S>,
     clock: Clock,
-    waiting: Mutex<Waiting<S::Version>>,
+    /// The most requests in one batch.
+    size: fn(&S) -> usize,
+    slots: Arc<Semaphore>,
+    waiting: Mutex<Waiting<R, R::Reply>>,
 }
 
-#[derive(Debug)]
-struct Waiting<V> {
-    reads: Vec<Read<V>>,
-    writes: Vec<Write<V>>,
+struct Waiting<R, T> {
+    requests: Vec<Queued<R, T>>,
+    /// The number of requests so far.
+    added: u64,
     has_sender: bool,
 }
 
-#[derive(Debug)]
-struct Read<V> {
-    key: LockKey,
-    answer_by: Moment,
-    reply: oneshot::Sender<Result<Snapshot<V>>>,
+struct Queued<R, T> {
+    number: u64,
+    request: R,
+    company: Company,
+    is_urgent: bool,
+    reply: oneshot::Sender<Result<T>>,
 }
 
-impl<S: RecordStore> Batcher<S> {
-    pub(super) fn new(batch: Batch, store: Arc<S>, clock: Clock) -> Self {
-        let waiting = Mutex::new(Waiting { reads: Vec::new(), writes: Vec::new(), has_sender: false });
-        Self(Arc::new(Inner { batch, store, clock, waiting }))
+impl<S: RecordStore, R: Batchable<S>> fmt::Debug for Batcher<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batcher").finish_non_exhaustive()
+    }
+}
+
+impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
+    pub(super) fn new(store: &Arc<S>, size: fn(&S) -> usize) -> Self {
+        Self(Arc::new(Inner {
+            store: store.clone(),
+            clock: store.clock(),
+            size,
+            slots: Arc::new(Semaphore::new(SLOTS)),
+            waiting: Mutex::new(Waiting { requests: Vec::new(), added: 0, has_sender: false }),
+        }))
     }
 
-    /// A batch notifies no waiters. Large records would make the renewals slow, or too large for the server.
-    pub(super) fn accepts(&self, change: &Change<S::Version>) -> bool {
-        let is_small_update = change.expected.is_some() && change.next.entries().count() <= MAX_ENTRIES;
-        change.granted.is_empty() && self.0.size() > 1 && (self.0.batch == Batch::Bulk || is_small_update)
+    /// Whether the store takes several of these requests at once.
+    pub(super) fn is_usable(&self) -> bool {
+        (self.0.size)(&self.0.store) > 1
     }
 
-    pub(super) async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<S::Version>> {
-        let (reply, snapshot) = oneshot::channel();
-        self.add(|waiting| waiting.reads.push(Read { key: key.clone(), answer_by, reply }));
-        self.reply_by(answer_by, snapshot).await.map_err(|error| error.with_effect(Effect::NotApplied))
+    /// Whether a further request would have to wait.
+    pub(super) fn is_busy(&self) -> bool {
+        self.0.slots.available_permits() == 0
     }
 
-    /// Returns no later than [`Change::answer_by`], even if the batch takes longer.
-    pub(super) async fn swap(&self, change: Change<S::Version>) -> Outcome<S::Version> {
-        let answer_by = change.answer_by;
-        let (reply, outcome) = oneshot::channel();
-        self.add(|waiting| waiting.writes.push((change, reply)));
-        self.reply_by(answer_by, outcome).await
+    /// Returns no later than the request's own time limit, even if its batch takes longer.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, a request that still waits is not sent.
+    pub(super) async fn send(&self, request: R, company: Company) -> Result<R::Reply> {
+        let inner = &self.0;
+        let no_answer = || Err(Error::no_answer(Effect::Unknown));
+        let is_idle = || inner.slots.available_permits() == SLOTS && !locked(&inner.waiting).has_sender;
+        if company == Company::Unwanted || !self.is_usable() || company == Company::Welcome && is_idle() {
+            let _slot = inner.slots.try_acquire();
+            return R::send(&inner.store, vec![request]).await.pop().unwrap_or_else(no_answer);
+        }
+        let answer_by = request.answer_by();
+        let now = inner.clock.now();
+        let send_by = now + LONGEST_PATIENCE.min(answer_by.since(now) / PATIENCE_SHARE);
+        let (reply, mut replied) = oneshot::channel();
+        let number = self.add(request, company, reply);
+        if let Some(reply) = inner.clock.timeout_at(send_by, &mut replied).await {
+            return reply.unwrap_or_else(|_| no_answer());
+        }
+        // The caller does this itself, because the sender may be on a thread that the application has blocked.
+        while inner.is_waiting(number) {
+            inner.start_batch(None);
+        }
+        inner.clock.timeout_at(answer_by, replied).await.and_then(Result::ok).unwrap_or_else(no_answer)
     }
 
-    fn add(&self, add: impl FnOnce(&mut Waiting<S::Version>)) {
+    /// Returns the request's number.
+    fn add(&self, request: R, company: Company, reply: oneshot::Sender<Result<R::Reply>>) -> u64 {
         let mut waiting = locked(&self.0.waiting);
-        add(&mut waiting);
+        waiting.added += 1;
+        let number = waiting.added;
+        waiting.requests.push(Queued { number, request, company, is_urgent: is_urgent(), reply });
         if !std::mem::replace(&mut waiting.has_sender, true) {
             drop(waiting);
             // A separate task sends the batch, because each caller may be dropped.
             tokio::spawn(Sender(Some(self.0.clone())).run());
         }
-    }
-
-    async fn reply_by<T>(&self, answer_by: Moment, reply: oneshot::Receiver<Result<T>>) -> Result<T> {
-        let reply = self.0.clock.timeout_at(answer_by, reply).await.and_then(Result::ok);
-        reply.unwrap_or_else(|| Err(Error::no_answer(Effect::Unknown)))
+        number
     }
 }
 
 /// Sends requests until none waits. If its runtime drops it before that, the next request starts another sender.
-struct Sender<S: RecordStore>(Option<Arc<Inner<S>>>);
+struct Sender<S: RecordStore, R: Batchable<S>>(Option<Arc<Inner<S, R>>>);
 
-impl<S: RecordStore> Sender<S> {
+impl<S: RecordStore, R: Batchable<S>> Sender<S, R> {
     async fn run(mut self) {
         let Some(inner) = self.0.clone() else { return };
-        let size = inner.size().max(1);
-        let mut is_full = false;
         loop {
-            if !is_full {
-                inner.clock.sleep(GATHER).await;
-            }
-            let (reads, writes) = {
-                let mut waiting = locked(&inner.waiting);
-                // A caller that has given up may already have withdrawn its request.
-                waiting.reads.retain(|read| !read.reply.is_closed());
-                waiting.writes.retain(|(_, reply)| !reply.is_closed());
-                if waiting.reads.is_empty() && waiting.writes.is_empty() {
-                    waiting.has_sender = false;
-                    self.0 = None;
-                    return;
-                }
-                is_full = inner.batch == Batch::Renewals && waiting.writes.len() > size;
-                (take_first(&mut waiting.reads, size), take_first(&mut waiting.writes, size))
-            };
-            let batch = inner.clone().send(reads, writes);
-            match inner.batch {
-                Batch::Renewals => drop(tokio::spawn(with_urgency(true, batch))),
-                Batch::Bulk => batch.await,
+            inner.gather().await;
+            let slot = inner.slots.clone().acquire_owned().await.ok();
+            inner.start_batch(slot);
+            let mut waiting = locked(&inner.waiting);
+            if waiting.requests.is_empty() {
+                waiting.has_sender = false;
+                self.0 = None;
+                return;
             }
         }
     }
 }
 
-impl<S: RecordStore> Drop for Sender<S> {
+impl<S: RecordStore, R: Batchable<S>> Drop for Sender<S, R> {
     fn drop(&mut self) {
         if let Some(inner) = &self.0 {
             locked(&inner.waiting).has_sender = false;
@@ -137,55 +165,49 @@ impl<S: RecordStore> Drop for Sender<S> {
     }
 }
 
-impl<S: RecordStore> Inner<S> {
-    fn size(&self) -> usize {
-        match self.batch {
-            Batch::Renewals => self.store.max_batch_size(),
-            Batch::Bulk => self.store.max_bulk_size(),
-        }
-    }
-
-    async fn send(self: Arc<Self>, reads: Vec<Read<S::Version>>, writes: Vec<Write<S::Version>>) {
-        if !writes.is_empty() {
-            let (changes, replies) = writes.into_iter().unzip();
-            write(&*self.store, changes, replies).await;
-        }
-        let Some(answer_by) = reads.iter().map(|read| read.answer_by).max() else { return };
-        let keys: Vec<_> = reads.iter().map(|read| read.key.clone()).collect();
-        let Some(found) = self.clock.timeout_at(answer_by, self.store.read_many(&keys, answer_by)).await else {
-            return;
+impl<S: RecordStore, R: Batchable<S>> Inner<S, R> {
+    async fn gather(&self) {
+        let size = (self.size)(&self.store);
+        let expects_more = {
+            let waiting = locked(&self.waiting);
+            let requests = &waiting.requests;
+            requests.len() < size && requests.iter().any(|queued| queued.company == Company::Expected)
         };
-        let found = found.unwrap_or_else(|error| keys.iter().map(|_| Err(error.clone())).collect());
-        for (read, snapshot) in reads.into_iter().zip(found) {
-            let _ = read.reply.send(snapshot);
+        if expects_more {
+            self.clock.sleep(GATHER).await;
+        } else {
+            // One reply wakes many tasks. Those that are ready to run can join without any delay.
+            yield_once().await;
         }
     }
-}
 
-fn take_first<T>(all: &mut Vec<T>, most: usize) -> Vec<T> {
-    all.drain(..most.min(all.len())).collect()
-}
+    fn is_waiting(&self, number: u64) -> bool {
+        locked(&self.waiting).requests.first().is_some_and(|first| first.number <= number)
+    }
 
-async fn write<S: RecordStore>(store: &S, changes: Vec<Change<S::Version>>, replies: Vec<Reply<S::Version>>) {
-    let known = |outcome| Some(outcome).filter(|outcome| !matches!(outcome, SwapOutcome::Conflict(None)));
-    let outcomes = match &*changes {
-        [change] => store.swap(change).await.map(|outcome| vec![Some(outcome)]),
-        changes => store.swap_many(changes).await.map(|outcomes| outcomes.into_iter().map(known).collect()),
-    };
-    let outcomes = match outcomes {
-        Ok(outcomes) => outcomes.into_iter().map(Ok).collect(),
-        // One change can make the whole batch fail. The callers then retry their changes in separate requests.
-        Err(error) if changes.len() > 1 && !error.is_retryable() => {
-            tracing::debug!(error = %error.chain(), "a batch of writes failed; sending each one alone");
-            changes
-                .iter()
-                .map(|_| Ok((error.effect() == Effect::NotApplied).then_some(SwapOutcome::Conflict(None))))
-                .collect()
+    /// Sends the oldest requests in a task of their own.
+    fn start_batch(self: &Arc<Self>, slot: Option<OwnedSemaphorePermit>) {
+        let size = (self.size)(&self.store).max(1);
+        let mut waiting = locked(&self.waiting);
+        // A caller that has given up may already have withdrawn its request.
+        waiting.requests.retain(|queued| !queued.reply.is_closed());
+        let count = size.min(waiting.requests.len());
+        let batch: Vec<_> = waiting.requests.drain(..count).collect();
+        drop(waiting);
+        if !batch.is_empty() {
+            tokio::spawn(self.clone().send(batch, slot));
         }
-        Err(error) => changes.iter().map(|_| Err(error.clone())).collect::<Vec<_>>(),
-    };
-    for (reply, outcome) in replies.into_iter().zip(outcomes) {
-        // The caller may have given up.
-        let _ = reply.send(outcome);
+    }
+
+    async fn send(self: Arc<Self>, batch: Vec<Queued<R, R::Reply>>, slot: Option<OwnedSemaphorePermit>) {
+        let is_urgent = batch.iter().any(|queued| queued.is_urgent);
+        let (requests, replies): (Vec<_>, Vec<_>) =
+            batch.into_iter().map(|queued| (queued.request, queued.reply)).unzip();
+        let answers = with_urgency(is_urgent, R::send(&self.store, requests)).await;
+        drop(slot);
+        for (reply, answer) in replies.into_iter().zip(answers) {
+            // The caller may have given up.
+            let _ = reply.send(answer);
+        }
     }
 }

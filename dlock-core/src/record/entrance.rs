@@ -1,6 +1,7 @@
 //! How an acquisition passes a store's [gate](super::gate).
 
 use super::backend::lock_info;
+use super::batcher::Company;
 use super::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Visit};
 use super::retry::Purpose;
 use super::updater::RecordUpdater;
@@ -38,6 +39,7 @@ struct Reply<S: RecordStore> {
 
 impl<S: RecordStore> RecordUpdater<S> {
     /// First asks without waiting, so that a free lock gets its whole TTL, and a caller learns at once who holds a busy one.
+    /// That request takes the gate only if the lock was busy at this client's last request (rule G5).
     pub(super) async fn enter(self: &Arc<Self>, request: &Request) -> Result<Entrance<S>> {
         let is_first_request = !request.has_waited() && !request.is_in_doubt();
         let may_enter = is_first_request && request.mode() == Mode::Exclusive && !request.is_bulk;
@@ -54,15 +56,20 @@ impl<S: RecordStore> RecordUpdater<S> {
             self.cache(key, snapshot);
         }
         let visit = Visit { key: key.clone(), wait: Duration::ZERO, answer_by, has_leases: false };
-        let Some(mut reply) = self.take(gates, request, &visit, request.tokens(), ttl).await? else {
+        let first_gate = self.was_contended(key).then_some(gates);
+        let Some(mut reply) = self.take(first_gate, request, &visit, request.tokens(), ttl).await? else {
             return Ok(Entrance::Record(None));
         };
         drop(turn);
         self.record_round_trip(reply.sent);
         let record = &reply.entered.snapshot.record;
         let wait = patience(record, &reply.view, queue_ttl(ttl));
-        let is_blocked = reply.entered.gate.is_none() && record.holder(&request.holder()).is_none();
-        if is_blocked && !wait.is_zero() {
+        let is_closed = reply.entered.is_closed;
+        let is_contended = record.holder(&request.holder()).is_none() && (is_closed || !record.is_idle());
+        self.set_contended(key, is_contended);
+        // Behind a long hold, a waiter would open the gate at once (rule G3).
+        let needs_gate = reply.entered.gate.is_none() && (is_closed || !time_to_keep(record, &reply.view).is_zero());
+        if is_contended && needs_gate && !wait.is_zero() {
             request.report_waiting(lock_info(key, &reply.entered.snapshot, &reply.view));
             if request.cancel().is_fired() {
                 return Ok(Entrance::Cancelled);
@@ -72,13 +79,13 @@ impl<S: RecordStore> RecordUpdater<S> {
             let tokens = request.tokens().max(super::backend::MIN_TOKENS_WHEN_QUEUED);
             let waited = tokio::select! {
                 biased;
-                waited = self.take(gates, request, &visit, tokens, queue_ttl(ttl)) => waited?,
+                waited = self.take(Some(gates), request, &visit, tokens, queue_ttl(ttl)) => waited?,
                 () = request.cancel().fired() => return self.leave(request).await,
             };
             let Some(waited) = waited else { return Ok(Entrance::Record(None)) };
             reply = waited;
         }
-        let Reply { entered: Entered { gate, snapshot }, sent, ttl, .. } = reply;
+        let Reply { entered: Entered { gate, snapshot, .. }, sent, ttl, .. } = reply;
         let holder = snapshot.record.holder(&request.holder()).cloned();
         self.cache(key, snapshot);
         Ok(match holder {
@@ -87,10 +94,11 @@ impl<S: RecordStore> RecordUpdater<S> {
         })
     }
 
-    /// Asks for a lease that expires `ttl` from now, however long the request waits (rule E6).
+    /// Asks for a lease that expires `ttl` from now, however long the request waits (rule E6). Without `gates`, the request only
+    /// tests the gate, and may share its statement with those for other locks.
     async fn take(
         &self,
-        gates: &dyn Gates<S::Version>,
+        gates: Option<&dyn Gates<S::Version>>,
         request: &Request,
         visit: &Visit,
         tokens: u32,
@@ -101,9 +109,12 @@ impl<S: RecordStore> RecordUpdater<S> {
         let now = self.view(request.key(), &Snapshot::new(None, None))?.now;
         let tokens = tokens.min(u32::try_from(MAX_TOKEN_LEAD).unwrap_or(1));
         let entry = Entry { tokens, ..Entry::of(request, self.store.origin()) };
-        let Some(entered) = gates.enter(&Take::new(entry, now.latest + ttl, now.earliest), visit).await? else {
-            return Ok(None);
+        let take = Take::new(entry, now.latest + ttl, now.earliest);
+        let entered = match gates {
+            Some(gates) => gates.enter(&take, visit).await?,
+            None => Box::pin(self.batches.takes.send((take, visit.clone()), Company::Welcome)).await?,
         };
+        let Some(entered) = entered else { return Ok(None) };
         self.observe_write(entered.snapshot.reading.as_ref());
         Ok(Some(Reply { view: self.view(request.key(), &entered.snapshot)?, entered, sent, ttl }))
     }

@@ -1,25 +1,46 @@
-//! No API: how `dlock-sql` lets its server order the waiters (rules G1 to G4).
+//! No API: how `dlock-sql` lets its server order the waiters (rules G1 to G5).
 //!
 //! A *gate* is a lock of the server in front of a record. Only the record grants the lock, so a gate that opens too early only costs time.
 
 use super::{Change, Entry, Holder, Record, Snapshot, StoreTime, SwapOutcome};
 use crate::{LockKey, Moment, Result};
 use async_trait::async_trait;
+use futures_util::future::join_all;
 use std::fmt;
 use std::time::Duration;
 
 /// How long a client keeps a gate for one hold. Behind a longer hold, the waiters move into the record's queue (rule G3).
 pub const LONGEST_HOLD: Duration = Duration::from_millis(200);
 
+/// On PostgreSQL, each take of a batch needs a place in the server's table of locks, which the application shares.
+/// On MySQL, it needs a bit of a signed 64-bit number.
+pub const MAX_TAKES: usize = 60;
+
 /// The gates of a store. `V` is the version of a record.
 #[async_trait]
-pub trait Gates<V>: Send + Sync {
+pub trait Gates<V: Send + 'static>: Send + Sync {
     /// Sends one request that passes the key's gate, and then carries out `take`. Returns `None` if the request has changed nothing and
     /// has read nothing, for example because the client has no connection to spare.
     ///
     /// # Cancel safety
     /// If the future is dropped, the store may still carry out `take`.
     async fn enter(&self, take: &Take, visit: &Visit) -> Result<Option<Entered<V>>>;
+
+    /// Like [`enter`](Self::enter) without a wait, but only tests each gate, and leaves it open (rule G5). Returns the replies in the same
+    /// order. It may leave a take undone, for example if another transaction has locked the record.
+    async fn take_where_open(&self, takes: &[(Take, Visit)]) -> Result<Vec<Result<Option<Entered<V>>>>> {
+        let mut requests = Vec::new();
+        for (take, visit) in takes {
+            requests.push(self.enter(take, visit));
+        }
+        let open = |entered: Entered<V>| Entered { gate: None, ..entered };
+        Ok(join_all(requests).await.into_iter().map(|reply| Ok(reply?.map(open))).collect())
+    }
+
+    /// The most takes in one call of [`take_where_open`](Self::take_where_open).
+    fn max_takes(&self) -> usize {
+        MAX_TAKES
+    }
 }
 
 /// A gate that this client has passed. It opens for the next waiter after [`LONGEST_HOLD`], or when this value is dropped.
@@ -63,16 +84,23 @@ pub struct Visit {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Entered<V> {
-    /// `None` if another client has the gate.
+    /// The gate, if this client has it now.
     pub gate: Option<Box<dyn Gate<V>>>,
+    /// Whether another client has the gate.
+    pub is_closed: bool,
     /// The record after the request. It may be outdated, unless it shows the grant.
     pub snapshot: Snapshot<V>,
 }
 
 impl<V> Entered<V> {
-    /// Creates a reply.
+    /// Creates a reply. Without `gate`, another client has it.
     pub fn new(gate: Option<Box<dyn Gate<V>>>, snapshot: Snapshot<V>) -> Self {
-        Self { gate, snapshot }
+        Self { is_closed: gate.is_none(), gate, snapshot }
+    }
+
+    /// Creates the reply to a request that has only tested the gate.
+    pub fn outside(is_closed: bool, snapshot: Snapshot<V>) -> Self {
+        Self { gate: None, is_closed, snapshot }
     }
 }
 

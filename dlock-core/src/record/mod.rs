@@ -51,7 +51,8 @@
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
 // - update.rs: the compare-and-swap of one update
-// - updater.rs, write_order.rs, joint_renewals.rs, batcher.rs, urgency.rs: what the updates of a client share
+// - updater.rs, write_order.rs, joint_renewals.rs, urgency.rs: what the updates of a client share
+// - batcher.rs, batches.rs: requests that gather go out as one
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
 // - purge.rs: deletes the records of unused locks
@@ -61,6 +62,7 @@
 
 mod backend;
 mod batcher;
+mod batches;
 mod connect;
 mod deprecated;
 mod document;

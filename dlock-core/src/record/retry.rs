@@ -22,8 +22,9 @@ const SLOW_PAUSE: u32 = 4;
 /// The longest pause after the store has throttled a write.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(250);
 
-/// After this many conflicts, an update for one of many locks goes on alone. The first conflict may only show that the cache is outdated.
-const BULK_ATTEMPTS: u32 = 2;
+/// After this many conflicts, an update shares no further batch. The first conflict may only show that the cache is outdated, as it is at
+/// each renewal of a lock with waiters.
+const SHARED_ATTEMPTS: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -44,6 +45,12 @@ pub(super) enum Purpose {
     /// Cancel an acquire request that may still be in flight. The client writes the record even if it is unchanged, to force a new
     /// version. If the acquire request arrives later, the store refuses it, because the request expects the old version (rule R3).
     Withdraw,
+}
+
+impl Purpose {
+    pub(super) fn is_bulk(self) -> bool {
+        matches!(self, Self::BulkAcquire(_) | Self::BulkRelease)
+    }
 }
 
 /// What one update has met so far. `V` is the version of a record.
@@ -83,8 +90,8 @@ impl<V: Clone + PartialEq> Retries<V> {
         self.conflicts == 0 && !self.was_throttled
     }
 
-    pub(super) fn may_stay_in_bulk(&self) -> bool {
-        self.conflicts < BULK_ATTEMPTS
+    pub(super) fn may_share(&self) -> bool {
+        self.conflicts < SHARED_ATTEMPTS
     }
 
     pub(super) fn is_over(&self, now: Moment) -> bool {
@@ -154,7 +161,7 @@ mod tests {
         let pauses =
             [(1, 0), (1, 29), (2, 60), (2, 999), (2, 4_959)].map(|(token, millis)| pause(&mut acquire, token, millis));
         assert_eq!(pauses, [None, Some(30), None, Some(100), Some(10)]);
-        assert!(acquire.others_write && acquire.is_over(at(4_000)) && !acquire.may_stay_in_bulk());
+        assert!(acquire.others_write && acquire.is_over(at(4_000)) && !acquire.may_share());
         let mut renewal = Retries::new(Purpose::Renew(Duration::MAX), at(0), at(5_000), at(5_000));
         assert_eq!([0, 999].map(|millis| pause(&mut renewal, 1, millis)), [None, None]);
         assert!(!renewal.others_write, "the version has not changed");

@@ -142,7 +142,7 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Writes several records, and returns the outcomes in the same order. dlock uses this method for renewals that are due at
-    /// the same time.
+    /// the same time. Several calls may be in flight at once, and must not deadlock.
     ///
     /// If the store can send several changes in one request, override this method and [`max_batch_size`](Self::max_batch_size).
     ///
@@ -162,8 +162,8 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         Ok(outcomes)
     }
 
-    /// The maximum number of records in one call of [`read_many`](Self::read_many) or [`swap_many`](Self::swap_many), when a caller
-    /// wants many locks at once. If it is more than 1, `swap_many` must also accept changes that create a record.
+    /// The maximum number of records in one call of [`read_many`](Self::read_many) or [`swap_many`](Self::swap_many). If it is more
+    /// than 1, dlock combines all requests that have gathered, and `swap_many` must also accept changes that create a record.
     fn max_bulk_size(&self) -> usize {
         1
     }

@@ -1,5 +1,6 @@
 //! [`Update`]: changes one record by compare-and-swap, and starts over after each conflict.
 
+use super::batcher::{Batcher, Company};
 use super::gate::{Gate, Then};
 use super::retry::{Purpose, Retries};
 use super::updater::RecordUpdater;
@@ -11,6 +12,10 @@ use crate::time::backoff::jitter;
 use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Moment, Request, Result, backoff};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The write of a record with more holders and waiters than this goes alone. Large records would make a batch slow, or too large for the
+/// server.
+const MAX_ENTRIES_IN_BATCH: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct Updated<T, V> {
@@ -32,8 +37,8 @@ pub(super) struct Update<'a, S: RecordStore> {
     key: &'a LockKey,
     retries: Retries<S::Version>,
     gate: Through<'a, S::Version>,
-    /// Whether the update shares its first requests with those for other locks.
-    is_bulk: bool,
+    /// Whether the first write may assume, without a read, that the lock has no record.
+    may_guess: bool,
     is_repeated: bool,
 }
 
@@ -60,11 +65,12 @@ impl<S: RecordStore> Update<'_, S> {
         let clock = &updater.clock;
         let mut turn = updater.begin_write(key, purpose, answer_by).await;
         let retries = Retries::new(purpose, clock.now(), last_try, answer_by);
-        let is_bulk = gate.is_none() && updater.is_for_bulk(purpose);
-        let mut update = Update { updater, key, retries, gate, is_bulk, is_repeated: false };
+        // A wrong guess can fail or delay the writes of other locks too, so a guess goes alone. Under load, a read costs less than that.
+        let inserts = &updater.batches.inserts;
+        let may_guess = !(inserts.is_usable() && (purpose.is_bulk() || inserts.is_busy()));
+        let mut update = Update { updater, key, retries, gate, may_guess, is_repeated: false };
         let mut throttled_pauses = backoff();
-        // In bulk, a read costs little, but a wrong guess that there is no record can fail the writes of other locks too.
-        let cached = updater.cached(key, purpose).filter(|snapshot| !update.is_bulk || snapshot.version.is_some());
+        let cached = updater.cached(key, purpose).filter(|snapshot| may_guess || snapshot.version.is_some());
         // The record for the next attempt, and whether the store has reported it.
         let mut known = cached.map(|snapshot| (snapshot, false));
         loop {
@@ -134,15 +140,28 @@ impl<S: RecordStore> Update<'_, S> {
         if self.is_repeated { error.with_effect(Effect::Unknown) } else { error }
     }
 
-    fn is_in_bulk(&self) -> bool {
-        self.is_bulk && self.retries.may_stay_in_bulk()
+    fn company(&self) -> Company {
+        match self.retries.purpose {
+            _ if !self.retries.may_share() => Company::Unwanted,
+            Purpose::BulkAcquire(_) | Purpose::BulkRelease | Purpose::Renew(_) => Company::Expected,
+            Purpose::Acquire(_) | Purpose::Release { .. } | Purpose::Remove | Purpose::Withdraw => Company::Welcome,
+        }
+    }
+
+    /// Returns `None` if the change needs a request of its own. A batch passes no gate, and notifies no waiters.
+    fn batcher(&self, change: &Change<S::Version>) -> Option<&Batcher<S, Change<S::Version>>> {
+        let batches = &self.updater.batches;
+        let batcher = match self.retries.purpose {
+            _ if change.expected.is_none() => &batches.inserts,
+            Purpose::Renew(_) => &batches.renewals,
+            _ => &batches.updates,
+        };
+        let is_plain = self.gate.is_none() && change.granted.is_empty() && self.retries.may_share();
+        (is_plain && batcher.is_usable() && change.next.entries().count() <= MAX_ENTRIES_IN_BATCH).then_some(batcher)
     }
 
     async fn read(&self) -> Result<Snapshot<S::Version>> {
-        match self.is_in_bulk() {
-            true => Box::pin(self.updater.bulk.read(self.key, self.retries.answer_by)).await,
-            false => self.updater.read(self.key, self.retries.answer_by).await,
-        }
+        self.updater.read_in(self.company(), self.key, self.retries.answer_by).await
     }
 
     /// Sends a change of the record `before`, and tells the waiters to which it grants the lock.
@@ -198,20 +217,17 @@ impl<S: RecordStore> Update<'_, S> {
         sent: Moment,
     ) -> Result<Swapped<S::Version>> {
         let updater = self.updater;
-        // Waiters write the record too, so behind a standby the first attempt of each renewal meets a conflict.
-        let is_renewal = matches!(self.retries.purpose, Purpose::Renew(_)) && self.retries.may_stay_in_bulk();
-        let batcher = if is_renewal { Some(&updater.renewals) } else { self.is_in_bulk().then_some(&updater.bulk) };
-        let outcome = match batcher.filter(|batcher| batcher.accepts(&change)) {
-            Some(batcher) => Box::pin(batcher.swap(change.clone())).await?,
+        let is_guess = change.expected.is_none() && self.may_guess && self.retries.is_first_write();
+        let company = if is_guess { Company::Unwanted } else { self.company() };
+        let outcome = match self.batcher(&change) {
+            Some(batcher) => Box::pin(batcher.send(change.clone(), company)).await?,
             None => Some(self.swap_alone(&change).await?),
         };
         self.is_repeated |= outcome.is_none();
         Ok(match outcome.unwrap_or(SwapOutcome::Conflict(None)) {
             SwapOutcome::Written { version, reading } => {
                 updater.observe_write(reading.as_ref());
-                if !self.is_in_bulk() {
-                    updater.record_round_trip(sent);
-                }
+                updater.record_round_trip(sent);
                 let exact = reading.filter(|_| updater.store.read_times_may_lag());
                 let lag = exact.map_or(Duration::ZERO, |exact| exact.at.since(view.now.latest));
                 let (dead, other_clock) = (before.dead.clone(), before.other_clock.clone());

@@ -1,10 +1,12 @@
 //! [`RecordUpdater`]: what the updates of one client share: its cache, its view of the store's clock, and the order of its writes.
 
-use super::batcher::{Batch, Batcher};
+use super::batcher::Company;
+use super::batches::{Batches, Read};
 use super::joint_renewals::JointRenewals;
 use super::planner::{age_of_newest_lease, pause_behind_long_hold};
 use super::retry::{MAX_PAUSE, Purpose};
 use super::streaks::Streaks;
+use super::urgency::is_urgent;
 use super::write_order::{Write, WriteOrder};
 use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
 use crate::time::backoff::jitter;
@@ -25,13 +27,14 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) notifier: WaiterNotifier,
     /// Each lease has a clone until its release begins.
     pub(super) leases: Arc<()>,
-    pub(super) renewals: Batcher<S>,
-    pub(super) bulk: Batcher<S>,
+    pub(super) batches: Batches<S>,
     /// The result of a renewal is the record afterwards, and the time from which the leases count.
     pub(super) joint: JointRenewals<(Arc<Record>, Moment)>,
     expiry: Mutex<ExpiryTracker>,
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
     cache: Mutex<LruCache<LockKey, Snapshot<S::Version>>>,
+    /// The locks that were busy when this client last asked for them.
+    contended: Mutex<LruCache<LockKey, ()>>,
     order: WriteOrder,
     streaks: Streaks,
     /// The duration of the fastest recent request, in nanoseconds.
@@ -40,13 +43,6 @@ pub(super) struct RecordUpdater<S: RecordStore> {
 
 /// The maximum number of cached records, not counting the records of held locks.
 const CACHED: usize = 4096;
-
-/// If one request after the other would take this long for the records that are being written, further updates go in bulk. They would
-/// otherwise use up their time limit while they wait for a connection.
-const LONGEST_BACKLOG: Duration = Duration::from_millis(500);
-
-/// However slow a store is, the updates of this many records go alone.
-const FEW_RECORDS: usize = 16;
 
 /// However slow a store is, this many waiters may join a queue.
 const MIN_QUEUE: usize = 16;
@@ -58,11 +54,11 @@ impl<S: RecordStore> RecordUpdater<S> {
         Self {
             notifier: store.notifier(),
             leases: Arc::default(),
-            renewals: Batcher::new(Batch::Renewals, store.clone(), clock.clone()),
-            bulk: Batcher::new(Batch::Bulk, store.clone(), clock.clone()),
+            batches: Batches::new(&store),
             joint: JointRenewals::new(),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
+            contended: Mutex::new(LruCache::unbounded()),
             order: WriteOrder::new(clock.clone()),
             streaks: Streaks::new(),
             round_trip: AtomicU64::new(u64::MAX),
@@ -71,19 +67,17 @@ impl<S: RecordStore> RecordUpdater<S> {
         }
     }
 
-    /// Whether an update shares its requests with those for other locks.
-    pub(super) fn is_for_bulk(&self, purpose: Purpose) -> bool {
-        let has_backlog = || {
-            let records = self.order.records();
-            let round_trip = u128::from(self.round_trip.load(Ordering::Relaxed));
-            records > FEW_RECORDS && records as u128 * round_trip > LONGEST_BACKLOG.as_nanos()
-        };
-        self.store.max_bulk_size() > 1
-            && match purpose {
-                Purpose::BulkAcquire(_) | Purpose::BulkRelease => true,
-                Purpose::Acquire(_) | Purpose::Release { .. } => has_backlog(),
-                Purpose::Renew(_) | Purpose::Remove | Purpose::Withdraw => false,
-            }
+    pub(super) fn was_contended(&self, key: &LockKey) -> bool {
+        locked(&self.contended).contains(key)
+    }
+
+    pub(super) fn set_contended(&self, key: &LockKey, is_contended: bool) {
+        let mut contended = locked(&self.contended);
+        if !is_contended {
+            contended.pop(key);
+        } else if contended.put(key.clone(), ()).is_none() && contended.len() > CACHED {
+            contended.pop_lru();
+        }
     }
 
     /// `reading` is `None` if the reply to the write has no time.
@@ -195,8 +189,22 @@ impl<S: RecordStore> RecordUpdater<S> {
     }
 
     pub(super) async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<S::Version>> {
+        self.read_in(Company::Welcome, key, answer_by).await
+    }
+
+    pub(super) async fn read_in(
+        &self,
+        company: Company,
+        key: &LockKey,
+        answer_by: Moment,
+    ) -> Result<Snapshot<S::Version>> {
         let sent = self.clock.now();
-        let snapshot = self.clock.reply_by(answer_by, Effect::NotApplied, self.store.read(key, answer_by)).await;
+        let batcher = if is_urgent() { &self.batches.reads_of_renewals } else { &self.batches.reads };
+        // A read without a time limit has the store's own, which may be shorter than those of the others.
+        let snapshot = match batcher.is_usable() && answer_by != Moment::MAX {
+            true => Box::pin(batcher.send(Read { key: key.clone(), answer_by }, company)).await,
+            false => self.clock.reply_by(answer_by, Effect::NotApplied, self.store.read(key, answer_by)).await,
+        };
         if snapshot.is_ok() {
             self.record_round_trip(sent);
         }
@@ -222,7 +230,7 @@ impl<S: RecordStore> RecordUpdater<S> {
 }
 
 /// Lets other tasks run. Unlike [`tokio::task::yield_now`], this also works if the caller blocks a tokio thread with another executor.
-async fn yield_once() {
+pub(super) async fn yield_once() {
     let mut has_yielded = false;
     poll_fn(|context| {
         if std::mem::replace(&mut has_yielded, true) {

@@ -44,11 +44,6 @@ impl WriteOrder {
         let previous = locked(&self.newest).insert(key.clone(), signal.clone());
         Write { order: self, key, previous, signal, begun: None }
     }
-
-    /// The number of records that are being written.
-    pub(super) fn records(&self) -> usize {
-        locked(&self.newest).len()
-    }
 }
 
 impl Write<'_> {

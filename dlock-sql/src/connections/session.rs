@@ -5,7 +5,7 @@ use super::{Connections, Statement};
 use crate::dialect::Dialect;
 use crate::idle::Borrowed;
 use crate::reply::Reply;
-use dlock_core::{Moment, locked};
+use dlock_core::{Clock, Moment, locked};
 use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};
 
@@ -39,13 +39,16 @@ impl<DB: Dialect> Drop for Session<DB> {
 }
 
 impl<DB: Dialect> Connections<DB> {
-    /// Takes a connection for the caller alone, together with the caller's `slot`. Returns `None` if all connections are in use.
+    /// Takes a connection for the caller alone, together with the caller's `slot`. Returns `None` if all connections stay in use.
     pub(crate) async fn session(
         self: &Arc<Self>,
         slot: OwnedSemaphorePermit,
         answer_by: Moment,
     ) -> sqlx::Result<Option<Session<DB>>> {
-        let Some(permit) = self.permits.try_acquire() else { return Ok(None) };
+        let clock = Clock::system();
+        // Without the gate, the caller would overtake those who wait at it. The slots keep such callers few.
+        let permit = clock.timeout_at(clock.now() + answer_by.since(clock.now()) / 8, self.permits.acquire(true)).await;
+        let Some(permit) = permit.flatten() else { return Ok(None) };
         let this = self.clone();
         let borrow = async move {
             let borrowed = Some(this.borrow(answer_by).await?);

@@ -80,3 +80,17 @@ pub async fn connect(url: &str) -> Result<Locks> {
 pub async fn connect_backend(url: &str) -> Result<Arc<dyn LockBackend>> {
     Registry::new().with(dlock_sql::driver()).connect_backend(&url.parse()?).await
 }
+
+/// Locks the row of `k/7` until the returned value is dropped.
+pub async fn lock_row(server: &Server) -> Box<dyn std::any::Any + Send> {
+    let sql = "SELECT 1 FROM dlock_locks WHERE dlock_locks.key = 'k/7' FOR UPDATE";
+    if let Server::Postgres(_) = server {
+        let mut transaction = sqlx::PgPool::connect(&server.url()).await.unwrap().begin().await.unwrap();
+        sqlx::raw_sql(sql).execute(&mut *transaction).await.unwrap();
+        Box::new(transaction)
+    } else {
+        let mut transaction = sqlx::MySqlPool::connect(&server.url()).await.unwrap().begin().await.unwrap();
+        sqlx::raw_sql(sql).execute(&mut *transaction).await.unwrap();
+        Box::new(transaction)
+    }
+}

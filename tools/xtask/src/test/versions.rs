@@ -43,9 +43,10 @@ const VERSIONS: &[Version] = &[
         name: "mysql-8.4",
         replaces: "mysqld",
         install: || conda(&["mysql-server=8.4.2", "mysql-client=8.4.2"], "mysqld"),
-        tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting", "dlock-sql/list"],
+        tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting", "dlock-sql/list", "dlock-sql/backlog"],
         short: &[
             ("dlock-sql/mariadb", &["harness", "basics", "exclusion", "record_store", "notes"]),
+            ("dlock-sql/backlog", &["requests_that_gather_share_a_statement"]),
             (
                 "dlock-sql/waiting",
                 &[

@@ -1,0 +1,115 @@
+//! [`Batches`]: the kinds of requests that a client combines, and how one bad key among them fails alone.
+
+use super::batcher::{Batchable, Batcher};
+use super::gate::{Entered, Take, Visit};
+use super::{Change, RecordStore, Snapshot, SwapOutcome};
+use crate::{Effect, Error, ErrorKind, LockKey, Moment, Result};
+use futures_util::future::join_all;
+use std::sync::Arc;
+
+/// Each kind has a batcher of its own, so a batch that hangs delays no other kind. That matters most to renewals (rule K5).
+#[derive(Debug)]
+pub(super) struct Batches<S: RecordStore> {
+    pub(super) reads: Batcher<S, Read>,
+    pub(super) inserts: Batcher<S, Change<S::Version>>,
+    pub(super) updates: Batcher<S, Change<S::Version>>,
+    pub(super) takes: Batcher<S, (Take, Visit)>,
+    pub(super) renewals: Batcher<S, Change<S::Version>>,
+    pub(super) reads_of_renewals: Batcher<S, Read>,
+}
+
+impl<S: RecordStore> Batches<S> {
+    pub(super) fn new(store: &Arc<S>) -> Self {
+        Self {
+            reads: Batcher::new(store, S::max_bulk_size),
+            inserts: Batcher::new(store, S::max_bulk_size),
+            updates: Batcher::new(store, S::max_bulk_size),
+            takes: Batcher::new(store, |store| store.gates().map_or(1, |gates| gates.max_takes())),
+            renewals: Batcher::new(store, S::max_batch_size),
+            reads_of_renewals: Batcher::new(store, S::max_bulk_size),
+        }
+    }
+}
+
+pub(super) struct Read {
+    pub(super) key: LockKey,
+    pub(super) answer_by: Moment,
+}
+
+impl<S: RecordStore> Batchable<S> for Read {
+    type Reply = Snapshot<S::Version>;
+
+    fn answer_by(&self) -> Moment {
+        self.answer_by
+    }
+
+    async fn send(store: &S, reads: Vec<Self>) -> Vec<Result<Self::Reply>> {
+        let clock = store.clock();
+        if let Some(answer_by) = reads.iter().map(|read| read.answer_by).max().filter(|_| reads.len() > 1) {
+            let keys: Vec<_> = reads.iter().map(|read| read.key.clone()).collect();
+            match clock.reply_by(answer_by, Effect::NotApplied, store.read_many(&keys, answer_by)).await {
+                Ok(found) => return found,
+                Err(error) if error.is_retryable() => return for_each(&reads, &error),
+                Err(error) => {
+                    tracing::debug!(error = %error.chain(), "a batch of reads failed; sending each one alone")
+                }
+            }
+        }
+        let mut alone = Vec::new();
+        for Self { key, answer_by } in &reads {
+            alone.push(clock.reply_by(*answer_by, Effect::NotApplied, store.read(key, *answer_by)));
+        }
+        join_all(alone).await
+    }
+}
+
+impl<S: RecordStore> Batchable<S> for Change<S::Version> {
+    /// `None` if the change may have been written, and must be computed again from the present record (rule E10).
+    type Reply = Option<SwapOutcome<S::Version>>;
+
+    fn answer_by(&self) -> Moment {
+        self.answer_by
+    }
+
+    async fn send(store: &S, changes: Vec<Self>) -> Vec<Result<Self::Reply>> {
+        if let [change] = &*changes {
+            return vec![store.swap(change).await.map(Some)];
+        }
+        let known = |outcome| Some(outcome).filter(|outcome| !matches!(outcome, SwapOutcome::Conflict(None)));
+        match store.swap_many(&changes).await {
+            Ok(outcomes) => outcomes.into_iter().map(known).map(Ok).collect(),
+            Err(error) if error.is_retryable() => for_each(&changes, &error),
+            // One change can make the whole batch fail. After two such conflicts, each caller sends its change alone.
+            Err(error) => {
+                tracing::debug!(error = %error.chain(), "a batch of writes failed; sending them again");
+                let is_certain = error.effect() == Effect::NotApplied;
+                changes.iter().map(|_| Ok(is_certain.then_some(SwapOutcome::Conflict(None)))).collect()
+            }
+        }
+    }
+}
+
+impl<S: RecordStore> Batchable<S> for (Take, Visit) {
+    type Reply = Option<Entered<S::Version>>;
+
+    fn answer_by(&self) -> Moment {
+        self.1.answer_by
+    }
+
+    async fn send(store: &S, takes: Vec<Self>) -> Vec<Result<Self::Reply>> {
+        let Some(gates) = store.gates() else { return takes.iter().map(|_| Ok(None)).collect() };
+        match gates.take_where_open(&takes).await {
+            Ok(replies) => replies,
+            Err(error) if error.is_retryable() || takes.len() == 1 => for_each(&takes, &error),
+            // A request that is in doubt goes on by compare-and-swap, where only the bad key fails.
+            Err(error) => {
+                let failed = Error::new(ErrorKind::Unavailable, "a request for several locks has failed; try again");
+                for_each(&takes, &failed.with_effect(Effect::Unknown).with_source(error))
+            }
+        }
+    }
+}
+
+fn for_each<R, T>(requests: &[R], error: &Error) -> Vec<Result<T>> {
+    requests.iter().map(|_| Err(error.clone())).collect()
+}
