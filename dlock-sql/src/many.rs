@@ -7,7 +7,7 @@ use crate::lock_table::LockTable;
 use crate::reply::{reading, snapshot};
 use crate::statements::Arg;
 use dlock_core::record::{Change, Snapshot, SwapOutcome};
-use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result};
+use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -85,6 +85,21 @@ pub(crate) async fn swap<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i
         }
     }
     Ok(outcomes)
+}
+
+/// Deletes the rows that still have their version, and returns their number. Returns `None` if each needs a statement of its own.
+pub(crate) async fn delete<DB: Dialect>(table: &LockTable<DB>, rows: &[(LockKey, i64)]) -> Result<Option<u64>> {
+    if !table.updates_many.load(Ordering::Relaxed) {
+        return Ok(None);
+    }
+    let rows = Value::from_iter(rows.iter().map(|(key, version)| json!({ "name": key.as_str(), "expected": version })));
+    match table.run(&table.sql.purge_many, &[Arg::Text(&rows.to_string())], Moment::MAX).await {
+        Err(error) if error.kind() == ErrorKind::Unexpected => {
+            note_refusal(table, &error);
+            Ok(None)
+        }
+        reply => Ok(Some(reply?.affected)),
+    }
 }
 
 fn row(change: &Change<i64>, next: i64) -> Value {

@@ -340,6 +340,7 @@ impl Dialect for MySql {
                  WHERE `key` > $1 AND changed < UTC_TIMESTAMP(6) - INTERVAL $2 SECOND ORDER BY `key` LIMIT {PAGE}"
             ),
             purge: format!("DELETE FROM {table} WHERE `key` = $1 AND version = $2"),
+            purge_many: format!("DELETE l FROM {}", unlocked_rows(table, CHANGES, "l.version = c.expected")),
         }
     }
 

@@ -337,6 +337,11 @@ impl Dialect for Postgres {
                  AND changed < clock_timestamp() - $2 * interval '1 second' ORDER BY l.key LIMIT {PAGE}"
             ),
             purge: format!("DELETE FROM {table} WHERE key = $1 AND version = $2"),
+            purge_many: format!(
+                "DELETE FROM {table} l USING (SELECT c.* FROM {CHANGES} JOIN {table} l \
+                 ON l.key = c.name COLLATE \"C\" AND l.version = c.expected FOR UPDATE OF l SKIP LOCKED) c \
+                 WHERE l.key = c.name COLLATE \"C\" AND l.version = c.expected"
+            ),
         }
     }
 

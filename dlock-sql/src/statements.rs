@@ -61,6 +61,8 @@ pub struct Statements {
     pub unused: String,
     /// Deletes a row that still has a version. Each write changes the version. Arguments: key, version.
     pub purge: String,
+    /// Like `purge` for many rows, but skips those that other transactions have locked. Takes the same argument as `update_many`.
+    pub purge_many: String,
     pub gate: GateStatements,
 }
 

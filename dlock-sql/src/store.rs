@@ -93,7 +93,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
     /// keep increasing even after a row is deleted.
     ///
     /// # Cancel safety
-    /// Cancel-safe: each row is deleted by its own statement.
+    /// Cancel-safe: the rows that were not deleted stay for the next call.
     ///
     /// # Errors
     /// Fails if the database does not reply, or if this user is not allowed to delete rows.
@@ -252,5 +252,22 @@ impl<DB: SqlDatabase> Purge for SqlStore<DB> {
     async fn delete(&self, key: &LockKey, version: &i64) -> Result<bool> {
         let args = [Arg::key(key), Arg::Int(Some(*version))];
         Ok(self.table.run(&self.table.sql.purge, &args, Moment::MAX).await?.affected > 0)
+    }
+
+    async fn delete_all(&self, records: BoxStream<'_, Result<(LockKey, i64)>>) -> Result<u64> {
+        let mut batches = records.ready_chunks(PAGE);
+        let mut deleted = 0;
+        while let Some(batch) = batches.next().await {
+            let batch = batch.into_iter().collect::<Result<Vec<_>>>()?;
+            match crate::many::delete(&self.table, &batch).await? {
+                Some(count) => deleted += count,
+                None => {
+                    for (key, version) in &batch {
+                        deleted += u64::from(self.delete(key, version).await?);
+                    }
+                }
+            }
+        }
+        Ok(deleted)
     }
 }

@@ -4,9 +4,9 @@
 mod common;
 
 use common::{Server, connect};
-use dlock_core::record::RecordStore;
+use dlock_core::record::{Purge, RecordStore};
 use dlock_core::{Clock, ErrorKind, LockKey, Locks};
-use dlock_fixtures::wait_until;
+use dlock_fixtures::{Relay, wait_until};
 use dlock_sql::fence::Fence;
 use dlock_sql::{MySqlBackend, MySqlStore, PostgresBackend, PostgresStore, SqlDatabase, SqlStore};
 use futures_util::{StreamExt, stream};
@@ -94,6 +94,32 @@ async fn a_client_with_purge_after_purges_in_the_background() {
         assert!(purging.lock("k").acquire().await.unwrap().token() > token);
         purging.close().await.unwrap();
     }
+}
+
+async fn purge_deletes_in_batches<DB: SqlDatabase>(server: Server) {
+    let relay = Relay::to(server.port());
+    let url = format!("{}?create=true&tls=disable&op_timeout=1m", relay.url(&server.url()));
+    let store = SqlStore::<DB>::connect(&url.parse().unwrap()).await.unwrap();
+    server.sql(
+        r#"INSERT INTO dlock_locks WITH RECURSIVE s (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM s WHERE n < 899)
+           SELECT CONCAT('k', n), n, '{"v":1,"last_token":7,"last_exclusive":7}', '', NULL, 7, '2020-01-01' FROM s"#,
+    );
+    relay.take_round_trips();
+    assert_eq!((store.purge_unused(HOUR).await.unwrap(), keys(&server).len()), (900, 0));
+    assert!(relay.round_trips() <= 15, "{} round trips", relay.round_trips());
+
+    insert(&server, "same", "");
+    insert(&server, "written", "");
+    let rows =
+        [("same", 1), ("written", 2), ("missing", 1)].map(|(key, version)| Ok((LockKey::new(key).unwrap(), version)));
+    assert_eq!(store.delete_all(stream::iter(rows).boxed()).await.unwrap(), 1);
+    assert_eq!(keys(&server), ["written"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn purge_deletes_in_batches_and_compares_each_version() {
+    purge_deletes_in_batches::<sqlx::Postgres>(Server::postgres()).await;
+    purge_deletes_in_batches::<sqlx::MySql>(Server::mariadb()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

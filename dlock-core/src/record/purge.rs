@@ -34,6 +34,15 @@ pub trait Purge: RecordStore {
     /// # Errors
     /// [`ErrorKind::Unsupported`] if the server can't do that.
     async fn delete(&self, key: &LockKey, version: &Self::Version) -> Result<bool>;
+
+    /// No API. Deletes each record as [`delete`](Self::delete) does, and returns how many it has deleted. It may skip a record that another
+    /// transaction has locked. It ends at the first error, also at one of the stream.
+    #[doc(hidden)]
+    async fn delete_all(&self, records: BoxStream<'_, Result<(LockKey, Self::Version)>>) -> Result<u64> {
+        let deletions = records.map_ok(|(key, version)| async move { self.delete(&key, &version).await });
+        let deletions = deletions.try_buffer_unordered(DELETIONS_AT_ONCE).boxed();
+        deletions.try_fold(0, |sum, is_deleted| std::future::ready(Ok(sum + u64::from(is_deleted)))).await
+    }
 }
 
 /// Deletes the records of unused locks, once or in the background. The background task ends with the last clone, so keep the value
@@ -113,15 +122,15 @@ impl Purger {
     /// with an expired entry stays until a later call, at least its TTL later.
     ///
     /// # Cancel safety
-    /// Cancel-safe: each record is deleted by its own request.
+    /// Cancel-safe: the records that were not deleted stay for the next call.
     ///
     /// # Errors
     /// Fails if the store does not reply, or if this user may not list or delete records.
     pub async fn purge<S: Purge>(&self, store: &S, prefix: &str, unused_for: Duration) -> Result<u64> {
         let unused_for = unused_for.max(Self::MIN_UNUSED);
         let mut still_abandoned = HashMap::new();
-        let deletions =
-            store.scan_unused(prefix, unused_for).map_ok(|(key, Snapshot { record, version, reading, .. })| {
+        let unused =
+            store.scan_unused(prefix, unused_for).try_filter_map(|(key, Snapshot { record, version, reading, .. })| {
                 let mut version =
                     version.filter(|_| reading.is_some_and(|reading| is_over(&record, &reading, unused_for)));
                 // An expired lease does not prove a crash, because the store's clock may have jumped (rule C2).
@@ -136,14 +145,9 @@ impl Purger {
                         still_abandoned.insert(key.clone(), (record, since));
                     }
                 }
-                async move {
-                    let Some(version) = version else { return Ok(false) };
-                    store.delete(&key, &version).await
-                }
+                std::future::ready(Ok(version.map(|version| (key, version))))
             });
-        let deletions = deletions.try_buffer_unordered(DELETIONS_AT_ONCE).boxed();
-        let deleted =
-            deletions.try_fold(0, |sum, is_deleted| std::future::ready(Ok(sum + u64::from(is_deleted)))).await?;
+        let deleted = store.delete_all(unused.boxed()).await?;
         *locked(&self.abandoned) = still_abandoned;
         Ok(deleted)
     }
