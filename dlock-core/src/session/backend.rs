@@ -86,15 +86,14 @@ impl<S: SessionStore> SessionBackend<S> {
 
     /// Chooses a session for the request, and protects the request's queue entry from clean-up.
     async fn need_entry(&self, request: &Request, answer_by: Moment) -> Result<EntryRef<S>> {
-        let session = self.0.get(request.ttl(), answer_by).await?;
-        let entry = session.need_entry(request.holder());
+        let entry = self.0.need_entry(request, &request.holder(), answer_by).await?;
         if entry.is_repeated || !(request.is_in_doubt() || request.was_queued()) {
             return Ok(entry);
         }
         // An earlier session may still have an entry with this id. The request must not reuse that entry, because the earlier
         // session can end at any time (rule R6).
         entry.forget();
-        Ok(session.need_entry(request.restart_with_new_id()))
+        self.0.need_entry(request, &request.restart_with_new_id(), answer_by).await
     }
 
     async fn grant(&self, entry: EntryRef<S>, own: QueueEntry, request: &Request) -> Result<Attempt> {
@@ -275,7 +274,11 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     async fn withdraw(&self, request: &Request) -> Result<()> {
         let answer_by = self.0.clock.now() + request.op_timeout();
         // Without an open session, there is no entry to delete, because the store deletes the entries of ended sessions.
-        if let Some(session) = self.0.current(request.ttl()) {
+        let mut sessions = self.0.current(request.ttl());
+        if let Some(own) = sessions.iter().find(|session| session.may_have(&request.holder())) {
+            sessions = vec![own.clone()];
+        }
+        for session in sessions {
             session.call(answer_by, self.0.store.withdraw(&session.handle, request)).await?;
             session.forget_entry(&request.holder());
             if request.is_adoption() {
@@ -334,10 +337,9 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
         request.begin_adoption();
         let mover = Mover::new(&self.0, request);
-        let session = self.0.get(request.ttl(), self.0.clock.now() + request.op_timeout()).await?;
         // Another task of this client may adopt the entry, so this call never forgets it. The clean-up deletes what nobody needs.
-        let entry = session.need_entry(parked.holder.clone());
-        let own = mover.adopt(&session, parked).await.inspect_err(|_| entry.keep_for_retry())?;
+        let entry = self.0.need_entry(request, &parked.holder, self.0.clock.now() + request.op_timeout()).await?;
+        let own = mover.adopt(&entry.session, parked).await.inspect_err(|_| entry.keep_for_retry())?;
         Ok(own.map(|own| Arc::new(SessionLease::new(self.0.clone(), entry, own, request.key().clone())) as _))
     }
 

@@ -9,9 +9,16 @@ use std::time::Duration;
 /// The shortest timeout for a keep-alive, and the shortest pause after a failure.
 const SHORTEST: Duration = Duration::from_millis(10);
 
+/// What becomes of a session that has no entries.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhenEmpty {
+    Stay,
+    End,
+}
+
 /// Keeps a session alive until `stop` fires. If the session expires locally, this function also ends it in the store. Other clients
 /// then don't have to wait for the session's locks.
-pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, stop: Cancel) {
+pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, when_empty: WhenEmpty, stop: Cancel) {
     let clock = &session.clock;
     let cause = tokio::select! {
         biased;
@@ -19,17 +26,21 @@ pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, st
         cause = session.deadline.ended() => cause,
         () = session.store.ended(&session.handle) => LostCause::SessionEnded,
         () = renew(&session) => LostCause::Expired,
-        () = clean_up(&session) => {
+        () = clean_up(&session, when_empty) => {
             session.deadline.give_up();
             LostCause::SessionEnded
         }
     };
     session.deadline.end(cause);
     tracing::debug!(session = ?session.handle, cause = cause.as_str(), "a session ended");
-    // Retry without a time limit, because the session may still exist in the store after a long outage.
+    // An outage has no time limit here, because a store that restarts gives each session a new TTL. A store that only refuses ends the
+    // session by itself within a TTL.
+    let mut refused_since = None;
     for pause in backoff() {
         let ended = session.call(clock.now() + session.op_timeout, session.store.end(&session.handle)).await;
-        if !ended.is_err_and(|error| error.may_pass()) {
+        let Err(error) = ended else { return };
+        refused_since = (!error.may_pass()).then(|| refused_since.unwrap_or_else(|| clock.now()));
+        if refused_since.is_some_and(|since| clock.now().since(since) >= session.ttl) {
             return;
         }
         tokio::select! {
@@ -70,14 +81,15 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>) {
 }
 
 /// Deletes the session's unneeded entries once per TTL (rule R5). Gives up if the deletion keeps failing for a full TTL. The
-/// caller must then end the session, because these entries block other clients.
-async fn clean_up<S: SessionStore>(session: &OpenSession<S>) {
+/// caller must then end the session, because these entries block other clients. Also returns if the session is no longer needed.
+async fn clean_up<S: SessionStore>(session: &OpenSession<S>, when_empty: WhenEmpty) {
     let clock = &session.clock;
     loop {
         clock.sleep(session.ttl).await;
         let last = clock.now() + session.ttl;
         for pause in backoff() {
             match session.delete_unneeded_entries().await {
+                Ok(()) if when_empty == WhenEmpty::End && session.close_if_empty() => return,
                 Ok(()) => break,
                 Err(error) if clock.now() >= last => {
                     tracing::warn!(error = %error.chain(), "ending a session, because its unneeded entries can't be deleted");
@@ -117,6 +129,8 @@ mod tests {
         /// Whether the store ignores keep-alives and requests to open a session.
         is_silent: bool,
         fails_to_end: bool,
+        /// Whether the store refuses keep-alives and requests to end a session.
+        refuses: bool,
         panics_in_open: bool,
         /// The entry whose deletion is still on its way to the store.
         delays_delete_of: Option<HolderId>,
@@ -127,6 +141,10 @@ mod tests {
     impl State {
         fn count(&self, request: &str) -> usize {
             self.requests.iter().filter(|other| **other == request).count()
+        }
+
+        fn check_rights(&self) -> Result<()> {
+            if self.refuses { Err(Error::new(ErrorKind::Unauthorized, "the user lacks a right")) } else { Ok(()) }
         }
 
         fn has(&self, name: &str) -> bool {
@@ -210,8 +228,13 @@ mod tests {
             Ok((self.change(|state| state.revision), ttl))
         }
 
+        fn entries_per_session(&self, key: &LockKey) -> usize {
+            if key.as_str().starts_with("long") { 2 } else { usize::MAX }
+        }
+
         async fn keep_alive(&self, session: &i64) -> Result<()> {
             self.change(|state| state.requests.push("keep_alive"));
+            self.0.borrow().check_rights()?;
             let mut states = self.0.subscribe();
             let state = states.wait_for(|state| !state.is_silent).await.unwrap();
             match state.ended_sessions.contains(session) {
@@ -228,6 +251,7 @@ mod tests {
         async fn end(&self, session: &i64) -> Result<()> {
             self.change(|state| {
                 state.requests.push("end");
+                state.check_rights()?;
                 if state.fails_to_end {
                     return Err(Error::new(ErrorKind::Unavailable, "the store is down"));
                 }
@@ -288,8 +312,8 @@ mod tests {
             }))
         }
 
-        async fn withdraw(&self, _: &i64, request: &Request) -> Result<()> {
-            self.change(|state| state.entries.retain(|(_, _, entry)| entry.id != request.holder()));
+        async fn withdraw(&self, session: &i64, request: &Request) -> Result<()> {
+            self.change(|state| state.entries.retain(|(of, _, entry)| of != session || entry.id != request.holder()));
             Ok(())
         }
 
@@ -361,6 +385,66 @@ mod tests {
             never = pass_time => never,
         };
         assert_eq!(released.unwrap(), crate::Release::Released);
+    }
+
+    #[tokio::test]
+    async fn full_session_is_followed_by_another_that_ends_when_it_is_empty() {
+        let store = FakeStore::new();
+        let clock = Clock::manual();
+        let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
+        let first = try_acquire(&backend, &request("long 1")).await;
+        let kept = try_acquire(&backend, &request("long 2")).await;
+        let third = request("long 3");
+        let _third = try_acquire(&backend, &third).await;
+        let last_session = || store.0.borrow().entries.last().unwrap().0;
+        let second_session = last_session();
+        assert_eq!(store.0.borrow().count("open"), 2);
+
+        // The first session has room again, but only for new requests.
+        first.release(clock.now() + TTL).await.unwrap();
+        assert_eq!(
+            backend.0.need_entry(&third, &third.holder(), clock.now() + TTL).await.unwrap().session.handle,
+            second_session
+        );
+        let _fourth = try_acquire(&backend, &request("long 4")).await;
+        assert_ne!(last_session(), second_session);
+        backend.withdraw(&third).await.unwrap();
+        assert_eq!(store.0.borrow().entries.len(), 2);
+
+        let second = backend.0.all().pop().unwrap();
+        while store.0.borrow().ended_sessions.is_empty() {
+            let before = [kept.deadline().at(), second.deadline.at()];
+            clock.advance(TTL / 3);
+            kept.deadline().moved(before[0]).await;
+            if !second.has_ended() {
+                second.deadline.moved(before[1]).await;
+            }
+        }
+        assert_eq!(store.0.borrow().ended_sessions, HashSet::from([second_session]));
+        assert_eq!(kept.deadline().cause(), None);
+    }
+
+    #[tokio::test]
+    async fn refusals_end_neither_the_keep_alives_nor_the_attempts_to_end_a_session() {
+        let store = FakeStore::new();
+        let clock = Clock::manual();
+        let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
+        let lease = try_acquire(&backend, &request("a")).await;
+        let refuse_thrice = async |request, first_after| {
+            store.change(|state| state.refuses = true);
+            for (pause, count) in [(first_after, 1), (Duration::from_secs(1), 2), (Duration::from_secs(1), 3)] {
+                clock.advance(pause);
+                store.wait_until(|state| state.count(request) == count).await;
+            }
+            store.change(|state| state.refuses = false);
+            clock.advance(Duration::from_secs(1));
+        };
+        let before = lease.deadline().at();
+        refuse_thrice("keep_alive", TTL / 3).await;
+        lease.deadline().moved(before).await;
+        assert!(lease.deadline().at() > before);
+        refuse_thrice("end", TTL).await;
+        store.wait_until(|state| state.entries.is_empty()).await;
     }
 
     #[tokio::test]

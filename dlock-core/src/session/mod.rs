@@ -12,7 +12,7 @@
 //!   one of them is deleted, the client reads the queue again.
 //! - To release the lock, the client deletes its entry.
 //! - A client uses one session for all locks with similar TTLs, and sends three keep-alives per TTL. If the client dies, the
-//!   store ends the session and deletes its entries.
+//!   store ends the session and deletes its entries. If a session is [full](SessionStore::entries_per_session), the client opens another.
 //!
 //! To support a new store, implement [`SessionStore`]. [`SessionBackend`] turns the store into a
 //! [`LockBackend`](crate::LockBackend).
@@ -73,6 +73,12 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// Opens a session. Returns the session and its TTL, which is at least the requested TTL. Return the TTL that the server
     /// granted, or fail if it is shorter than requested.
     async fn open(&self, ttl: Duration) -> Result<(Self::Session, Duration)>;
+
+    /// How many entries of this lock would fill a session. If the store limits the size of a session, the client opens further
+    /// sessions, and ends them when they are empty again. By default, there is no limit.
+    fn entries_per_session(&self, _key: &LockKey) -> usize {
+        usize::MAX
+    }
 
     /// Keeps a session alive for another TTL. The reply must come from a server that has up-to-date session state (rule V6).
     async fn keep_alive(&self, session: &Self::Session) -> Result<()>;

@@ -2,7 +2,9 @@
 
 use super::SessionStore;
 use crate::types::mutex::locked;
-use crate::{Clock, Deadline, Effect, Error, ErrorKind, HolderId, LostCause, Moment, Result, drift, valid_until};
+use crate::{
+    Clock, Deadline, Effect, Error, ErrorKind, HolderId, LockKey, LostCause, Moment, Result, drift, valid_until,
+};
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use std::collections::HashMap;
@@ -22,10 +24,22 @@ pub(super) struct OpenSession<S: SessionStore> {
     /// The time limit for requests that no caller is waiting for.
     pub(super) op_timeout: Duration,
     /// The entries that are still in use by calls or leases. All other entries are deleted (rule R5).
-    needed: Mutex<HashMap<HolderId, EntryUsage>>,
+    needed: Mutex<Needed>,
+}
+
+/// The size of a session, in the units of [`EntryUsage::size`].
+const FULL: usize = 1 << 24;
+
+#[derive(Default)]
+struct Needed {
+    entries: HashMap<HolderId, EntryUsage>,
+    /// The sum of the entries' sizes.
+    size: usize,
 }
 
 struct EntryUsage {
+    /// The entry's share of [`FULL`]. Zero if the store has no limit.
+    size: usize,
     /// The number of [`EntryRef`]s for the entry.
     refs: usize,
     /// The entry is not deleted before this time, even if no call is using it.
@@ -93,15 +107,36 @@ impl<S: SessionStore> OpenSession<S> {
     }
 
     /// Protects an entry from clean-up while a call needs it. Call this method before you send the request that adds the entry.
-    pub(super) fn need_entry(self: &Arc<Self>, id: HolderId) -> EntryRef<S> {
+    /// Returns `None` if the entry is new, and the session has no room for it.
+    pub(super) fn need_entry(self: &Arc<Self>, id: &HolderId, key: &LockKey) -> Option<EntryRef<S>> {
+        let size = FULL / self.store.entries_per_session(key).max(1);
         let mut needed = locked(&self.needed);
-        let is_repeated = needed.contains_key(&id);
-        needed.entry(id.clone()).or_insert(EntryUsage { refs: 0, keep_until: Moment::MIN }).refs += 1;
-        EntryRef { session: self.clone(), id, is_repeated, is_counted: AtomicBool::new(true) }
+        let is_repeated = needed.entries.contains_key(id);
+        if !is_repeated {
+            needed.size = Some(needed.size + size).filter(|sum| *sum <= FULL)?;
+        }
+        needed.entries.entry(id.clone()).or_insert(EntryUsage { size, refs: 0, keep_until: Moment::MIN }).refs += 1;
+        Some(EntryRef { session: self.clone(), id: id.clone(), is_repeated, is_counted: AtomicBool::new(true) })
+    }
+
+    /// Whether an earlier call may have added this entry.
+    pub(super) fn may_have(&self, id: &HolderId) -> bool {
+        locked(&self.needed).entries.contains_key(id)
     }
 
     pub(super) fn forget_entry(&self, id: &HolderId) {
-        locked(&self.needed).remove(id);
+        let mut needed = locked(&self.needed);
+        needed.size -= needed.entries.remove(id).map_or(0, |usage| usage.size);
+    }
+
+    /// If the session has no entries, refuses all further ones. Returns whether it does.
+    pub(super) fn close_if_empty(&self) -> bool {
+        let mut needed = locked(&self.needed);
+        let is_empty = needed.entries.is_empty();
+        if is_empty {
+            needed.size = FULL + 1;
+        }
+        is_empty
     }
 
     /// Deletes leftover entries, such as those whose delete request was lost (rule R5).
@@ -114,8 +149,9 @@ impl<S: SessionStore> OpenSession<S> {
         {
             let mut needed = locked(&self.needed);
             let now = self.clock.now();
-            needed.retain(|_, need| need.refs > 0 || need.keep_until > now);
-            entries.retain(|entry| !needed.contains_key(&entry.id));
+            needed.entries.retain(|_, need| need.refs > 0 || need.keep_until > now);
+            needed.size = needed.entries.values().map(|need| need.size).sum();
+            entries.retain(|entry| !needed.entries.contains_key(&entry.id));
         }
         if !entries.is_empty() {
             tracing::debug!(count = entries.len(), "deleting entries that are no longer needed");
@@ -152,7 +188,7 @@ impl<S: SessionStore> EntryRef<S> {
     /// Keeps the entry after a failed call, so that `dlock-core` has time to repeat or cancel the call.
     pub(super) fn keep_for_retry(&self) {
         let session = &self.session;
-        if let Some(need) = locked(&session.needed).get_mut(&self.id) {
+        if let Some(need) = locked(&session.needed).entries.get_mut(&self.id) {
             need.keep_until = session.clock.now() + session.ttl + drift(session.ttl) + 2 * session.op_timeout;
         }
     }
@@ -160,7 +196,7 @@ impl<S: SessionStore> EntryRef<S> {
     /// Ends the protection by this value. Unlike [`forget`](Self::forget), it leaves that of an adopter in the same session.
     pub(super) fn let_go(&self) {
         if self.is_counted.swap(false, Ordering::Relaxed)
-            && let Some(need) = locked(&self.session.needed).get_mut(&self.id)
+            && let Some(need) = locked(&self.session.needed).entries.get_mut(&self.id)
         {
             need.refs = need.refs.saturating_sub(1);
         }

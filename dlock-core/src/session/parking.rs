@@ -84,7 +84,7 @@ impl<'a, S: SessionStore> Mover<'a, S> {
         let capabilities = store.capabilities();
         let reader = match self.pool.any() {
             Some(session) => session,
-            None => self.pool.get(Ttl::new(Ttl::DEFAULT.get().min(capabilities.ttl.max))?, self.answer_by).await?,
+            None => self.pool.get(Ttl::new(Ttl::DEFAULT.get().min(capabilities.ttl.max))?, 0, self.answer_by).await?,
         };
         loop {
             let entry = self.find(&reader.handle, &parked.holder).await?.filter(|entry| is_parked_as(entry, parked));

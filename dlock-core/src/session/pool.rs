@@ -1,11 +1,11 @@
 //! [`SessionPool`]: the sessions of a client. Locks with similar TTLs share a session.
 
 use super::SessionStore;
-use super::keep_alive::keep_alive;
-use super::open_session::OpenSession;
+use super::keep_alive::{WhenEmpty, keep_alive};
+use super::open_session::{EntryRef, OpenSession};
 use crate::backend::SharedAttempt;
 use crate::types::mutex::locked;
-use crate::{BoxFuture, Cancel, Clock, Effect, Error, ErrorKind, Moment, Result, Ttl};
+use crate::{BoxFuture, Cancel, Clock, Effect, Error, ErrorKind, HolderId, Moment, Request, Result, Ttl};
 use futures_util::FutureExt;
 use futures_util::future::{join, join_all};
 use std::collections::BTreeMap;
@@ -24,7 +24,8 @@ pub(super) struct SessionPool<S: SessionStore> {
     pub(super) op_timeout: Duration,
     /// Fires when the client is closed or dropped.
     stop: Cancel,
-    slots: Mutex<BTreeMap<Duration, Slot<S>>>,
+    /// The sessions by their TTL and their number. A number above zero is needed only while the sessions before it are full.
+    slots: Mutex<BTreeMap<(Duration, usize), Slot<S>>>,
 }
 
 type Opened<S> = Result<Arc<OpenSession<S>>>;
@@ -51,9 +52,29 @@ impl<S: SessionStore> SessionPool<S> {
         step(ttl.get(), self.store.capabilities().ttl.max)
     }
 
-    /// The open session for locks with this TTL, if there is one.
-    pub(super) fn current(&self, ttl: Ttl) -> Option<Arc<OpenSession<S>>> {
-        locked(&self.slots).get(&self.session_ttl(ttl)).and_then(open_session)
+    /// The open sessions for locks with this TTL.
+    pub(super) fn current(&self, ttl: Ttl) -> Vec<Arc<OpenSession<S>>> {
+        let ttl = self.session_ttl(ttl);
+        locked(&self.slots).range((ttl, 0)..=(ttl, usize::MAX)).filter_map(|(_, slot)| open_session(slot)).collect()
+    }
+
+    /// Chooses the session for an entry of the request's lock, and protects the entry from clean-up. A repeated request stays in its
+    /// session, and a new one goes to the first session with room.
+    pub(super) async fn need_entry(&self, request: &Request, id: &HolderId, answer_by: Moment) -> Result<EntryRef<S>> {
+        let earlier = self.current(request.ttl()).into_iter().find(|session| session.may_have(id));
+        if let Some(session) = earlier {
+            session.ensure_time_left(answer_by).await.map_err(|error| error.with_effect(Effect::NotApplied))?;
+            if let Some(entry) = session.need_entry(id, request.key()) {
+                return Ok(entry);
+            }
+        }
+        let mut number = 0;
+        loop {
+            if let Some(entry) = self.get(request.ttl(), number, answer_by).await?.need_entry(id, request.key()) {
+                return Ok(entry);
+            }
+            number += 1;
+        }
     }
 
     pub(super) fn any(&self) -> Option<Arc<OpenSession<S>>> {
@@ -64,9 +85,9 @@ impl<S: SessionStore> SessionPool<S> {
         locked(&self.slots).values().filter_map(open_session).collect()
     }
 
-    /// Returns a session for locks with this TTL, and opens one if necessary. At least a third of the session's TTL is left.
-    pub(super) async fn get(&self, ttl: Ttl, answer_by: Moment) -> Result<Arc<OpenSession<S>>> {
-        let opened = self.clock.timeout_at(answer_by, self.get_or_open(ttl)).await;
+    /// Returns the session with this number for locks with this TTL, and opens one if necessary. At least a third of the session's TTL is left.
+    pub(super) async fn get(&self, ttl: Ttl, number: usize, answer_by: Moment) -> Result<Arc<OpenSession<S>>> {
+        let opened = self.clock.timeout_at(answer_by, self.get_or_open(ttl, number)).await;
         let ready = async {
             let session = opened.unwrap_or_else(|| {
                 Err(Error::new(ErrorKind::Unavailable, "the store did not open a session in time"))
@@ -78,7 +99,7 @@ impl<S: SessionStore> SessionPool<S> {
         ready.await.map_err(|error: Error| error.with_effect(Effect::NotApplied))
     }
 
-    async fn get_or_open(&self, ttl: Ttl) -> Result<Arc<OpenSession<S>>> {
+    async fn get_or_open(&self, ttl: Ttl, number: usize) -> Result<Arc<OpenSession<S>>> {
         let session_ttl = self.session_ttl(ttl);
         let slot = {
             let mut slots = locked(&self.slots);
@@ -86,7 +107,8 @@ impl<S: SessionStore> SessionPool<S> {
                 return Err(Error::closed());
             }
             let is_open = |opened: &Opened<S>| opened.as_ref().is_ok_and(|session| !session.has_ended());
-            slots.entry(session_ttl).or_default().reuse(is_open, || self.open(session_ttl))
+            let when_empty = if number == 0 { WhenEmpty::Stay } else { WhenEmpty::End };
+            slots.entry((session_ttl, number)).or_default().reuse(is_open, || self.open(session_ttl, when_empty))
         };
         if slot.peek().is_none() {
             // `peek` sees the result only after the future has been polled.
@@ -96,7 +118,7 @@ impl<S: SessionStore> SessionPool<S> {
     }
 
     /// Opens a session in a separate task, because the caller may give up early. The next caller then gets the session.
-    fn open(&self, ttl: Duration) -> BoxFuture<Opened<S>> {
+    fn open(&self, ttl: Duration, when_empty: WhenEmpty) -> BoxFuture<Opened<S>> {
         let store = self.store.clone();
         let clock = self.clock.clone();
         let op_timeout = self.op_timeout;
@@ -104,7 +126,7 @@ impl<S: SessionStore> SessionPool<S> {
         let opened = self.runtime.spawn(async move {
             let open = OpenSession::open(&store, ttl, &clock, op_timeout);
             let session = Arc::new(clock.reply_by(clock.now() + op_timeout, Effect::Unknown, open).await?);
-            tokio::spawn(keep_alive(session.clone(), stop));
+            tokio::spawn(keep_alive(session.clone(), when_empty, stop));
             Ok(session)
         });
         let failed = |error: JoinError| match error.is_panic() {
