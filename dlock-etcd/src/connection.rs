@@ -1,7 +1,7 @@
 //! [`Connection`]: the etcd client, which is replaced when its member stops replying or the credentials change.
 
 use crate::error::{from_etcd, is_from_server};
-use crate::login::{Credentials, Login};
+use crate::login::{Credentials, Login, User};
 use dlock_core::backend::{first_success, healthier_host, random_id};
 use dlock_core::{Clock, Moment, Result, locked};
 use etcd_client::{Client, ConnectOptions, GetOptions};
@@ -45,6 +45,8 @@ pub(crate) struct ClientHandle {
     pub(crate) client: Client,
     /// The index of the client's endpoint.
     pub(crate) member: usize,
+    /// `None` if the URL has no password.
+    pub(crate) user: Option<Arc<User>>,
     created: Moment,
 }
 
@@ -81,7 +83,11 @@ impl Members {
     async fn client(&self, member: usize, credentials: &Credentials) -> Result<ClientHandle> {
         let options = self.login.add(credentials, self.options.clone())?;
         let client = Client::connect([&self.endpoints[member]], Some(options)).await.map_err(from_etcd)?;
-        Ok(ClientHandle { client, member, created: Clock::system().now() })
+        let user = User::of(credentials);
+        if let Some(user) = &user {
+            user.log_in(&client, Moment::MAX).await?;
+        }
+        Ok(ClientHandle { client, member, user, created: Clock::system().now() })
     }
 
     async fn probe(&self, handle: ClientHandle) -> Result<ClientHandle> {
@@ -150,6 +156,10 @@ impl Connection {
         self.current.borrow().member
     }
 
+    pub(crate) fn probe_key(&self) -> String {
+        self.members.probe_key.clone()
+    }
+
     pub(crate) fn hosts(&self) -> usize {
         self.members.endpoints.len()
     }
@@ -183,6 +193,11 @@ impl Connection {
         };
         pending.has_answer = true;
         Some(answer)
+    }
+
+    /// Records that the server is not silent.
+    pub(crate) fn record_answer(&self) {
+        *locked(&self.silence) = Silence { last_answer: self.clock.now(), first_given_up: Moment::MAX };
     }
 
     /// Resolves when the client has left this member. Until then, doubts the member at each `interval`.
@@ -233,7 +248,7 @@ impl Connection {
         // If no member has a leader now, the next search should begin soon.
         let limit = if reason == Reason::Doubt { self.op_timeout / 2 } else { self.op_timeout };
         self.runtime.spawn(async move {
-            match this.clock.timeout_at(this.clock.now() + limit, this.connect_again(reason)).await {
+            match this.clock.timeout_at(this.clock.now() + limit, Box::pin(this.connect_again(reason))).await {
                 Some(Ok(())) => {}
                 Some(Err(error)) => tracing::debug!(error = %error.chain(), "could not connect again"),
                 None => tracing::debug!("could not connect again in time"),
@@ -277,12 +292,12 @@ struct PendingRequest<'a> {
 impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
         let Self { connection, sent, max_silence, has_answer } = self;
+        if *has_answer {
+            return connection.record_answer();
+        }
         let now = connection.clock.now();
         let mut silence = locked(&connection.silence);
-        if *has_answer {
-            silence.last_answer = now;
-            silence.first_given_up = Moment::MAX;
-        } else if silence.last_answer < *sent && connection.current.borrow().created < *sent {
+        if silence.last_answer < *sent && connection.current.borrow().created < *sent {
             silence.first_given_up = silence.first_given_up.min(*sent);
             if now.since(silence.first_given_up) >= *max_silence {
                 connection.replace(Reason::Unusable);

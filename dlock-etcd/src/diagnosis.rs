@@ -1,17 +1,24 @@
 //! Reads the server's state for `dlock doctor`.
 
+use crate::connection::ClientHandle;
 use crate::error::{from_etcd, is_out_of_range};
+use crate::requests::Requests;
 use dlock_core::{Diagnosis, Result};
-use etcd_client::{Client, GetOptions};
+use etcd_client::GetOptions;
 
 /// The default of `--quota-backend-bytes`. Servers before version 3.6 don't report their own.
 const QUOTA: i64 = 2 << 30;
 /// With a history of more revisions than this, the server evidently does not compact it.
 const LONG_HISTORY: i64 = 100_000;
 
-/// `key` is any key that the user may read. `hosts` is the number of hosts in the URL.
-pub(crate) async fn diagnose(mut client: Client, key: String, hosts: usize) -> Result<Diagnosis> {
-    let status = match client.status().await.map_err(from_etcd) {
+pub(crate) async fn diagnose(requests: &Requests) -> Result<Diagnosis> {
+    // Older servers tell their status without a look at the auth token.
+    requests.probe().await?;
+    let status = requests.answer(|mut client| async move { client.status().await }).await;
+    let ClientHandle { mut client, user, .. } = requests.connection.current();
+    let key = requests.connection.probe_key();
+    let hosts = requests.connection.hosts();
+    let status = match status.map_err(from_etcd) {
         Ok(status) => status,
         Err(error) if error.is_retryable() => return Err(error),
         Err(_) => {
@@ -26,6 +33,10 @@ pub(crate) async fn diagnose(mut client: Client, key: String, hosts: usize) -> R
     let mut diagnosis = Diagnosis::new(format!("etcd {}", status.version()));
     if ["3.5.0", "3.5.1", "3.5.2"].contains(&status.version()) {
         diagnosis.warn("persistence", "this version can lose a write when it crashes; update to 3.5.3 or newer");
+    }
+
+    if user.is_some_and(|user| !user.has_token()) {
+        diagnosis.warn("login", "the URL has a password, but the server lets anybody in; run `etcdctl auth enable`");
     }
 
     let quota = Some(status.db_size_quota()).filter(|quota| *quota > 0);

@@ -31,19 +31,29 @@ pub(crate) fn is_lease_gone(error: &EtcdError) -> bool {
     }
 }
 
-/// Whether the client's auth token is outdated, because users or roles have changed.
-pub(crate) fn is_token_old(error: &EtcdError) -> bool {
-    matches!(error, EtcdError::GRpcStatus(status) if status.message().contains(OLD_TOKEN))
+fn says(error: &EtcdError, text: &str) -> bool {
+    matches!(error, EtcdError::GRpcStatus(status) if status.message().contains(text))
+}
+
+/// Whether the client's auth token is of no more use: it has expired, the server has restarted, users or roles have changed, or logins
+/// were turned off.
+pub(crate) fn is_token_refused(error: &EtcdError) -> bool {
+    [OLD_TOKEN, "invalid auth token", LOGINS_OFF].iter().any(|text| says(error, text))
+}
+
+/// Whether a login has failed because the server needs none.
+pub(crate) fn are_logins_off(error: &EtcdError) -> bool {
+    says(error, LOGINS_OFF)
 }
 
 /// Whether the server rejects all writes because its database is full.
 pub(crate) fn is_full(error: &EtcdError) -> bool {
-    matches!(error, EtcdError::GRpcStatus(status) if status.message().contains("database space exceeded"))
+    says(error, FULL)
 }
 
 /// Whether another member might have answered the request.
 pub(crate) fn may_be_of_one_member(error: &EtcdError) -> bool {
-    classify(error).0 == ErrorKind::Unavailable && !is_lease_gone(error) && !is_token_old(error) && !is_full(error)
+    classify(error).0 == ErrorKind::Unavailable && !is_lease_gone(error) && !is_token_refused(error) && !is_full(error)
 }
 
 /// Whether a server has sent the error, for example because it has no leader.
@@ -54,6 +64,9 @@ pub(crate) fn is_from_server(error: &Error) -> bool {
 }
 
 const OLD_TOKEN: &str = "revision of auth store is old";
+const LOGINS_OFF: &str = "authentication is not enabled";
+const FULL: &str = "database space exceeded";
+const LEARNER: &str = "not supported for learner";
 pub(crate) const LEASE_GONE: &str = "lease not found";
 
 /// Whether a response was too long for the client, or a requested revision has been compacted.
@@ -83,14 +96,18 @@ pub(crate) fn classify(error: &EtcdError) -> (ErrorKind, Effect) {
 fn of_status(code: i32, message: &str, source: Option<&(dyn StdError + 'static)>) -> (ErrorKind, Effect) {
     match code {
         _ if message.contains(OLD_TOKEN) => (ErrorKind::Unavailable, Effect::NotApplied),
+        // Only this member refuses, because it is a learner or has just started. The code depends on its version.
+        _ if message.contains(LEARNER) || message.contains("etcdserver: not capable") => {
+            (ErrorKind::Unavailable, Effect::NotApplied)
+        }
         code::UNAUTHENTICATED | code::PERMISSION_DENIED => (ErrorKind::Unauthorized, Effect::NotApplied),
         // etcd reports a wrong or missing password as an invalid argument.
         code::INVALID_ARGUMENT if message.contains("authentication failed") || message.contains("user name") => {
             (ErrorKind::Unauthorized, Effect::NotApplied)
         }
-        code::FAILED_PRECONDITION if message.contains("authentication is not enabled") => {
-            (ErrorKind::InvalidConfig, Effect::NotApplied)
-        }
+        code::FAILED_PRECONDITION if message.contains(LOGINS_OFF) => (ErrorKind::Unavailable, Effect::NotApplied),
+        // The write that fills the database is carried out, and still gets this error.
+        code::RESOURCE_EXHAUSTED if message.contains(FULL) => (ErrorKind::Unavailable, Effect::Unknown),
         code::RESOURCE_EXHAUSTED => (ErrorKind::Unavailable, Effect::NotApplied),
         code::UNIMPLEMENTED => (ErrorKind::Unsupported, Effect::NotApplied),
         code::NOT_FOUND if message.contains(LEASE_GONE) => (ErrorKind::Unavailable, Effect::NotApplied),
@@ -165,6 +182,9 @@ pub(crate) fn from_etcd(error: EtcdError) -> Error {
             "the etcd database is full; compact it, defragment it and run `etcdctl alarm disarm`, then start etcd with \
              --auto-compaction-retention=5m"
         }
+        ErrorKind::Unavailable if says(&error, LEARNER) => {
+            "the server is a learner, which serves no clients; list the voting members in the URL, or promote the learner"
+        }
         ErrorKind::Unavailable => "the server did not answer, or can't serve requests now",
         _ => "the server answered with an error",
     };
@@ -199,8 +219,11 @@ mod tests {
             (3, "etcdserver: user name is empty", None, ErrorKind::Unauthorized, Effect::NotApplied),
             (3, "etcdserver: revision of auth store is old", None, ErrorKind::Unavailable, Effect::NotApplied),
             (3, "etcdserver: duplicate key given in txn request", None, ErrorKind::Unexpected, Effect::Unknown),
-            (9, "etcdserver: authentication is not enabled", None, ErrorKind::InvalidConfig, Effect::NotApplied),
-            (8, "etcdserver: mvcc: database space exceeded", None, ErrorKind::Unavailable, Effect::NotApplied),
+            (9, "etcdserver: authentication is not enabled", None, ErrorKind::Unavailable, Effect::NotApplied),
+            (9, "etcdserver: rpc not supported for learner", None, ErrorKind::Unavailable, Effect::NotApplied),
+            (9, "etcdserver: not capable", None, ErrorKind::Unavailable, Effect::NotApplied),
+            (8, "etcdserver: mvcc: database space exceeded", None, ErrorKind::Unavailable, Effect::Unknown),
+            (8, "etcdserver: too many requests", None, ErrorKind::Unavailable, Effect::NotApplied),
             (12, "unknown service", None, ErrorKind::Unsupported, Effect::NotApplied),
             (14, "etcdserver: no leader", None, ErrorKind::Unavailable, Effect::Unknown),
             (14, "tcp connect error", Some(&refused), ErrorKind::Unavailable, Effect::NotApplied),

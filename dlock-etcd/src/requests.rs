@@ -1,9 +1,9 @@
 //! [`Requests`]: sends requests, and tells the connection about their failures.
 
-use crate::connection::Connection;
-use crate::error::{classify, from_etcd, is_token_old, may_be_of_one_member};
+use crate::connection::{ClientHandle, Connection};
+use crate::error::{classify, from_etcd, is_token_refused, may_be_of_one_member};
 use dlock_core::{Clock, ErrorKind, Result};
-use etcd_client::{Error as EtcdError, GetOptions, KeyValue, ResponseHeader, Txn, TxnResponse};
+use etcd_client::{Client, Error as EtcdError, GetOptions, KeyValue, ResponseHeader, Txn, TxnResponse};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,25 +17,28 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    pub(crate) async fn answer<T>(&self, request: impl Future<Output = Result<T, EtcdError>>) -> Result<T, EtcdError> {
+    pub(crate) async fn answer<T, F>(&self, request: impl FnMut(Client) -> F) -> Result<T, EtcdError>
+    where
+        F: Future<Output = Result<T, EtcdError>>,
+    {
         self.answer_within(self.op_timeout * 3 / 4, request).await
     }
 
     /// Waits for the reply to a request, and replaces outdated credentials. A server that is silent for `max_silence` gets a new
     /// connection.
-    pub(crate) async fn answer_within<T>(
+    pub(crate) async fn answer_within<T, F>(
         &self,
         max_silence: Duration,
-        request: impl Future<Output = Result<T, EtcdError>>,
-    ) -> Result<T, EtcdError> {
+        request: impl FnMut(Client) -> F,
+    ) -> Result<T, EtcdError>
+    where
+        F: Future<Output = Result<T, EtcdError>>,
+    {
         let sent = Clock::system().now();
-        let Some(answer) = self.connection.answer(max_silence, request).await else {
+        // The box keeps the callers' futures small, because the driver's clients are large.
+        let Some(answer) = self.connection.answer(max_silence, Box::pin(self.with_token(request))).await else {
             return Err(EtcdError::EndpointError("the client has left a member that did not answer".into()));
         };
-        if answer.as_ref().is_err_and(is_token_old) {
-            // Get a new auth token for the next attempt.
-            let _ = Box::pin(self.connection.client().refresh_token()).await;
-        }
         if let Err(error) = &answer
             && self.connection.reload(sent)
             && classify(error).0 == ErrorKind::Unauthorized
@@ -48,20 +51,58 @@ impl Requests {
         answer
     }
 
+    /// Sends a request. If the server wants a new auth token, logs in and sends the request once more.
+    async fn with_token<T, F>(&self, mut request: impl FnMut(Client) -> F) -> Result<T, EtcdError>
+    where
+        F: Future<Output = Result<T, EtcdError>>,
+    {
+        let ClientHandle { client, user, .. } = self.connection.current();
+        let Some(user) = user else { return request(client).await };
+        let logins = user.logins();
+        let had_token = user.has_token();
+        let needs_login =
+            |error: &EtcdError| is_token_refused(error) || (!had_token && classify(error).0 == ErrorKind::Unauthorized);
+        let refusal = match request(client.clone()).await {
+            Err(error) if needs_login(&error) => error,
+            answer => return answer,
+        };
+        // A server that many clients log in to after its restart is slow. A new connection would only cost it another login.
+        self.connection.record_answer();
+        if user.logins() == logins
+            && let Err(error) = Box::pin(user.log_in(&client, Clock::system().now() + self.op_timeout)).await
+        {
+            let failed = || EtcdError::EndpointError(format!("the client could not log in again: {}", error.chain()));
+            return Err(if error.is_retryable() { failed() } else { refusal });
+        }
+        request(client).await
+    }
+
     pub(crate) async fn txn(&self, txn: Txn) -> Result<TxnResponse, EtcdError> {
-        let mut client = self.connection.client().kv_client().max_decoding_message_size(LONGEST);
-        self.answer(client.txn(txn)).await
+        let txn = &txn;
+        self.answer(
+            |client| async move { client.kv_client().max_decoding_message_size(LONGEST).txn(txn.clone()).await },
+        )
+        .await
+    }
+
+    /// Reads a key that every user may read. Like every request, this replaces a refused auth token.
+    pub(crate) async fn probe(&self) -> Result<()> {
+        self.get(self.connection.probe_key(), GetOptions::new()).await.map(drop)
     }
 
     /// Returns keys together with the revision at which they were read.
     pub(crate) async fn get(&self, key: String, options: GetOptions) -> Result<(i64, Vec<KeyValue>)> {
+        let key = key.as_str();
+        let options = &options;
+        let get = |client: Client| async move {
+            client.kv_client().max_decoding_message_size(LONGEST).get(key, Some(options.clone())).await
+        };
         loop {
-            let handle = self.connection.current();
-            let mut client = handle.client.kv_client().max_decoding_message_size(LONGEST);
-            match self.answer(client.get(key.as_str(), Some(options.clone()))).await {
+            let member = self.connection.member();
+            match self.answer(get).await {
                 Ok(mut response) => return Ok((revision(response.header()), response.take_kvs())),
                 // A read may be repeated, and `dlock-core` does not repeat all of them.
-                Err(error) if may_be_of_one_member(&error) && self.connection.has_left(handle.member).await => {}
+                Err(error) if may_be_of_one_member(&error) && self.connection.has_left(member).await => {}
                 Err(error) => return Err(from_etcd(error)),
             }
         }

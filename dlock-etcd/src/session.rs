@@ -1,8 +1,8 @@
 //! [`EtcdSession`]: the client's view of an etcd lease.
 
-use crate::error::{from_etcd, is_lease_gone};
+use crate::error::{LEASE_GONE, from_etcd, is_lease_gone};
 use dlock_core::{Cancel, Result};
-use etcd_client::{Error as EtcdError, LeaseKeepAliveStream, LeaseKeeper};
+use etcd_client::{Client, Error as EtcdError, LeaseKeepAliveStream, LeaseKeeper};
 use std::fmt;
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
@@ -26,6 +26,22 @@ impl EtcdSession {
     /// The id of the lease, as `etcdctl lease list` shows it.
     pub(crate) fn name(&self) -> String {
         format!("{:x}", self.lease)
+    }
+
+    /// Sends a keep-alive, and returns the stream for the next one. Opens a new stream if `stream` has broken since the last keep-alive.
+    pub(crate) async fn keep_alive(
+        &self,
+        mut client: Client,
+        stream: Option<KeepAlives>,
+    ) -> Result<KeepAlives, EtcdError> {
+        if let Some((mut keeper, mut replies)) = stream
+            && keeper.keep_alive().await.is_ok()
+            && let Ok(Some(reply)) = replies.message().await
+        {
+            let gone = || EtcdError::LeaseKeepAliveError(LEASE_GONE.into());
+            return (reply.ttl() > 0).then_some((keeper, replies)).ok_or_else(gone);
+        }
+        client.lease_keep_alive(self.lease).await
     }
 
     /// Marks the session as ended if a request failed because the lease is gone.

@@ -2,7 +2,7 @@
 
 use crate::config::{PORT, Settings};
 use crate::connection::Connection;
-use crate::error::{LEASE_GONE, from_etcd, is_from_server, is_full, is_lease_gone, is_out_of_range};
+use crate::error::{from_etcd, is_from_server, is_full, is_lease_gone, is_out_of_range};
 use crate::names::not_shared;
 use crate::notes::Notes;
 use crate::requests::{Requests, revision};
@@ -19,8 +19,8 @@ use dlock_core::{
     Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
 };
 use etcd_client::{
-    Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions, LeaseTimeToLiveResponse,
-    PutOptions, Txn, TxnOp, TxnOpResponse,
+    Client, Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions,
+    LeaseTimeToLiveResponse, PutOptions, Txn, TxnOp, TxnOpResponse,
 };
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
@@ -40,7 +40,7 @@ pub type EtcdBackend = SessionBackend<EtcdStore>;
 ///
 /// | way to log in | in the URL | tested against |
 /// |---|---|---|
-/// | user and password | `etcd://app:secret@host`, or `user=` and `password_file=` | etcd 3.4, with simple and JWT tokens |
+/// | user and password | `etcd://app:secret@host`, or `user=` and `password_file=` | etcd 3.4 and 3.6, with simple and JWT tokens |
 /// | client certificate | `etcds://host?cert=FILE&key=FILE` | etcd 3.4 |
 ///
 /// After a failed request, the client reads the files of the password and the certificates again. It reads no `ETCDCTL_` variables, and
@@ -114,13 +114,13 @@ impl EtcdStore {
     async fn connect_once(settings: &Settings) -> Result<Self> {
         let Settings { members, names, op_timeout } = settings;
         let connection = Connection::open(members.clone(), *op_timeout).await?;
-        let watches = Watches::new(connection.clone(), *op_timeout);
         let requests = Requests { connection, op_timeout: *op_timeout };
+        let watches = Watches::new(requests.clone());
         let notes = Notes { requests: requests.clone(), names: names.clone() };
         let store = Self { requests, watches, names: names.clone(), notes };
         // With several hosts, the connection has already sent this read.
         if store.requests.connection.hosts() == 1 {
-            store.requests.get(members.probe_key.clone(), GetOptions::new()).await?;
+            store.requests.probe().await?;
         }
         Ok(store)
     }
@@ -175,12 +175,9 @@ impl EtcdStore {
     /// Returns the remaining time of a lease and, if requested, its keys. Returns `None` if the lease is gone.
     async fn time_to_live(&self, lease: i64, keys: bool) -> Result<Option<LeaseTimeToLiveResponse>> {
         let options = LeaseTimeToLiveOptions::new();
-        let options = if keys { options.with_keys() } else { options };
-        match self
-            .requests
-            .answer(self.requests.connection.client().lease_client().time_to_live(lease, Some(options)))
-            .await
-        {
+        let options = &if keys { options.with_keys() } else { options };
+        let ask = |mut client: Client| async move { client.lease_time_to_live(lease, Some(options.clone())).await };
+        match self.requests.answer(ask).await {
             Ok(answer) => Ok(Some(answer)),
             Err(error) if is_lease_gone(&error) => Ok(None),
             Err(error) if is_out_of_range(&error) => {
@@ -304,18 +301,13 @@ impl SessionStore for EtcdStore {
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {
-        let key = self.names.mark("connect");
-        Box::pin(crate::diagnosis::diagnose(self.requests.connection.client(), key, self.requests.connection.hosts()))
-            .await
+        Box::pin(crate::diagnosis::diagnose(&self.requests)).await
     }
 
     async fn open(&self, ttl: Duration) -> Result<(EtcdSession, Duration)> {
         let wanted = i64::try_from(ttl.as_secs()).unwrap_or(i64::MAX);
-        let granted = self
-            .requests
-            .answer(self.requests.connection.client().lease_client().grant(wanted, None))
-            .await
-            .map_err(from_etcd)?;
+        let grant = |mut client: Client| async move { client.lease_grant(wanted, None).await };
+        let granted = self.requests.answer(grant).await.map_err(from_etcd)?;
         let ttl = seconds(granted.ttl()).unwrap_or_default();
         let gone = Cancel::new();
         let stream = tokio::sync::Mutex::default();
@@ -328,25 +320,13 @@ impl SessionStore for EtcdStore {
         // If this future is dropped, the stream must be dropped as well. Otherwise, a late reply would be mistaken for the reply
         // to the next keep-alive (rule V5).
         // A proxy answers on an old stream only after its own next keep-alive, which is up to a third of the TTL later.
-        let handle = self.requests.connection.current();
+        let member = self.requests.connection.member();
         let is_proxied = self.requests.connection.is_proxied.load(Ordering::Relaxed);
-        let stream = slot.take().filter(|(member, _)| *member == handle.member && !is_proxied);
-        let mut client = handle.client.lease_client();
-        let kept = async {
-            // Open a new stream if the old one has broken since the last keep-alive.
-            if let Some((_, (mut keeper, mut replies))) = stream
-                && keeper.keep_alive().await.is_ok()
-                && let Ok(Some(reply)) = replies.message().await
-            {
-                let is_alive = reply.ttl() > 0;
-                let gone = || EtcdError::LeaseKeepAliveError(LEASE_GONE.into());
-                return is_alive.then_some((keeper, replies)).ok_or_else(gone);
-            }
-            client.keep_alive(session.lease).await
-        };
+        let mut stream = slot.take().filter(|(of, _)| *of == member && !is_proxied).map(|(_, stream)| stream);
+        let kept = |client| session.keep_alive(client, stream.take());
         // All of the session's locks depend on the keep-alives, so replace the connection early if the server stops replying.
         let max_silence = (session.ttl / 6).min(self.requests.op_timeout * 3 / 4);
-        *slot = Some((handle.member, session.check(self.requests.answer_within(max_silence, kept).await)?));
+        *slot = Some((member, session.check(self.requests.answer_within(max_silence, kept).await)?));
         Ok(())
     }
 
@@ -355,7 +335,7 @@ impl SessionStore for EtcdStore {
     }
 
     async fn end(&self, session: &EtcdSession) -> Result<()> {
-        match self.requests.answer(self.requests.connection.client().lease_client().revoke(session.lease)).await {
+        match self.requests.answer(|client| revoke(client, session.lease)).await {
             Err(error) if !is_lease_gone(&error) => Err(from_etcd(error)),
             _ => Ok(()),
         }
@@ -433,9 +413,13 @@ impl SessionStore for EtcdStore {
         let mark = self.put_mark(session.lease);
         // Only a move writes an entry twice, and a moved entry belongs to somebody else (rule P2).
         let is_unmoved = Compare::version(entry.as_str(), CompareOp::Less, 2);
-        let txn = Txn::new().when([is_unmoved]).and_then([TxnOp::delete(entry, None), mark.clone()]).or_else([mark]);
-        let response = session.check(self.requests.txn(txn).await)?;
-        session.mark.store(revision(response.header()), Ordering::Release);
+        let txn = Txn::new().when([is_unmoved]);
+        let delete = TxnOp::delete(entry, None);
+        match self.requests.txn(txn.clone().and_then([delete.clone(), mark.clone()]).or_else([mark])).await {
+            // A full database takes no mark, but it refuses late requests too.
+            Err(error) if is_full(&error) => drop(session.check(self.requests.txn(txn.and_then([delete])).await)?),
+            answer => session.mark.store(revision(session.check(answer)?.header()), Ordering::Release),
+        }
         Ok(())
     }
 
@@ -504,13 +488,8 @@ impl SessionStore for EtcdStore {
         let is_moved = response.succeeded();
         if is_moved && step.from.is_none() {
             // If this fails, the empty session stays until its TTL has expired.
-            let _ = self
-                .requests
-                .answer_within(
-                    self.requests.op_timeout / 4,
-                    self.requests.connection.client().lease_client().revoke(old.lease()),
-                )
-                .await;
+            let _ =
+                self.requests.answer_within(self.requests.op_timeout / 4, |client| revoke(client, old.lease())).await;
         }
         Ok(is_moved)
     }
@@ -520,6 +499,10 @@ impl fmt::Debug for EtcdStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EtcdStore").field("names", &self.names).finish_non_exhaustive()
     }
+}
+
+async fn revoke(mut client: Client, lease: i64) -> Result<(), EtcdError> {
+    client.lease_revoke(lease).await.map(drop)
 }
 
 /// Converts a remaining time in seconds. etcd reports a negative time if the lease is gone.

@@ -1,8 +1,8 @@
 //! [`Watches`]: watches all keys that a client needs, on one stream.
 
 use crate::connection::Connection;
-use crate::error::from_etcd;
-use crate::requests::LONGEST;
+use crate::error::{from_etcd, is_token_refused};
+use crate::requests::{LONGEST, Requests};
 use dlock_core::{Clock, Error, ErrorKind, Result, locked};
 use etcd_client::{Compare, CompareOp, Error as EtcdError, ResponseHeader, Txn, WatchOptions, WatchResponse};
 use futures_core::future::BoxFuture;
@@ -47,9 +47,10 @@ const WORKING: Duration = Duration::from_secs(1);
 const EARLY_POLLS: [u64; 3] = [40, 60, 80];
 
 impl Watches {
-    pub(crate) fn new(connection: Arc<Connection>, op_timeout: Duration) -> Self {
+    pub(crate) fn new(requests: Requests) -> Self {
         let (commands, receiver) = mpsc::unbounded_channel();
-        tokio::spawn(run(connection.clone(), op_timeout, receiver));
+        tokio::spawn(run(requests.clone(), receiver));
+        let Requests { connection, op_timeout } = requests;
         Self { connection, op_timeout, commands, last_id: AtomicI64::new(0) }
     }
 
@@ -106,7 +107,8 @@ impl Drop for StopOnDrop {
 }
 
 /// Opens a stream when the first watch is added, and reopens it whenever it breaks.
-async fn run(connection: Arc<Connection>, op_timeout: Duration, mut commands: mpsc::UnboundedReceiver<Command>) {
+async fn run(requests: Requests, mut commands: mpsc::UnboundedReceiver<Command>) {
+    let Requests { connection, op_timeout } = &requests;
     let clock = Clock::system();
     let mut pauses = dlock_core::backoff();
     while let Some(command) = commands.recv().await {
@@ -117,7 +119,11 @@ async fn run(connection: Arc<Connection>, op_timeout: Duration, mut commands: mp
             continue;
         }
         let opened = clock.now();
-        if let Err(error) = serve(&connection, op_timeout, first, &mut commands).await {
+        if let Err(error) = serve(connection, *op_timeout, first, &mut commands).await {
+            // A server names a refused auth token only in a text, and older ones not at all. A read replaces the token if necessary.
+            if is_refusal(&error) {
+                clock.timeout_at(clock.now() + *op_timeout, requests.probe()).await;
+            }
             tracing::debug!(error = %from_etcd(error).chain(), "the stream of watches broke");
             connection.reload(opened);
         }
@@ -126,6 +132,11 @@ async fn run(connection: Arc<Connection>, op_timeout: Duration, mut commands: mp
         }
         clock.sleep(pauses.next().unwrap_or_default()).await;
     }
+}
+
+/// Whether the server has refused a watch or its stream.
+fn is_refusal(error: &EtcdError) -> bool {
+    matches!(error, EtcdError::WatchError(reason) if reason.contains("etcdserver: ")) || is_token_refused(error)
 }
 
 /// Opens a stream and handles its watches. Returns when the stream breaks or the connection is replaced.
@@ -227,14 +238,15 @@ mod tests {
     use crate::connection::Members;
     use etcd_client::ConnectOptions;
 
-    async fn connection(endpoint: String, op_timeout: Duration) -> Arc<Connection> {
+    async fn watches(endpoint: String, op_timeout: Duration) -> Watches {
         let members = Members {
             endpoints: vec![endpoint],
             options: ConnectOptions::new(),
             login: Arc::default(),
             probe_key: "k".to_owned(),
         };
-        Connection::open(Arc::new(members), op_timeout).await.unwrap()
+        let connection = Connection::open(Arc::new(members), op_timeout).await.unwrap();
+        Watches::new(Requests { connection, op_timeout })
     }
 
     #[tokio::test]
@@ -243,8 +255,7 @@ mod tests {
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", server.local_addr().unwrap());
         let op_timeout = Duration::from_millis(300);
-        let connection = connection(endpoint, op_timeout).await;
-        let watches = Watches::new(connection, op_timeout);
+        let watches = watches(endpoint, op_timeout).await;
         for _ in 0..100 {
             assert!(watches.watch(vec!["k".to_owned()]).now_or_never().is_none());
         }
@@ -257,7 +268,7 @@ mod tests {
         let server = dlock_fixtures::EtcdServer::start();
         let endpoint = format!("http://127.0.0.1:{}", server.port());
         let limit = Duration::from_secs(10);
-        let watches = Watches::new(connection(endpoint, limit).await, limit);
+        let watches = watches(endpoint, limit).await;
         server.ctl(&["put", "k", "v"]);
         let clock = Clock::manual();
         let mut gone = watches.poll_early(&["k".to_owned()], clock.clone()).boxed();

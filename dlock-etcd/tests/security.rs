@@ -1,14 +1,20 @@
 //! TLS, users and proxies. Errors say what is wrong, and never contain a password.
 #![allow(clippy::unwrap_used)]
 
-use dlock_core::{Error, ErrorKind, Locks, Registry};
-use dlock_fixtures::{EtcdOptions, EtcdServer};
+use dlock_core::{Error, ErrorKind, Locks, LostCause, Registry, Severity};
+use dlock_fixtures::{EtcdOptions, EtcdServer, PATIENT};
 use futures_util::TryStreamExt;
 use std::io::Write;
 use std::process::Stdio;
+use std::time::Duration;
 
 async fn connect(url: &str) -> Result<Locks, Error> {
     Registry::new().with(dlock_etcd::driver()).connect(url).await
+}
+
+/// The URL of the user `app`, for a server with TLS.
+fn secure_url(server: &EtcdServer) -> String {
+    format!("{}?ca={}&{PATIENT}", server.url().replace("://", "://app:hunter2@"), server.authority().display())
 }
 
 /// Creates the users `root` and `app`. `app` may only use the keys of the locks.
@@ -53,10 +59,10 @@ async fn user_needs_its_password_and_only_the_keys_under_the_prefix() {
     enable_users(&server);
     let at = server.url().replace("etcd://", "");
     let locks = connect(&format!("etcd://app:hunter2@{at}")).await.unwrap();
-    let short = locks.lock("short").ttl(std::time::Duration::from_secs(3)).acquire().await.unwrap();
+    let short = locks.lock("short").ttl(Duration::from_secs(3)).acquire().await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
     let waiting = tokio::spawn(locks.lock("k").acquire());
-    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
     // The user has all permissions that a session needs.
     assert!(short.is_valid());
     short.release().await.unwrap();
@@ -68,7 +74,7 @@ async fn user_needs_its_password_and_only_the_keys_under_the_prefix() {
     });
     let _server = server.await.unwrap();
     guard.release().await.unwrap();
-    let waiting = tokio::time::timeout(std::time::Duration::from_secs(30), waiting);
+    let waiting = tokio::time::timeout(Duration::from_secs(30), waiting);
     let waiting = async { waiting.await.expect("the waiter is served") };
     waiting.await.unwrap().unwrap().release().await.unwrap();
     locks.close().await.unwrap();
@@ -93,17 +99,97 @@ async fn idle_holder_keeps_its_lock_when_a_user_is_added() {
     let server = EtcdServer::start_with(&EtcdOptions { jwt: true, ..EtcdOptions::default() });
     enable_users(&server);
     let locks = connect(&server.url().replace("etcd://", "etcd://app:hunter2@")).await.unwrap();
-    let guard = locks.lock("k").ttl(std::time::Duration::from_secs(5)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(5)).acquire().await.unwrap();
     let mut until = guard.valid_until();
     // Add the user once the holder is idle, but before the first renewal. After that renewal, the session's clean-up would come in time
     // to replace the token.
-    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
     server.ctl(&["--user", "root:hunter1", "user", "add", "other:x"]);
     for _ in 0..2 {
         until = guard.renewed(until).await;
         assert!(guard.is_valid());
     }
     guard.release().await.unwrap();
+}
+
+/// With TLS, a server that checks the token of a keep-alive refuses it inside the stream.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: holds locks for three TTLs"]
+async fn holders_keep_their_locks_through_a_restart_at_any_moment_of_their_ttl() {
+    let mut server = EtcdServer::start_with(&EtcdOptions { tls: true, ..EtcdOptions::default() });
+    enable_users(&server);
+    let ttl = Duration::from_secs(10);
+    let mut clients = Vec::new();
+    for _ in 0..10 {
+        clients.push(connect(&secure_url(&server)).await.unwrap());
+    }
+    // Each client opens its session a tenth of the TTL after the one before.
+    let mut moments = tokio::time::interval(ttl / 10);
+    let mut guards = Vec::new();
+    for (number, locks) in clients.iter().enumerate() {
+        moments.tick().await;
+        guards.push(locks.lock(format!("k{number}")).ttl(ttl).acquire().await.unwrap());
+    }
+    tokio::task::block_in_place(|| {
+        server.kill();
+        std::thread::sleep(Duration::from_secs(1));
+        server.restart();
+    });
+    for _ in 0..4 {
+        let renewals = guards.iter().map(|guard| guard.renewed(guard.valid_until()));
+        futures_util::future::join_all(renewals).await;
+        let causes: Vec<_> = guards.iter().map(|guard| guard.lost_cause()).collect();
+        assert_eq!(causes, [None; 10]);
+    }
+    for guard in guards {
+        guard.release().await.unwrap();
+    }
+}
+
+/// With this TTL, the holder sends no other request that could replace its token.
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_watches_its_entry_again_after_its_token_was_refused() {
+    let mut server = EtcdServer::start_with(&EtcdOptions { tls: true, jwt: true, ..EtcdOptions::default() });
+    enable_users(&server);
+    let locks = connect(&secure_url(&server)).await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(3_600)).acquire().await.unwrap();
+    tokio::task::block_in_place(|| {
+        server.ctl(&["--user", "root:hunter1", "user", "add", "other:x"]);
+        server.restart();
+        server.ctl(&["--user", "root:hunter1", "del", "--prefix", "dlock/k/"]);
+    });
+    let lost = tokio::time::timeout(Duration::from_secs(60), guard.lost()).await;
+    assert_eq!(lost.expect("the holder notices the deletion"), LostCause::Revoked);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn logins_can_be_turned_on_and_off_under_a_client_with_a_password() {
+    let server = EtcdServer::start_with(&EtcdOptions { tls: true, ..EtcdOptions::default() });
+    let locks = connect(&secure_url(&server)).await.unwrap();
+    let warns = async || {
+        let findings = locks.backend().diagnose().await.unwrap().findings;
+        findings.iter().any(|finding| finding.topic == "login" && finding.severity == Severity::Warning)
+    };
+    assert!(warns().await);
+    let guard = locks.lock("k").acquire().await.unwrap();
+    tokio::task::block_in_place(|| enable_users(&server));
+    assert!(locks.inspect("k").await.unwrap().is_held());
+    assert!(!warns().await);
+    tokio::task::block_in_place(|| server.ctl(&["--user", "root:hunter1", "auth", "disable"]));
+    assert!(locks.inspect("k").await.unwrap().is_held());
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn url_may_name_a_learner() {
+    let [voter, learner] = EtcdServer::start_with_learner();
+    // Each client begins with a random member.
+    for _ in 0..16 {
+        let locks = connect(&format!("{},{}?{PATIENT}", learner.url(), voter.address())).await.unwrap();
+        locks.lock("k").try_acquire().await.unwrap().expect("the lock is free").release().await.unwrap();
+    }
+    let error = connect(&format!("{}?op_timeout=3s", learner.url())).await.unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains("list the voting members"), "{}", error.chain());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,7 +248,7 @@ async fn replaced_password_file_is_read_again() {
 async fn replaced_authority_is_read_again() {
     let mut server = EtcdServer::start_with(&EtcdOptions { tls: true, ..EtcdOptions::default() });
     let locks = connect(&format!("{}?ca={}", server.url(), server.authority().display())).await.unwrap();
-    let guard = locks.lock("k").ttl(std::time::Duration::from_secs(600)).acquire().await.unwrap();
+    let guard = locks.lock("k").ttl(Duration::from_secs(600)).acquire().await.unwrap();
     server.replace_certificates();
     guard.release().await.unwrap();
 }
@@ -189,8 +275,8 @@ async fn locks_are_kept_and_handed_over_behind_a_grpc_proxy() {
     let mut guards = Vec::new();
     let mut waiters = Vec::new();
     // With such a TTL, only a watch can wake a waiter within the time limit below.
-    let long = std::time::Duration::from_secs(3_600);
-    let ttl = std::time::Duration::from_secs(5);
+    let long = Duration::from_secs(3_600);
+    let ttl = Duration::from_secs(5);
     for key in ["a", "b", "c"] {
         guards.push(holder.lock(key).ttl(ttl).acquire().await.unwrap());
         waiters.push(tokio::spawn(waiter.lock(key).ttl(long).acquire()));
@@ -206,7 +292,7 @@ async fn locks_are_kept_and_handed_over_behind_a_grpc_proxy() {
     for (guard, waiting) in guards.into_iter().zip(waiters) {
         assert!(guard.is_valid() && !waiting.is_finished());
         guard.release().await.unwrap();
-        let granted = tokio::time::timeout(std::time::Duration::from_secs(20), waiting).await;
+        let granted = tokio::time::timeout(Duration::from_secs(20), waiting).await;
         granted.expect("the waiter is woken").unwrap().unwrap().release().await.unwrap();
     }
 }

@@ -104,3 +104,17 @@ async fn repeated_request_keeps_its_entry_and_replaces_the_entry_of_an_ended_ses
         assert!(matches!(tried, TryEnqueue::Holds(own) if own == next));
     }
 }
+
+#[tokio::test]
+async fn entry_is_withdrawn_while_the_database_is_full() {
+    let server = EtcdServer::start_with(&dlock_fixtures::EtcdOptions { quota: Some(1_000_000), ..Default::default() });
+    let store = store(&server).await;
+    let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
+    let [request, other, _] = requests();
+    store.enqueue(&session, &request, false).await.unwrap();
+    let filler = "x".repeat(100_000);
+    while server.etcdctl().args(["put", "filler", &filler]).output().unwrap().status.success() {}
+    assert_eq!(store.enqueue(&session, &other, false).await.unwrap_err().effect(), dlock_core::Effect::Unknown);
+    store.withdraw(&session, &request).await.unwrap();
+    assert!(server.keys("dlock/").is_empty());
+}
