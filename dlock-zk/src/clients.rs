@@ -6,7 +6,7 @@ use dlock_core::Result;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
-use zookeeper_client::{Client, StateWatcher};
+use zookeeper_client::{Client, SessionState, StateWatcher};
 
 pub(crate) struct Clients {
     pub(crate) settings: Settings,
@@ -28,11 +28,15 @@ impl Clients {
     /// so a call that nobody polls could keep the locks of any other session.
     pub(crate) async fn spare(&self) -> Result<Arc<Client>> {
         let mut spare = self.spare.lock().await;
-        if let Some(client) = spare.as_ref().filter(|client| !client.state().is_terminated()) {
+        if let Some(client) = spare.as_ref().filter(|client| client.state() == SessionState::SyncConnected) {
             return Ok(client.clone());
         }
-        let client = Arc::new(self.settings.connect(self.longest).await.map_err(from_zk)?);
-        Ok(spare.insert(client).clone())
+        // Servers that have lost their data accept a new session, but hang up on the old one until the driver gives it up.
+        match self.settings.connect(self.longest).await {
+            Ok(client) => Ok(spare.insert(Arc::new(client)).clone()),
+            // The old session waits until a server is back.
+            Err(error) => spare.clone().filter(|client| !client.state().is_terminated()).ok_or_else(|| from_zk(error)),
+        }
     }
 
     pub(crate) async fn close(&self) {

@@ -45,8 +45,8 @@ pub(crate) fn from_zk(error: Zk) -> Error {
     Error::new(kind, message).with_effect(effect).with_source(error)
 }
 
-const NOT_A_FOLDER: &str = "another client has an ephemeral node where the lock's folder should be; remove the node if \
-                            nobody needs it";
+const NOT_A_FOLDER: &str = "another client has an ephemeral node where the lock's folder should be; that may be its lock, \
+    which dlock can't share, so use another key, and hold both locks for as long as that client runs";
 
 /// The error for a lock folder that is an ephemeral node. Such a node can't contain other nodes.
 pub(crate) fn not_a_folder() -> Error {

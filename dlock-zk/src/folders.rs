@@ -1,10 +1,11 @@
 //! Reads and changes the nodes in a lock's folder.
 
 use crate::error::{from_zk, not_a_folder};
-use crate::names::queue;
+use crate::names::{folder, queue};
 use dlock_core::session::{EntryMetadata, Queue, QueueEntry};
-use dlock_core::{Mode, Result};
-use futures_util::future::join;
+use dlock_core::{LockKey, Mode, Result};
+use futures_util::future::{join, try_join_all};
+use std::sync::Once;
 use zookeeper_client::{Client, Error as Zk, MultiReadResult, MultiWriteError, Stat};
 
 /// The maximum number of nodes to read in one request.
@@ -47,6 +48,24 @@ pub(crate) async fn read_labels(client: &Client, entries: &mut [QueueEntry]) -> 
     Ok(())
 }
 
+/// Leaves out the locks whose folders are empty. The server removes those only after a while.
+pub(crate) async fn in_use(client: &Client, root: &str, keys: &[LockKey]) -> Result<Vec<LockKey>, Zk> {
+    let is_unused = |node: &MultiReadResult| match node {
+        MultiReadResult::Data { stat, .. } => stat.num_children == 0 && stat.ephemeral_owner == 0,
+        // The read of the queue reports any other error.
+        node => matches!(node, MultiReadResult::Error { err: Zk::NoNode }),
+    };
+    let reads = keys.chunks(READ_AT_ONCE).map(|keys| async move {
+        let mut reader = client.new_multi_reader();
+        for key in keys {
+            reader.add_get_data(&folder(root, key))?;
+        }
+        let nodes = keys.iter().zip(reader.commit().await?);
+        Ok::<_, Zk>(nodes.filter(|(_, node)| !is_unused(node)).map(|(key, _)| key.clone()).collect::<Vec<_>>())
+    });
+    Ok(try_join_all(reads).await?.concat())
+}
+
 /// Fails if the data of a node shows a newer format. A waiter sees such data only when it sets its watches.
 pub(crate) fn check_format<'a>(entries: &[QueueEntry], data: impl Iterator<Item = &'a [u8]>) -> Result<()> {
     let with_data =
@@ -66,9 +85,27 @@ pub(crate) async fn read_latest(client: &Client, folder: &str) -> Result<Queue> 
 pub(crate) fn read_folder(folder: &str, listed: Result<(Vec<String>, Stat), Zk>) -> Result<Queue> {
     match listed {
         Ok((_, stat)) if stat.ephemeral_owner != 0 => Err(not_a_folder()),
-        Ok((children, _)) => Ok(queue(folder, &children)),
+        Ok((children, _)) => {
+            warn_of_blind_recipes(folder, &children);
+            Ok(queue(folder, &children))
+        }
         Err(Zk::NoNode) => Ok(Queue::default()),
         Err(error) => Err(from_zk(error)),
+    }
+}
+
+/// Warns once per process about the nodes of recipes that ignore dlock's.
+fn warn_of_blind_recipes(folder: &str, children: &[String]) {
+    static WARNED: Once = Once::new();
+    let is_blind = |name: &String| ["-latch-", "__READ__", "__WRIT__"].iter().any(|marker| name.contains(marker));
+    if !WARNED.is_completed() && children.iter().any(is_blind) {
+        WARNED.call_once(|| {
+            tracing::warn!(
+                folder,
+                "the lock's folder has a node of Curator's LeaderLatch or read-write lock, which ignore dlock's nodes, so both can hold \
+                 the lock; use another key, and hold both locks for as long as Curator runs"
+            );
+        });
     }
 }
 

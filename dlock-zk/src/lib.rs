@@ -9,9 +9,11 @@ mod error;
 mod folders;
 mod names;
 mod notes;
+mod session;
 mod store;
 mod table;
 #[cfg(feature = "tls-no-provider")]
 mod tls;
 
-pub use store::{ZkBackend, ZkSession, ZkStore, driver};
+pub use session::ZkSession;
+pub use store::{ZkBackend, ZkStore, driver};

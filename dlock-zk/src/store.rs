@@ -1,13 +1,14 @@
 //! [`ZkStore`]: stores lock queues and sessions in ZooKeeper.
 
-use crate::clients::{Clients, terminated};
+use crate::clients::Clients;
 use crate::config::{PORT, Settings};
 use crate::counter::restart_counter;
 use crate::election::{is_any_electing, is_no_leader, no_leader};
 use crate::error::from_zk;
-use crate::folders::{check_format, delete, latest_children, leave, read_folder, read_labels, read_latest};
+use crate::folders::{check_format, delete, in_use, latest_children, leave, read_folder, read_labels, read_latest};
 use crate::names::{entry, folder, is_past_the_counter, prefix, queue};
 use crate::notes::Notes;
+use crate::session::ZkSession;
 use crate::table::{REFUSED, TABLE};
 use async_trait::async_trait;
 use dlock_core::backend::{NoteStore, Process, retry_connect};
@@ -24,7 +25,7 @@ use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
-use zookeeper_client::{Client, CreateMode, Error as Zk, OneshotWatcher, SessionState, StateWatcher};
+use zookeeper_client::{Client, CreateMode, Error as Zk, OneshotWatcher};
 
 /// Locks in ZooKeeper. Clones share the same sessions.
 pub type ZkBackend = SessionBackend<ZkStore>;
@@ -62,6 +63,9 @@ pub fn driver() -> Driver {
 ///
 /// The server raises a TTL below `minSessionTimeout`, and dlock refuses one above `maxSessionTimeout`.
 ///
+/// A session holds nodes whose paths have 500 kB in all, such as 5,000 locks with keys of 20 bytes. For more, the client opens further
+/// sessions, each with its own connection.
+///
 /// After 2,048 leader elections, tokens pass 2^53, and no longer fit into a JavaScript or Lua number. dlock refuses tokens from 2^63 on.
 ///
 /// # Format
@@ -86,13 +90,12 @@ pub struct ZkStore {
     recent: Mutex<(Moment, HashSet<LockKey>)>,
 }
 
-/// A ZooKeeper session.
-pub struct ZkSession {
-    id: i64,
-    /// `None` once the session has ended. The driver ends the session when the last clone is dropped.
-    client: Mutex<Option<Arc<Client>>>,
-    states: StateWatcher,
-}
+/// How many bytes the paths of one session's nodes may have. The server writes them all into the transaction that ends the session, and
+/// can't start again if that exceeds `jute.maxbuffer`, 1 MB by default (<https://issues.apache.org/jira/browse/ZOOKEEPER-4306>).
+const PATH_BYTES_PER_SESSION: usize = 500_000;
+
+/// The most bytes that a node's own name adds to its folder's path in that transaction.
+const NAME_BYTES: usize = 72;
 
 /// How long the client assumes that a folder which it has used still exists. By default, the server removes empty ones every minute.
 const RECENTLY: Duration = Duration::from_secs(1);
@@ -103,12 +106,6 @@ const SHOWN: usize = 32;
 /// The maximum number of nodes that a waiter watches individually. If a waiter needs to watch more nodes, it watches their parent
 /// node instead. That is not the rule, because each change of the parent wakes all who watch it.
 const MOST_WATCHES: usize = 16;
-
-impl ZkSession {
-    fn client(&self) -> Result<Arc<Client>> {
-        locked(&self.client).clone().ok_or_else(|| from_zk(Zk::ClientClosed))
-    }
-}
 
 impl dlock_core::session::HasSessionIds for ZkStore {
     fn session_id(session: &ZkSession) -> i64 {
@@ -159,6 +156,7 @@ impl ZkStore {
             let (created_folder, created, listed) = join3(create_folder, create, client.get_children(&folder)).await;
             match created {
                 Ok((stat, sequence)) => {
+                    session.record_creation(stat.czxid);
                     let name = format!("{prefix}{sequence}");
                     let own = QueueEntry { name, id, mode, revision: Some(stat.czxid), metadata: None };
                     let queue = read_folder(&folder, listed).map_err(|error| error.with_effect(Effect::Unknown))?;
@@ -237,12 +235,6 @@ async fn event(watch: OneshotWatcher) {
     let _ = AssertUnwindSafe(watch.changed()).catch_unwind().await;
 }
 
-async fn disconnected(mut states: StateWatcher) {
-    while states.state() != SessionState::Disconnected {
-        states.changed().await;
-    }
-}
-
 #[async_trait]
 impl SessionStore for ZkStore {
     type Session = ZkSession;
@@ -312,9 +304,11 @@ impl SessionStore for ZkStore {
             );
             return Err(Error::new(ErrorKind::InvalidConfig, message));
         }
-        let id = client.session_id().0;
-        let states = client.state_watcher();
-        Ok((ZkSession { id, client: Mutex::new(Some(Arc::new(client))), states }, granted))
+        Ok((ZkSession::new(client), granted))
+    }
+
+    fn entries_per_session(&self, key: &LockKey) -> usize {
+        PATH_BYTES_PER_SESSION / (self.folder(key).len() + NAME_BYTES)
     }
 
     /// Sends a `sync`, which only the leader answers. A read is not enough, because a partitioned server may still answer reads after the
@@ -325,13 +319,11 @@ impl SessionStore for ZkStore {
     }
 
     async fn ended(&self, session: &ZkSession) {
-        terminated(session.states.clone()).await;
+        session.ended(&self.clients.settings).await;
     }
 
     async fn end(&self, session: &ZkSession) -> Result<()> {
-        let client = locked(&session.client).take();
-        drop(client);
-        self.ended(session).await;
+        session.end().await;
         Ok(())
     }
 
@@ -399,7 +391,7 @@ impl SessionStore for ZkStore {
             Ok((watches, latest)) => {
                 let events = watches.into_iter().map(|watch| event(watch).boxed());
                 // The future also resolves when the connection is lost, because no events arrive without a connection.
-                let events = events.chain([disconnected(session.states.clone()).boxed()]);
+                let events = events.chain([session.disconnected().boxed()]);
                 Ok((select_all(events).map(drop).boxed(), latest))
             }
             // One of the nodes is gone, so read the queue again.
@@ -431,7 +423,8 @@ impl SessionStore for ZkStore {
         let client = self.any_client(session).await?;
         let folders = latest_children(&client, self.clients.root()).await?;
         let keys = folders.iter().filter_map(|folder| LockKey::from_segment(folder));
-        Ok(keys.filter(|key| key.as_str().starts_with(prefix)).collect())
+        let keys: Vec<_> = keys.filter(|key| key.as_str().starts_with(prefix)).collect();
+        in_use(&client, self.clients.root(), &keys).await.map_err(from_zk)
     }
 
     async fn break_lock(&self, session: Option<&ZkSession>, key: &LockKey, holder: &HolderId) -> Result<bool> {
@@ -447,12 +440,5 @@ impl SessionStore for ZkStore {
 impl fmt::Debug for ZkStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ZkStore").field("settings", &self.clients.settings).finish_non_exhaustive()
-    }
-}
-
-impl fmt::Debug for ZkSession {
-    /// Formats the session id as it appears in the server's `dump` output.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:#x}", self.id)
     }
 }

@@ -4,7 +4,9 @@
 mod support;
 
 use dlock_core::{Clock, ErrorKind, LockGuard, Locks, LostCause};
-use dlock_fixtures::ZooKeeperServer;
+use dlock_fixtures::{PATIENT, Relay, ZooKeeperServer};
+use futures_util::TryStreamExt;
+use futures_util::future::try_join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use support::{LIMIT, backend, client, eventually, nodes, raw, session_ids};
@@ -32,6 +34,63 @@ async fn thousand_held_locks_need_no_more_packets_than_their_session() {
     assert_eq!(server.metric("zk_ephemerals_count"), 1_000);
     locks.close().await.unwrap();
     assert_eq!(server.metric("zk_ephemerals_count"), 0, "a closed client has no locks");
+}
+
+async fn connect(url: &str) -> Locks {
+    dlock_core::Registry::new().with(dlock_zk::driver()).connect(url).await.unwrap()
+}
+
+/// One session would end with a transaction of 2.4 MB, which the server can't read again.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes 10,000 locks, and waits for their TTL"]
+async fn server_restarts_after_a_client_with_many_long_keys_has_died() {
+    let mut server = ZooKeeperServer::start();
+    let relay = Relay::to(server.port());
+    let locks = connect(&format!("{}?ttl=20s&{PATIENT}", relay.url(&server.url()))).await;
+    let key = |number| format!("/srv/data/exports/2026/{number:0>130}.csv");
+    let guards = try_join_all((0..10_000).map(|number| locks.lock(key(number)).acquire())).await.unwrap();
+    assert_eq!(server.metric("zk_ephemerals_count"), 10_000);
+    assert_eq!(session_ids(locks.backend()).len(), 5);
+    relay.cut();
+    guards[0].lost().await;
+    eventually("the sessions have expired", async || server.metric("zk_ephemerals_count") == 0).await;
+    tokio::task::block_in_place(|| server.restart());
+    assert!(client(&server).await.lock(key(0)).try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listing_reads_empty_folders_in_batches() {
+    let server = ZooKeeperServer::start();
+    let locks = connect(&format!("{}?{PATIENT}", server.url())).await;
+    let _guard = locks.lock("k1000x").acquire().await.unwrap();
+    // Unlike a used lock's folder, these stay until the test ends.
+    let raw = raw(&server).await;
+    let options = zookeeper_client::CreateMode::Persistent.with_acls(zookeeper_client::Acls::anyone_all());
+    let folders: Vec<_> = (0..2_000).map(|number| format!("/dlock/k{number}")).collect();
+    try_join_all(folders.iter().map(|folder| raw.create(folder, &[], &options))).await.unwrap();
+    let before = server.metric("zk_packets_received");
+    let listed: Vec<_> = locks.list("").map_ok(|info| info.key.to_string()).try_collect().await.unwrap();
+    let packets = server.metric("zk_packets_received") - before;
+    assert_eq!(listed, ["k1000x"]);
+    assert!(packets < 100, "{packets} packets");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_run_again_soon_after_the_server_has_lost_its_data() {
+    let mut server = ZooKeeperServer::start();
+    let locks = connect(&format!("{}?ttl=60s", server.url())).await;
+    let run = async |id: u32| {
+        locks.job("report").once_for(id.to_string()).run(async |_| Ok::<_, dlock_core::Error>(())).await.is_ok()
+    };
+    // The new server will not catch up with these transactions.
+    for id in 0..50 {
+        assert!(run(id).await);
+    }
+    let guard = locks.lock("k").acquire().await.unwrap();
+    tokio::task::block_in_place(|| server.wipe());
+    assert_eq!(tokio::time::timeout(LIMIT, guard.lost()).await, Ok(LostCause::SessionEnded));
+    eventually("a job runs", async || run(50).await).await;
+    locks.close().await.unwrap();
 }
 
 #[tokio::test]
@@ -113,7 +172,7 @@ async fn clients_work_again_after_an_outage_longer_than_the_ttl() {
 #[tokio::test]
 async fn new_key_takes_two_round_trips_also_after_silence() {
     let server = ZooKeeperServer::start();
-    let relay = dlock_fixtures::Relay::slow(server.port(), Duration::from_millis(40));
+    let relay = Relay::slow(server.port(), Duration::from_millis(40));
     let url = relay.url(&server.url()) + "?ttl=60s&op_timeout=30s";
     let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&url).await.unwrap();
     locks.lock("first").acquire().await.unwrap().release().await.unwrap();
