@@ -1,12 +1,12 @@
 //! [`OwnClient`]: a client of MongoDB's driver that dlock has made from a URL.
 
-use crate::error::explain;
+use crate::error::{NO_API_VERSION, explain, refusal_of};
 use crate::options::client_options;
 use dlock_core::backend::input::Secret;
 use dlock_core::{Error, ErrorKind, Result, StoreUrl};
 use mongodb::event::EventHandler;
 use mongodb::event::sdam::{SdamEvent, TopologyDescription};
-use mongodb::options::ClientOptions;
+use mongodb::options::{ClientOptions, ServerApi, ServerApiVersion};
 use mongodb::{Client, ServerType, TopologyType};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -40,9 +40,12 @@ impl OwnClient {
         Ok(Self { client, options, secret, topology })
     }
 
-    /// Makes a client with new connections, and with the present content of the password file.
-    pub(crate) fn successor(&self) -> Result<Self> {
+    /// Makes a client with new connections, and with the present content of the password file. `code` is that of the server's refusal.
+    pub(crate) fn successor(&self, code: Option<i32>) -> Result<Self> {
         let mut options = self.options.clone();
+        if self.lacks_api_version(code) {
+            options.server_api = Some(ServerApi::builder().version(ServerApiVersion::V1).build());
+        }
         if let Some((credential, secret)) = options.credential.as_mut().zip(self.secret.as_ref()) {
             credential.password = Some(secret.read()?);
         }
@@ -54,6 +57,17 @@ impl OwnClient {
             options.hosts.extend(others);
         }
         Self::start(options, self.secret.clone())
+    }
+
+    /// Whether a server has asked for an API version, in a refusal with this `code` or in a handshake. The client names none before
+    /// that, because other servers refuse one.
+    pub(crate) fn lacks_api_version(&self, code: Option<i32>) -> bool {
+        let is_asked_in_handshake = |topology: &TopologyDescription| {
+            let servers = topology.servers();
+            servers.values().filter_map(|server| refusal_of(server.error()?)).any(|(code, _)| code == NO_API_VERSION)
+        };
+        self.options.server_api.is_none()
+            && (code == Some(NO_API_VERSION) || self.topology.borrow().as_ref().is_some_and(is_asked_in_handshake))
     }
 
     pub(crate) fn has_old_password(&self) -> bool {
@@ -74,7 +88,7 @@ impl OwnClient {
 
     fn outage_of(&self, topology: &TopologyDescription) -> Option<Error> {
         if let Some(reason) = topology.compatibility_error() {
-            let error = Error::new(ErrorKind::Unsupported, "the server is too old; use MongoDB 4.4 or newer");
+            let error = Error::new(ErrorKind::Unsupported, "the server is too old; use MongoDB 5.0 or newer");
             return Some(error.with_source(reason.clone()));
         }
         let servers = topology.servers();

@@ -4,10 +4,11 @@
 //!
 //! A request that changes nothing may get a stale document from a primary that is cut off. So a read, and a swap that meets another
 //! version, leave a random mark in the field `seen`. A majority must confirm that write, so its document is current (rule E4).
+//! [`Marks`] keeps such writes rare.
 
-use crate::conflicts::Conflicts;
 use crate::deployment::{Deployment, Reply};
 use crate::error::{DUPLICATE_KEY, Failure, NOT_AUTHORIZED, strange_reply};
+use crate::marks::Marks;
 use dlock_core::backend::random_id;
 use dlock_core::record::ClockReading;
 use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
@@ -27,7 +28,7 @@ pub(crate) struct Collection {
     pub(crate) field: &'static str,
     /// Whether the client only looks, and so sends only queries.
     pub(crate) is_read_only: bool,
-    pub(crate) conflicts: Arc<Conflicts>,
+    pub(crate) marks: Arc<Marks>,
 }
 
 #[derive(Debug)]
@@ -53,7 +54,7 @@ pub(crate) enum Swapped {
     Conflict(Option<(Stored, ClockReading)>),
 }
 
-fn new_id() -> String {
+pub(crate) fn new_id() -> String {
     format!("{:016x}", random_id())
 }
 
@@ -65,11 +66,12 @@ impl Collection {
 
     /// Reads a document and the server's time.
     ///
-    /// The read is a write that keeps the text, because a linearizable query takes up to 100 ms on a replica set of one or two members.
-    /// On a standalone server, a query could return a document that is not in the journal yet.
+    /// While the client has marks left, the read is a write that keeps the text, because a linearizable query takes up to 100 ms on a
+    /// replica set of one or two members. On a standalone server, that write changes nothing, and a query could return a document that is not in the journal yet.
     pub(crate) async fn get(&self, key: &LockKey, answer_by: Moment) -> Result<(Option<Stored>, ClockReading)> {
-        if !self.is_read_only && (self.deployment.is_standalone() || !self.conflicts.show_crowd()) {
-            match self.modify(key, None, answer_by).await {
+        let is_standalone = self.deployment.is_standalone();
+        if !self.is_read_only && (is_standalone || self.marks.take_for_read(key)) {
+            match self.modify(key, None, !is_standalone, answer_by).await {
                 Ok(Some((stored, reading))) => return Ok((Some(stored), reading)),
                 Ok(None) => {}
                 // The user may still have the right to look.
@@ -132,13 +134,17 @@ impl Collection {
     ) -> Result<Swapped> {
         let version = new_id();
         more.extend(doc! { "_id": key.as_str(), "v": &version, self.field: text });
-        let swapped = match self.modify(key, Some((expected, more)), answer_by).await {
+        let leaves_mark = !self.deployment.is_standalone() && self.marks.is_left_for_conflict(key);
+        let swapped = match self.modify(key, Some((expected, more)), leaves_mark, answer_by).await {
             Ok(Some((stored, reading))) if stored.version == version => Swapped::Written(version, reading),
             Ok(present) => Swapped::Conflict(present),
             Err(Failure { code: Some(DUPLICATE_KEY), .. }) if expected.is_none() => Swapped::Conflict(None),
             Err(failure) => return Err(self.needs("the rights find, insert and update", failure)),
         };
-        self.conflicts.count(matches!(swapped, Swapped::Conflict(_)));
+        match swapped {
+            Swapped::Written(..) => self.marks.record_change(key),
+            Swapped::Conflict(_) => self.marks.record_conflict(key),
+        }
         Ok(swapped)
     }
 
@@ -148,9 +154,9 @@ impl Collection {
         &self,
         key: &LockKey,
         change: Option<(Option<&str>, Document)>,
+        leaves_mark: bool,
         answer_by: Moment,
     ) -> Result<Option<(Stored, ClockReading)>, Failure> {
-        let leaves_mark = !self.deployment.is_standalone() && !self.conflicts.show_crowd();
         let mark = if leaves_mark {
             doc! { "seen": new_id() }
         } else {
@@ -198,26 +204,39 @@ impl Collection {
 
     /// Reads the documents under `prefix` that match `filter`. Each page is a request of its own, so no cursor stays on the server.
     pub(crate) fn scan(&self, prefix: &str, filter: Document) -> BoxStream<'static, Result<Scanned>> {
+        self.scan_with(prefix, filter, Bson::Int32(1))
+    }
+
+    /// Reads the documents under `prefix` for which the expression `condition` is true. The others come without their text. With a
+    /// filter that no index serves, a single page could take longer than its time limit.
+    pub(crate) fn scan_where(&self, prefix: &str, condition: Document) -> BoxStream<'static, Result<Scanned>> {
+        let text = doc! { "$cond": [condition, format!("${}", self.field), "$$REMOVE"] };
+        self.scan_with(prefix, Document::new(), text.into())
+    }
+
+    /// `text` is the projection of the field with the text.
+    fn scan_with(&self, prefix: &str, filter: Document, text: Bson) -> BoxStream<'static, Result<Scanned>> {
         // This text is longer than any key, so every key with the prefix sorts before it.
         let end = format!("{prefix}{}", char::MAX.to_string().repeat(LockKey::MAX_BYTES / 4 + 1));
         let this = self.clone();
         let pages = stream::try_unfold(doc! { "$gte": prefix }, move |mut range| {
             let this = this.clone();
             let mut filter = filter.clone();
+            let text = text.clone();
             range.insert("$lt", &end);
             filter.insert("_id", range);
-            async move { this.page(filter).await }
+            async move { this.page(filter, text).await }
         });
         pages.map_ok(|page| stream::iter(page).map(Ok)).try_flatten().boxed()
     }
 
     /// Returns a page and the start of the next one. A short page need not be the last, because a reply has at most 16 MB.
-    async fn page(&self, filter: Document) -> Result<Option<(Vec<Scanned>, Document)>> {
+    async fn page(&self, filter: Document, text: Bson) -> Result<Option<(Vec<Scanned>, Document)>> {
         let command = doc! {
             "find": &self.name,
             "filter": filter,
             "sort": { "_id": 1 },
-            "projection": { "v": 1, self.field: 1, "now": "$$NOW" },
+            "projection": { "v": 1, self.field: text, "now": "$$NOW" },
             "limit": PAGE,
             "batchSize": PAGE,
             "singleBatch": true,
@@ -239,7 +258,8 @@ impl Collection {
     fn decode(&self, document: &Document) -> Result<Stored> {
         let (Ok(version), Ok(text)) = (document.get_str("v"), document.get_str(self.field)) else {
             let message = format!(
-                "the collection {} has another program's document under this name; remove it, or use another collection",
+                "the collection {} has another program's document under this name, such as a lock of ShedLock, which dlock can't share; \
+                 use another collection, and hold both locks for as long as that program runs",
                 self.namespace()
             );
             return Err(Error::new(ErrorKind::Corrupt, message));

@@ -11,7 +11,7 @@ use crate::table::{ALIASES, FLAGS, IGNORED, OVERRIDDEN, PASSED_ON, REFUSED, TABL
 use crate::watcher::Watcher;
 use async_trait::async_trait;
 use dlock_core::backend::retry_connect;
-use dlock_core::record::{Connect, Purger, WaiterNotifier};
+use dlock_core::record::{Connect, Purger, RecordStore, WaiterNotifier};
 use dlock_core::{Capabilities, Clock, Driver, Error, ErrorKind, LockBackend, LockKey, Moment, Result, StoreUrl};
 use mongodb::Client;
 use mongodb::bson::Document;
@@ -37,11 +37,20 @@ fn driver_for(given: Option<Client>) -> Driver {
     // MongoDB ignores the case of a parameter's name, as an alias does.
     let names = [PASSED_ON, FLAGS, OVERRIDDEN, UNVERIFIED].concat();
     let in_any_case: Vec<_> = names.into_iter().map(|name| (name, name)).collect();
+    let for_init = given.clone();
     Driver::from_table(&TABLE, move |url| {
         let given = given.clone().filter(|_| url.hosts().is_empty());
         Box::pin(async move {
             let store = MongoStore::open(&url, given).await?;
             Ok(Arc::new(MongoBackend::with_store(store)) as Arc<dyn LockBackend>)
+        })
+    })
+    .with_init(move |url| {
+        let given = for_init.clone().filter(|_| url.hosts().is_empty());
+        Box::pin(async move {
+            let store = MongoStore::open(&url, given).await?;
+            let done = crate::index::add(&store.0.locks).await;
+            store.close().await.and(done)
         })
     })
     .with_login()
@@ -113,6 +122,13 @@ async fn attempt(
     }
     let own = Clock::system().timeout_at(answer_by, Box::pin(OwnClient::new(url, settings.op_timeout))).await;
     let own = own.ok_or_else(|| Error::new(ErrorKind::Unavailable, "DNS did not answer in time; check the name"))??;
+    match check_own(&own, settings, answer_by).await {
+        Err(_) if own.lacks_api_version(None) => check_own(&own.successor(None)?, settings, answer_by).await,
+        checked => checked,
+    }
+}
+
+async fn check_own(own: &OwnClient, settings: &Settings, answer_by: Moment) -> Result<(Topology, [Collection; 2])> {
     tokio::select! {
         biased;
         checked = check(Source::Own(Box::new(own.clone())), settings, answer_by) => checked,
@@ -134,7 +150,7 @@ async fn check(source: Source, settings: &Settings, answer_by: Moment) -> Result
         name,
         field,
         is_read_only: settings.is_read_only,
-        conflicts: Arc::default(),
+        marks: Arc::default(),
     };
     let locks = collection(settings.collection.clone(), "record");
     let notes = collection(format!("{}.notes", settings.collection), "note");

@@ -205,27 +205,27 @@ impl Deployment {
         }
     }
 
-    /// Replaces a client that has an old password, or gets no replies. The driver would try its dead connections one by one, and waits
-    /// for a handshake without a time limit.
+    /// Replaces a client that has an old password, lacks an API version, or gets no replies. The driver would try its dead connections
+    /// one by one, and waits for a handshake without a time limit.
     fn observe(&self, generation: u64, failure: Option<&Failure>) {
         let mut state = locked(&self.state);
         // The requests of an earlier client say nothing about the present one.
         if state.generation != generation {
             return;
         }
-        let Some(Failure { code: None, error }) = failure else {
+        if failure.is_none_or(|failure| failure.code.is_some()) {
             state.silent_since = None;
-            return;
-        };
-        let Source::Own(own) = &state.source else { return };
+        }
+        let (Some(Failure { code, error }), Source::Own(own)) = (failure, &state.source) else { return };
         let is_silent = state.silent_since.is_some_and(|since| self.clock.now().since(since) >= self.op_timeout / 2);
         let is_useless = match error.kind() {
-            ErrorKind::Unauthorized => own.has_old_password(),
+            _ if own.lacks_api_version(*code) => true,
+            ErrorKind::Unauthorized if code.is_none() => own.has_old_password(),
             ErrorKind::Unavailable => is_silent,
             _ => false,
         };
         if is_useless {
-            match own.successor() {
+            match own.successor(*code) {
                 Ok(own) => {
                     *state =
                         State { source: Source::Own(Box::new(own)), generation: generation + 1, silent_since: None }

@@ -20,6 +20,7 @@ pub(crate) async fn diagnose(store: &StoreInner) -> Result<Diagnosis> {
             .ok("concerns", format!("dlock ignores the URL's {names}, and uses the settings that keep locks safe"));
     }
     eviction(&mut diagnosis, store).await?;
+    crate::index::diagnose(&mut diagnosis, store).await?;
     match ask(doc! { "connectionStatus": 1, "showPrivileges": true }).await {
         Ok(status) => rights(&mut diagnosis, store, &status.body),
         Err(_) => diagnosis.unknown("rights", "the server does not show the user's rights"),

@@ -9,6 +9,8 @@ use mongodb::error::ErrorKind as Cause;
 pub(crate) const DUPLICATE_KEY: i32 = 11_000;
 pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
 pub(crate) const NOT_AUTHORIZED: i32 = 13;
+/// The server has `requireApiVersion`.
+pub(crate) const NO_API_VERSION: i32 = 498_870;
 
 pub(crate) const NO_PRIMARY: &str = "the client reaches only a secondary, but locks need the primary; list all members of the \
     replica set without directConnection, and check that most of them run";
@@ -40,7 +42,7 @@ impl From<mongodb::error::Error> for Failure {
 }
 
 /// The code and the reason, if the server has refused a command.
-fn refusal_of(error: &mongodb::error::Error) -> Option<(i32, &str)> {
+pub(crate) fn refusal_of(error: &mongodb::error::Error) -> Option<(i32, &str)> {
     match &*error.kind {
         Cause::Command(refusal) => Some((refusal.code, &refusal.message)),
         // The server shortens the texts that it quotes. If it cuts a character in two, the driver can't decode the reply.
@@ -82,7 +84,7 @@ pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
             (ErrorKind::Unavailable, Effect::NotApplied, "no primary can be reached; check the servers")
         }
         Cause::IncompatibleServer { .. } => {
-            (ErrorKind::Unsupported, Effect::NotApplied, "the server is too old; use MongoDB 4.4 or newer")
+            (ErrorKind::Unsupported, Effect::NotApplied, "the server is too old; use MongoDB 5.0 or newer")
         }
         Cause::Shutdown => (ErrorKind::Closed, Effect::NotApplied, "the MongoDB client was shut down"),
         Cause::Io(_) | Cause::ConnectionPoolCleared { .. } | Cause::InvalidResponse { .. } => {
@@ -93,6 +95,7 @@ pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
     Error::new(kind, message).with_effect(effect).with_source(error.kind.to_string())
 }
 
+const LACKS_FEATURE: &str = "the server lacks a feature that locks need; use MongoDB itself, version 5.0 or newer";
 const WRONG_LOGIN: &str = "the server refused the credentials; check the user, the password and authSource";
 
 /// Explains an error code of the server.
@@ -115,12 +118,19 @@ pub(crate) fn refused(code: i32, reason: &str) -> Error {
             Effect::NotApplied,
             "the server refuses this collection for locks; name another one with database= and collection=",
         ),
-        // An unknown command, stage, option or concern.
-        2 | 9 | 59 | 72 | 115 | 168 | 238 | 303 | 40_324 | 40_415 | 40_573 => (
-            ErrorKind::Unsupported,
-            Effect::Unknown,
-            "the server lacks a feature that locks need; use MongoDB itself, version 4.4 or newer",
+        NO_API_VERSION => (
+            ErrorKind::InvalidConfig,
+            Effect::NotApplied,
+            "the server has requireApiVersion; give the client that you pass to driver_with the option server_api",
         ),
+        // An unknown command, stage, option or concern.
+        2 | 9 | 59 | 72 | 115 | 168 | 238 | 303 | 40_324 | 40_415 | 40_573 => {
+            (ErrorKind::Unsupported, Effect::Unknown, LACKS_FEATURE)
+        }
+        // DocumentDB's code for an unknown stage. In MongoDB itself, it means that a chunk is moving.
+        304 if !reason.to_ascii_lowercase().contains("shard") => {
+            (ErrorKind::Unsupported, Effect::Unknown, LACKS_FEATURE)
+        }
         // Elections, shutdowns and moving chunks have dozens of codes.
         _ => (ErrorKind::Unavailable, Effect::Unknown, "the server can't serve the request at the moment"),
     };
@@ -140,6 +150,6 @@ pub(crate) fn no_answer() -> Error {
 }
 
 pub(crate) fn strange_reply() -> Error {
-    let message = "the server's reply lacks a field; use MongoDB itself, version 4.4 or newer";
+    let message = "the server's reply lacks a field; use MongoDB itself, version 5.0 or newer";
     Error::new(ErrorKind::Unexpected, message).with_effect(Effect::Unknown)
 }

@@ -3,11 +3,12 @@
 
 mod client;
 mod collection;
-mod conflicts;
 mod connect;
 mod deployment;
 mod diagnosis;
 mod error;
+mod index;
+mod marks;
 mod notes;
 mod options;
 mod settings;

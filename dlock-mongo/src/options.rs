@@ -68,6 +68,8 @@ fn parameters(url: &StoreUrl) -> Result<Vec<(&'static str, String)>> {
         ));
     }
     let mut pairs: Vec<_> = PASSED_ON.iter().filter_map(|name| Some((*name, url.param(name)?.to_owned()))).collect();
+    // Compass writes this name for the usual negotiation, but the driver does not know it.
+    pairs.retain(|(name, value)| *name != "authMechanism" || !value.eq_ignore_ascii_case("DEFAULT"));
     for name in FLAGS.iter().filter(|name| url.param(name).is_some()) {
         pairs.push((name, url.flag(name)?.to_string()));
     }

@@ -21,14 +21,15 @@ pub(crate) async fn check_shard_key(collection: &Collection, answer_by: Moment) 
     }
 }
 
-/// Most users may not read the cluster's configuration. But each shard key has an index.
+/// Most users may not read the cluster's configuration. But each shard key has an index that is not partial.
 async fn check_indexes(collection: &Collection, answer_by: Moment) -> Result<()> {
     let indexes = indexes(collection, answer_by).await;
     let indexes = indexes.map_err(|failure| match failure.code {
         Some(NOT_AUTHORIZED) => collection.needs("the right listIndexes, to check the shard key,", failure),
         _ => failure.error,
     })?;
-    let Some(key) = indexes.iter().find_map(other_key) else { return Ok(()) };
+    let mut whole = indexes.iter().filter(|index| !index.contains_key("partialFilterExpression"));
+    let Some(key) = whole.find_map(other_key) else { return Ok(()) };
     Err(Error::invalid_config(format!(
         "the collection {} has the index {key}, and with such a shard key two clients could hold one lock; drop the index, or let \
          the user read config.collections",

@@ -136,7 +136,7 @@ impl RecordStore for MongoStore {
     }
 
     fn scan_used(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<String>)>> {
-        self.records(prefix, doc! { "idle": { "$ne": true } })
+        self.records(prefix, crate::index::in_use())
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
@@ -172,7 +172,7 @@ impl Purge for MongoStore {
         let written = doc! { "$convert": { "input": "$at", "to": "date", "onError": "$$NOW" } };
         let is_old = doc! { "$gt": [{ "$subtract": ["$$NOW", written] }, millis] };
         let decoded = |Scanned { key, stored, reading }| Some((key, snapshot(Some(stored.ok()?), reading).ok()?));
-        self.0.locks.scan(prefix, doc! { "$expr": is_old }).try_filter_map(move |it| ready(Ok(decoded(it)))).boxed()
+        self.0.locks.scan_where(prefix, is_old).try_filter_map(move |it| ready(Ok(decoded(it)))).boxed()
     }
 
     async fn delete(&self, key: &LockKey, version: &String) -> Result<bool> {

@@ -3,9 +3,8 @@
 //! A write that grants a lock to waiters lists them in the field `granted`, as `ORIGIN:HOLDER`, separated by spaces. The server sends
 //! each client only the writes that name its origin.
 
-use crate::collection::Collection;
+use crate::collection::{Collection, new_id};
 use crate::error::{Failure, no_answer, strange_reply};
-use dlock_core::backend::random_id;
 use dlock_core::record::{Change, WaiterNotifier};
 use dlock_core::{ErrorKind, HolderId, Moment, Result, locked};
 use mongodb::ClientSession;
@@ -50,7 +49,7 @@ impl Watcher {
     /// The stream opens only when a waiter needs it.
     pub(crate) fn start(locks: Collection, notifier: WaiterNotifier) -> Self {
         let shared = Arc::new(Shared {
-            origin: format!("{:016x}", random_id()),
+            origin: new_id(),
             notifier,
             demand: Notify::new(),
             wanted_until: Mutex::new(locks.deployment.clock.now()),

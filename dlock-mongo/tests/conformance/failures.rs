@@ -1,7 +1,7 @@
 //! Servers that are missing, hang, crash or are cut off.
 
 use crate::common::{assert_error, assert_finding, connect, raw_client, registry, run, until, use_lock};
-use dlock_core::ErrorKind::Unavailable;
+use dlock_core::ErrorKind::{InvalidConfig, Unavailable, Unsupported};
 use dlock_core::{Locks, Registry, Result, Severity};
 use dlock_fixtures::{MongoOptions, MongoServer, Relay, with_data_on_disk};
 use futures_util::future::join_all;
@@ -29,6 +29,51 @@ pub(crate) async fn replica_set_without_a_configuration_is_named() {
     let server =
         MongoServer::start_standalone(&MongoOptions { arguments: &["--replSet=tests"], ..MongoOptions::default() });
     assert_error(connect(&MongoServer::url_of_set(&server.address())).await, Unavailable, "rs.initiate()");
+}
+
+pub(crate) async fn server_may_require_an_api_version() {
+    let server = MongoServer::start_standalone(&with_test_commands());
+    let early = connect(&server.url()).await.unwrap();
+    let guard = early.lock("held").acquire().await.unwrap();
+    let client = raw_client(&server.url()).await;
+    run(&client, "admin", doc! { "setParameter": 1, "requireApiVersion": true }).await;
+    let with_client = Registry::new().with(dlock_mongo::driver_with(client));
+    assert_error(with_client.connect("mongodb://").await, InvalidConfig, "server_api");
+    let late = connect(&server.url()).await.unwrap();
+    use_lock(&late, "one").await.unwrap();
+    assert_finding(&late, "replica", Severity::Ok, "standalone").await;
+    until("the earlier client names a version", async || early.inspect("held").await.is_ok()).await;
+    guard.release().await.unwrap();
+}
+
+fn with_test_commands() -> MongoOptions {
+    MongoOptions { arguments: &["--setParameter=enableTestCommands=1"], ..MongoOptions::default() }
+}
+
+/// Makes the server answer the next commands of this name with an error code.
+async fn refuse(client: &mongodb::Client, command: &str, code: i32, times: i32) {
+    let data = doc! { "failCommands": [command], "errorCode": code };
+    run(client, "admin", doc! { "configureFailPoint": "failCommand", "mode": { "times": times }, "data": data }).await;
+}
+
+pub(crate) async fn feature_that_documentdb_lacks_is_no_outage() {
+    let server = MongoServer::start_standalone(&with_test_commands());
+    let client = raw_client(&server.url()).await;
+    refuse(&client, "aggregate", 304, 1).await;
+    assert_error(connect(&server.url()).await, Unsupported, "use MongoDB itself");
+}
+
+/// Atlas has this code for a missing right, and also for passing failures.
+pub(crate) async fn job_that_ends_during_refusals_runs_once() {
+    let server = MongoServer::start_standalone(&with_test_commands());
+    let client = raw_client(&server.url()).await;
+    let job = async || connect(&server.url()).await.unwrap().job("migration").once_for("v1");
+    let work = async |_| {
+        refuse(&client, "findAndModify", 8_000, 2).await;
+        Ok::<_, dlock_core::Error>(())
+    };
+    let _ran = job().await.run(work).await.unwrap();
+    assert!(job().await.done().await.unwrap().is_some());
 }
 
 pub(crate) async fn hanging_server_does_not_exhaust_the_pool() {

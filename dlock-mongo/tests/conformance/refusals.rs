@@ -1,7 +1,7 @@
 //! Set-ups that can't be safe, and what `dlock doctor` reports.
 
 use crate::common::{
-    SECRET, add_user, as_user, assert_error, assert_finding, connect, raw_client, root, run, until, use_lock,
+    SECRET, add_user, as_user, assert_error, assert_finding, connect, raw_client, registry, root, run, until, use_lock,
     with_users,
 };
 use dlock_core::ErrorKind::{InvalidConfig, Unauthorized};
@@ -45,7 +45,10 @@ pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
     );
 
     add_user(&root, "reader", &["find"]).await;
-    let reader = connect(&as_user(&url, "reader", SECRET)).await.unwrap();
+    let reader_url = format!("{}&authMechanism=DEFAULT", as_user(&url, "reader", SECRET));
+    let reader = connect(&reader_url).await.unwrap();
+    let done = registry().init(&reader_url.parse().unwrap()).await.unwrap().unwrap();
+    assert!(done.contains("with the rights listIndexes and createIndex"), "{done}");
     assert_error(use_lock(&reader, "one").await, Unauthorized, "insert and update on the collection test.dlock_locks");
     // The server quotes the beginning of each text in its refusal, and cuts one of these keys within a character.
     for start in ["", "a", "ab"] {
@@ -99,6 +102,11 @@ pub(crate) async fn shard_key_must_be_the_id() {
     ] {
         run(&root, "admin", doc! { "shardCollection": format!("test.{name}"), "key": key }).await;
     }
+    let done = registry().init(&as_user(&url, "root", SECRET).parse().unwrap()).await.unwrap().unwrap();
+    assert!(done.contains("once all clients"), "{done}");
+    let index =
+        doc! { "name": "dlock_in_use", "key": { "idle": 1, "_id": 1 }, "partialFilterExpression": { "idle": false } };
+    run(&root, "test", doc! { "createIndexes": "ranges", "indexes": [index] }).await;
     for user in ["root", "app"] {
         for name in ["hashed", "ranges"] {
             use_lock(&open(user, name).await.unwrap(), "one").await.unwrap();

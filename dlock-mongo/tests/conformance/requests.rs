@@ -1,10 +1,12 @@
 //! What a lock costs.
 
-use crate::common::{connect, raw_client, registry, run, until, use_lock};
-use dlock_core::record::RecordStore;
-use dlock_core::{Config, LockKey};
-use dlock_fixtures::{MongoServer, PATIENT, Relay};
+use crate::common::{assert_finding, connect, raw_client, registry, run, until, use_lock};
+use dlock_core::record::{Record, RecordStore};
+use dlock_core::{Config, LockKey, Severity};
+use dlock_fixtures::{MongoOptions, MongoServer, PATIENT, Relay};
 use dlock_mongo::MongoStore;
+use futures_util::TryStreamExt;
+use futures_util::future::join_all;
 use mongodb::bson::{Document, doc};
 use std::time::Duration;
 
@@ -82,6 +84,69 @@ pub(crate) async fn client_that_keeps_losing_conflicts_stops_writing() {
     for expected in [true, true, true, false, false] {
         assert_eq!(conflict_writes().await, expected);
     }
+    // Each key has its own count.
     assert!(create("free").await);
+    assert!(!conflict_writes().await);
+    assert!(!create("free").await);
+    assert!(raw.find_one(doc! { "_id": "free" }).await.unwrap().unwrap().contains_key("seen"));
+    let notes = store.notes().unwrap();
+    let taken = LockKey::new("taken").unwrap();
+    assert!(notes.swap_note(&taken, notes.read_note(&taken).await.unwrap().as_ref(), "{}").await.unwrap());
     assert!(conflict_writes().await);
+}
+
+/// Each write of an onlooker could make the server start the holder's renewal again.
+pub(crate) async fn onlookers_soon_stop_writing() {
+    let server = MongoServer::start();
+    let holder = connect(&format!("{}&ttl=1h", server.url())).await.unwrap();
+    let _guard = holder.lock("one").acquire().await.unwrap();
+    let _ran = holder.job("nightly").once_for("1").run(async |_| Ok::<_, dlock_core::Error>(())).await.unwrap();
+    let relay = Relay::recording(server.port());
+    let onlooker = connect(&format!("{}&ttl=1h", relay.url(&server.url()))).await.unwrap();
+    for round in 1..=3 {
+        use_lock(&onlooker, "another").await.unwrap();
+        let before = count(&relay, "findAndModify");
+        for info in join_all((0..30).map(|_| onlooker.inspect("one"))).await {
+            assert!(info.unwrap().is_held());
+        }
+        for history in join_all((0..30).map(async |_| onlooker.job("nightly").history().await)).await {
+            history.unwrap();
+        }
+        let writes = count(&relay, "findAndModify") - before;
+        assert!(writes <= if round == 1 { 9 } else { 0 }, "{writes} writes in round {round}");
+    }
+}
+
+pub(crate) async fn listing_reads_only_the_locks_in_use_after_init() {
+    let server = MongoServer::start_standalone(&MongoOptions::default());
+    let locks = connect(&format!("{}&ttl=1h", server.url())).await.unwrap();
+    let _guard = locks.lock("order/5x").acquire().await.unwrap();
+    assert_finding(&locks, "index", Severity::Ok, "dlock init").await;
+    let client = raw_client(&server.url()).await;
+    let idle = (0..10_000).map(|number| {
+        doc! { "_id": format!("order/{number}"), "v": "1", "idle": true, "record": Record::default().encode() }
+    });
+    client.database("test").collection("dlock_locks").insert_many(idle).await.unwrap();
+    assert_finding(&locks, "index", Severity::Warning, "dlock init").await;
+    assert_finding(&locks, "size", Severity::Ok, "10001 documents").await;
+
+    let examined = async || {
+        let status = run(&client, "admin", doc! { "serverStatus": 1 }).await;
+        status.get_document("metrics").unwrap().get_document("queryExecutor").unwrap().get_i64("scanned").unwrap()
+    };
+    let cost_of_listing = async |prefix| {
+        let before = examined().await;
+        let keys: Vec<_> = locks.list(prefix).map_ok(|info| info.key.to_string()).try_collect().await.unwrap();
+        assert_eq!(keys, ["order/5x"]);
+        examined().await - before
+    };
+    assert!(cost_of_listing("").await >= 10_000);
+    for word in ["created", "found"] {
+        let done = registry().init(&format!("{}&{PATIENT}", server.url()).parse().unwrap()).await.unwrap().unwrap();
+        assert!(done.starts_with(word), "{done}");
+    }
+    for prefix in ["", "order/5x", "order/", "", ""] {
+        assert!(cost_of_listing(prefix).await < 10, "{prefix:?}");
+    }
+    assert_finding(&locks, "index", Severity::Ok, "only the locks that are in use").await;
 }
