@@ -190,7 +190,8 @@ pub(crate) fn no_answer(was_sent: bool) -> Error {
 
 pub(crate) fn corrupt(what: &str) -> Error {
     let message = format!(
-        "the item of this key does not contain a lock: {what}; look at the item, and delete it if it is not needed"
+        "the item of this key does not contain a lock: {what}; it may be another library's lock, which dlock can't share, so use \
+         another table, and hold both locks for as long as that library runs"
     );
     Error::new(ErrorKind::Corrupt, message)
 }

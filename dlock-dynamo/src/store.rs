@@ -52,7 +52,8 @@ impl DynamoStore {
         let this = &*self.0;
         let get = this.client.get_item().table_name(&this.settings.table).key(KEY, AttributeValue::S(id.to_owned()));
         let send = |timing| get.clone().consistent_read(true).customize().interceptor(timing).send();
-        let (output, reading) = this.requester.send(answer_by, send).await?.into_output(&this.settings.table)?;
+        let reply = this.requester.repeat(answer_by, &this.settings.table, send).await?;
+        let (output, reading) = reply.into_output(&this.settings.table)?;
         Ok((output.item, reading))
     }
 
@@ -105,7 +106,7 @@ impl DynamoStore {
                 .expression_attribute_values(":p", prefix);
         }
         let send = |timing| scan.clone().customize().interceptor(timing).send();
-        let reply = this.requester.send(self.default_answer_by(), send).await?;
+        let reply = this.requester.repeat(self.default_answer_by(), &this.settings.table, send).await?;
         let (page, reading) = reply.into_output(&this.settings.table)?;
         Ok((page.items.unwrap_or_default(), reading, page.last_evaluated_key.filter(|last| !last.is_empty())))
     }

@@ -6,7 +6,7 @@ mod support;
 use aws_sdk_dynamodb::types::AttributeValue;
 use dlock_core::{Clock, Locks, Registry};
 use dlock_fixtures::DynamoServer;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use support::proxy::Proxy;
 use support::{Item, items, raw};
 
@@ -59,6 +59,38 @@ async fn items_have_the_documented_size() {
     let idle = size(&items(&client, "").await[0]);
     println!("idle {idle} bytes, held {held}, with ten waiters {crowded}: {} per waiter", (crowded - held) / 10);
     assert!(idle <= 200 && held <= 600 && crowded <= held + 10 * 300);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_with_a_full_history_has_the_documented_price() {
+    let server = DynamoServer::start();
+    drop(connect(&format!("{}&create=true", server.url())).await);
+    let proxy = Proxy::start(server.port());
+    let locks = connect(&format!("{}&ttl=1h&op_timeout=30s", proxy.url())).await;
+    let label = "worker-7.example.internal pid 12345 report-builder";
+    let job = locks.job(locks.lock("invoices/2026/report").label(label));
+    let minute = Duration::from_secs(60);
+    let now = SystemTime::now();
+    for minutes_ago in (1..=22).rev() {
+        proxy.take_log();
+        let job = job.clone().once_per(minute).due_at(now - minute * minutes_ago);
+        let _ran = job.run(async |_| Ok::<_, dlock_core::Error>(())).await.unwrap();
+    }
+    let is_note = |text: &str| text.contains("dlock note");
+    let stored = items(&raw(&server.endpoint()), "").await;
+    let note = size(stored.iter().find(|item| is_note(item["lock_key"].as_s().unwrap())).unwrap());
+    let log = proxy.take_log();
+    let units = |operation: &str, unit: usize| -> usize {
+        let requests = log.iter().filter(|request| request.operation == operation);
+        requests.map(|request| if is_note(&request.body) { note.div_ceil(unit) } else { 1 }).sum()
+    };
+    let writes = units("PutItem", 1_024);
+    let reads = units("GetItem", 4_096);
+    println!(
+        "the note has {note} bytes; a run takes {} requests, {writes} write units and {reads} read units",
+        log.len()
+    );
+    assert!((4_096..=5_120).contains(&note) && writes <= 12 && reads <= 6);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,6 +5,7 @@ mod support;
 
 use dlock_core::{Attempt, Clock, Effect, ErrorKind, LockKey, Locks, Registry, Request, Ttl};
 use dlock_fixtures::DynamoServer;
+use futures_util::TryStreamExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -52,6 +53,34 @@ async fn throttled_requests_are_repeated_and_not_reported_as_contention() {
         guard.release().await.unwrap();
     }
     assert!(proxy.take_log().len() > 12);
+}
+
+#[tokio::test]
+async fn scans_and_reads_are_repeated_after_an_internal_error() {
+    let (_server, proxy, locks, direct) = set_up("&op_timeout=30s").await;
+    let _guard = direct.lock("k").acquire().await.unwrap();
+    let _ran = direct.job("report").once_for("1").run(async |_| Ok::<_, dlock_core::Error>(())).await.unwrap();
+    let mut fails = false;
+    proxy.act(move |_| {
+        fails = !fails;
+        if fails { Action::Refuse(500, "InternalServerError") } else { Action::Pass }
+    });
+    assert_eq!(locks.list("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
+    assert_eq!(locks.jobs("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
+    assert!(locks.inspect("k").await.unwrap().is_held());
+}
+
+/// The service sends this error now and then, although the credentials are valid.
+#[tokio::test]
+async fn job_that_ends_during_refusals_runs_once() {
+    let (_server, proxy, locks, direct) = set_up("&op_timeout=30s").await;
+    let work = async |_| {
+        let mut refusals = std::iter::repeat_n(Action::Refuse(400, "UnrecognizedClientException"), 2);
+        proxy.act(move |_| refusals.next().unwrap_or(Action::Pass));
+        Ok::<_, dlock_core::Error>(())
+    };
+    let _ran = locks.job("migration").once_for("v1").run(work).await.unwrap();
+    assert!(direct.job("migration").once_for("v1").done().await.unwrap().is_some());
 }
 
 #[tokio::test]
