@@ -22,8 +22,9 @@ impl<T> Reply<T> {
         self.outcome.reading.get().copied()
     }
 
-    fn has_response(&self) -> bool {
-        self.result.is_ok() || self.refusal().is_some()
+    /// Whether the service has answered, and has not failed itself.
+    fn is_answer(&self) -> bool {
+        self.result.is_ok() || self.refusal().is_some_and(|refusal| refusal.status < 500 || refusal.is_throttled())
     }
 
     pub(crate) fn refusal(&self) -> Option<&Refusal> {
@@ -47,8 +48,8 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
-    /// Like [`Requester::send`], but repeats the request once if the connection was closed. Use this function only for requests that
-    /// are safe to repeat.
+    /// Like [`Requester::send`], but repeats the request once if the connection was closed or the service has failed. Use this function
+    /// only for requests that are safe to repeat.
     ///
     /// A server may close an idle connection just as the client starts to use it.
     pub(crate) async fn send_twice<T: Send, F>(
@@ -60,7 +61,7 @@ impl Requester {
         F: Future<Output = object_store::Result<T>> + Send,
     {
         let reply = self.send(answer_by, &send).await?;
-        if reply.has_response() { Ok(reply) } else { self.send(answer_by, &send).await }
+        if reply.is_answer() { Ok(reply) } else { self.send(answer_by, &send).await }
     }
 
     /// Sends a request. A throttled request is [retried](retry_throttled) until `answer_by`. `send` must add the

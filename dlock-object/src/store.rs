@@ -80,6 +80,10 @@ pub(crate) struct Object {
     pub(crate) written: SystemTime,
 }
 
+fn to_snapshot((found, reading): (Option<Object>, Option<ClockReading>)) -> Result<Snapshot<UpdateVersion>> {
+    Snapshot::decode(found.map(|object| (object.version, object.content)), reading)
+}
+
 pub(crate) fn put_options(expected: Option<UpdateVersion>, extensions: Extensions) -> PutOptions {
     // By default, Google Cloud Storage caches the objects of a public bucket for an hour.
     let attributes = Attributes::from_iter([(Attribute::CacheControl, "no-store")]);
@@ -118,6 +122,17 @@ impl ObjectRecordStore {
             return Ok((None, reading));
         }
         Ok((Some(reply.into_output(&this.bucket_description)?), reading))
+    }
+
+    /// Reads the object after a write of `content` has met a conflict. A proxy, or the service itself, may have sent that write twice.
+    async fn after_conflict(&self, path: &Path, content: &str, answer_by: Moment) -> SwapOutcome<UpdateVersion> {
+        match self.get(path, answer_by).await {
+            Ok((Some(object), reading)) if object.content == content.as_bytes() => {
+                SwapOutcome::Written { version: Some(object.version), reading }
+            }
+            // After an error, `dlock-core` reads the object again.
+            present => SwapOutcome::Conflict(present.and_then(to_snapshot).ok()),
+        }
     }
 
     /// Lists the objects whose names are a key under `prefix`, followed by `mark`. Returns each key, and the time since the last write.
@@ -212,9 +227,7 @@ impl RecordStore for ObjectRecordStore {
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<UpdateVersion>> {
-        let (found, reading) =
-            self.get(&path_of(&self.0.settings.folder, key), answer_by.min(self.default_answer_by())).await?;
-        Snapshot::decode(found.map(|object| (object.version, object.content)), reading)
+        to_snapshot(self.get(&path_of(&self.0.settings.folder, key), answer_by.min(self.default_answer_by())).await?)
     }
 
     async fn swap(&self, change: &Change<UpdateVersion>) -> Result<SwapOutcome<UpdateVersion>> {
@@ -227,7 +240,7 @@ impl RecordStore for ObjectRecordStore {
         };
         let reply = this.requester.send_authorized(change.answer_by, send).await?;
         if reply.refusal().is_some_and(|refusal| refusal.is_conflict(change.expected.is_some())) {
-            return Ok(SwapOutcome::Conflict(None));
+            return Ok(self.after_conflict(&path, &content, change.answer_by).await);
         }
         let reading = reply.reading();
         let is_throttled = reply.refusal().is_some_and(Refusal::is_throttled);

@@ -1,13 +1,14 @@
-//! Checks the request counts in docs/reference/costs.md.
+//! Checks the request counts in docs/reference/costs.md, and the requests that follow a failed one.
 #![allow(clippy::unwrap_used)]
 
 mod support;
 
-use dlock_core::{Locks, Registry};
+use dlock_core::{ErrorKind, Locks, Registry};
 use dlock_fixtures::{ObjectServer, ObjectServerKind};
+use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use std::time::Duration;
-use support::proxy::Proxy;
+use support::proxy::{Action, Proxy};
 
 /// Returns the number of reads and writes since the last call.
 fn counted(proxy: &Proxy) -> (usize, usize) {
@@ -90,4 +91,39 @@ async fn check_waiting(kind: ObjectServerKind) {
     println!("{kind:?}, hand-over: {of_holder:?} and {of_waiter:?}");
     assert!(of_holder.1 <= 2 && of_waiter.0 <= 3 && of_waiter.1 <= 2, "{of_holder:?} {of_waiter:?}");
     guard.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn release_that_was_carried_out_and_then_refused_is_no_loss() {
+    let server = start(ObjectServerKind::S3).await;
+    let proxy = Proxy::start(server.port());
+    let locks = connect(&proxy.url()).await;
+    for (status, code, requests) in [(412, "PreconditionFailed", (1, 1)), (503, "SlowDown", (1, 2))] {
+        let guard = locks.lock("k").acquire().await.unwrap();
+        let mut first = Some(Action::PassAndRefuse(status, code));
+        proxy.act(move |_| first.take().unwrap_or(Action::Pass));
+        counted(&proxy);
+        guard.release().await.expect(code);
+        assert_eq!(counted(&proxy), requests, "{code}");
+    }
+
+    let guard = locks.lock("k").acquire().await.unwrap();
+    assert!(connect(&server.url()).await.break_lock("k", &guard.holder()).await.unwrap());
+    assert_eq!(guard.release().await.unwrap_err().kind(), ErrorKind::LeaseLost);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listing_repeats_a_request_after_an_internal_error() {
+    let server = start(ObjectServerKind::S3).await;
+    let proxy = Proxy::start(server.port());
+    let locks = connect(&format!("{}&ttl=1h", proxy.url())).await;
+    let _guard = locks.lock("k").acquire().await.unwrap();
+    counted(&proxy);
+    let mut fails = false;
+    proxy.act(move |_| {
+        fails = !fails;
+        if fails { Action::Refuse(500, "InternalError") } else { Action::Pass }
+    });
+    assert_eq!(locks.list("").try_collect::<Vec<_>>().await.unwrap().len(), 1);
+    assert_eq!(counted(&proxy), (4, 0));
 }

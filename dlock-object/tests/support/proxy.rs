@@ -8,10 +8,17 @@ pub(crate) enum Action {
     Pass,
     /// Replies with this status and code, without forwarding the request.
     Refuse(u16, &'static str),
+    /// Forwards the request, and still replies with this status and code.
+    PassAndRefuse(u16, &'static str),
     /// Forwards the request without this header, like a server that ignores the header.
     Ignore(&'static str),
     /// Redirects each write to a login page, and answers each read with that page, like the gateway of a public Wi-Fi network.
     Login,
+}
+
+fn refusal(status: u16, code: &str) -> HttpAction {
+    let body = format!("<Error><Code>{code}</Code><Message>refused by the test</Message></Error>");
+    HttpAction::dated_reply(status, "application/xml", body)
 }
 
 pub(crate) struct Proxy(HttpProxy);
@@ -38,10 +45,8 @@ impl Proxy {
                 HttpAction::Reply(303, "location: /login\r\n".to_owned(), String::new())
             }
             Action::Login => HttpAction::Reply(200, "etag: \"login\"\r\n".to_owned(), "login".to_owned()),
-            Action::Refuse(status, code) => {
-                let body = format!("<Error><Code>{code}</Code><Message>refused by the test</Message></Error>");
-                HttpAction::dated_reply(status, "application/xml", body)
-            }
+            Action::Refuse(status, code) => refusal(status, code),
+            Action::PassAndRefuse(status, code) => HttpAction::AfterPassing(Box::new(refusal(status, code))),
         });
     }
 
