@@ -2,7 +2,8 @@
 
 use super::SessionStore;
 use super::open_session::OpenSession;
-use crate::{Cancel, LostCause, backoff};
+use crate::client::retry::{Retry, Stake};
+use crate::{Cancel, LostCause, Moment, backoff};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,21 +34,13 @@ pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, wh
     };
     session.deadline.end(cause);
     tracing::debug!(session = ?session.handle, cause = cause.as_str(), "a session ended");
-    // An outage has no time limit here, because a store that restarts gives each session a new TTL. A store that only refuses ends the
-    // session by itself within a TTL.
-    let mut refused_since = None;
-    for pause in backoff() {
-        let ended = session.call(clock.now() + session.op_timeout, session.store.end(&session.handle)).await;
-        let Err(error) = ended else { return };
-        refused_since = (!error.may_pass()).then(|| refused_since.unwrap_or_else(|| clock.now()));
-        if refused_since.is_some_and(|since| clock.now().since(since) >= session.ttl) {
-            return;
-        }
-        tokio::select! {
-            biased;
-            () = stop.fired() => return,
-            () = clock.sleep(pause) => {}
-        }
+    // Retry without a time limit, because the session may still exist in the store after a long outage.
+    let retry = Retry::without_client(clock, Stake::Duty, Moment::MAX).slowing_to(session.ttl);
+    let end = || session.call(clock.now() + session.op_timeout, session.store.end(&session.handle));
+    tokio::select! {
+        biased;
+        _ = retry.run(end) => {}
+        () = stop.fired() => {}
     }
 }
 
