@@ -4,7 +4,7 @@
 //!
 //! ```
 //! let locks = dlocks::blocking::connect("memory:")?;
-//! locks.lock("invoices/42").run(|held| println!("charging the card, with the fencing token {}", held.token()))?;
+//! locks.lock("invoices/42").run(|held| println!("adding a line, with the fencing token {}", held.token()))?;
 //! locks.close()?;
 //! # Ok::<(), dlocks::Error>(())
 //! ```

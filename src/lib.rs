@@ -1,5 +1,5 @@
-//! dlock lets programs on several machines take turns, run a scheduled job once, or elect a leader. It keeps its locks in a
-//! [store](#stores) that you already run, such as Redis or PostgreSQL.
+//! dlock lets programs on several machines take turns, run a scheduled job once, or elect a leader. The same code runs on Redis, etcd,
+//! ZooKeeper, DynamoDB, PostgreSQL and [other stores](#stores), and a URL selects the store.
 //!
 //! ```
 //! type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -8,15 +8,15 @@
 //! async fn main() -> Result<(), Error> {
 //!     let locks = dlocks::connect("memory:").await?; // or redis://127.0.0.1:6379
 //!
-//!     // Waits for the lock, renews it while `charge` runs, and releases it.
-//!     // A second caller runs `charge` after this one.
-//!     locks.lock("invoices/42").run_fallible(charge).await?;
+//!     // Waits for the lock, renews it while `add_line` runs, and releases it.
+//!     // A second caller runs `add_line` after this one. For work that must happen only once, use a job.
+//!     locks.lock("invoices/42").run_fallible(add_line).await?;
 //!
 //!     Ok(locks.close().await?)
 //! }
 //!
-//! async fn charge(held: dlocks::Held) -> Result<(), Error> {
-//!     println!("charging the card, with the fencing token {}", held.token());
+//! async fn add_line(held: dlocks::Held) -> Result<(), Error> {
+//!     println!("adding a line to the invoice, with the fencing token {}", held.token());
 //!     Ok(())
 //! }
 //! ```
@@ -88,7 +88,8 @@
 //! feature `full` enables these and all stores except `mongo`. `etcd` and `full` need `protoc`. The stores use ring for TLS, unless you
 //! choose [another crypto provider](manual::stores#crypto-providers).
 //!
-//! To use your own pool, client or credentials, see [`registry`]. To add a store, see [`backend`].
+//! To use your own pool, client or credentials, see [`registry`]. To add a store, implement [`LockBackend`](backend::LockBackend) and
+//! [`Lease`](backend::Lease) from the module [`backend`], and prove it with the conformance suite, `dlock-conformance`.
 
 pub mod blocking;
 pub mod manual;
@@ -230,10 +231,6 @@ const FEATURES: &[(&str, &[&str])] = &[
     ("gcs", &["gs", "gcs"]),
     ("azure", &["az"]),
 ];
-
-#[cfg(doctest)]
-#[doc = include_str!("../README.md")]
-struct Readme;
 
 #[cfg(doctest)]
 #[doc = include_str!("README.md")]

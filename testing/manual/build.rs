@@ -19,18 +19,19 @@ fn pages(folder: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Returns the READMEs that their own crates don't test, because their programs name `dlocks`.
+/// Returns the READMEs that their own crates don't test, because their programs name `dlocks` or read `DLOCK_URL`.
 fn readmes(root: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+    let mut found = vec![root.join("README.md")];
     for entry in fs::read_dir(root)? {
         let folder = entry?.path();
         if fs::read_to_string(folder.join("src/lib.rs"))
             .is_ok_and(|source| source.contains("cfg_attr(not(doctest), doc"))
         {
-            let readme = folder.join("README.md");
-            println!("cargo::rerun-if-changed={}", readme.display());
-            found.push(readme);
+            found.push(folder.join("README.md"));
         }
+    }
+    for readme in &found {
+        println!("cargo::rerun-if-changed={}", readme.display());
     }
     found.sort();
     Ok(found)
@@ -72,7 +73,7 @@ fn main() -> io::Result<()> {
             let name = relative.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
             let copy = out.join(format!("{name}.md"));
             fs::write(&copy, with_ignored_programs(&page))?;
-            structs.push(format!("#[doc = include_str!({copy:?})]\n#[allow(non_camel_case_types)]\nstruct {name};\n"));
+            structs.push(format!("#[doc = include_str!({copy:?})]\n#[allow(non_camel_case_types, clippy::upper_case_acronyms)]\nstruct {name};\n"));
         }
     }
     assert!(!structs.is_empty(), "no page in {} has a Rust program", docs.display());

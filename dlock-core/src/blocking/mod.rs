@@ -10,7 +10,7 @@
 //!
 //! let locks = Locks::new(Memory::new())?;
 //! let guard = locks.lock("invoices/42").acquire()?;
-//! println!("charging the card, with the fencing token {}", guard.token());
+//! println!("adding a line to the invoice, with the fencing token {}", guard.token());
 //! drop(guard); // returns when the lock is free
 //! assert!(!locks.inspect("invoices/42")?.is_held());
 //! # Ok::<(), dlock_core::Error>(())
