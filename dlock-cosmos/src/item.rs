@@ -22,7 +22,8 @@ pub(crate) fn item(key: &LockKey, record: &Record) -> String {
 /// The item's ETag is the record's version.
 pub(crate) fn snapshot(item: &Value, reading: Option<ClockReading>) -> Result<Snapshot<String>> {
     let (Some(version), Some(record)) = (item["_etag"].as_str(), item["record"].as_str()) else {
-        let message = "the item of this key does not contain a lock; look at it, and delete it if nobody needs it";
+        let message = "the item of this key does not contain a lock; it may be another library's lock, which dlock can't share, so use \
+                       another container, and hold both locks for as long as that library runs";
         return Err(Error::new(ErrorKind::Corrupt, message));
     };
     Snapshot::decode(Some((version.to_owned(), record)), reading)

@@ -74,8 +74,8 @@ impl Document {
     /// The document's update time is the record's version.
     pub(crate) fn to_snapshot(&self, reading: Option<ClockReading>) -> Result<Snapshot<String>> {
         let Some(record) = self.text(RECORD) else {
-            let message =
-                "the document of this key does not contain a lock; look at it, and delete it if nobody needs it";
+            let message = "the document of this key does not contain a lock; it may be another library's lock, which dlock can't share, so use \
+                 another collection, and hold both locks for as long as that library runs";
             return Err(Error::new(ErrorKind::Corrupt, message));
         };
         Snapshot::decode(Some((self.update_time.clone(), record)), reading)

@@ -129,7 +129,8 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
     }
     let message = match kind {
         ErrorKind::Corrupt => {
-            "the key does not contain a lock; give the locks a prefix of their own, or delete the key if it is not needed"
+            "the key does not contain a lock of dlock, but other data or a lock that dlock can't share, such as Redisson's hash; give all \
+             clients a prefix, and because that excludes no other library, hold both locks for as long as such a library runs"
         }
         ErrorKind::Unauthorized => {
             "the server refused the credentials, or the user lacks a permission; locks need their keys (~), \

@@ -238,7 +238,7 @@ impl Scan {
 fn advise_prefix(link: &Link) {
     if !link.context.has_advised_prefix.swap(true, Ordering::Relaxed) {
         let advice = "without CLIENT NO-TOUCH (Redis 7.2), a listing delays the eviction of those that could be locks; \
-                      give the locks a prefix, as in ?prefix=locks";
+                      give the locks a prefix, as in ?prefix=locks, but note that clients without it then use other locks";
         tracing::warn!(error = advice, "the Redis server has other programs' keys among the locks");
     }
 }

@@ -11,7 +11,8 @@ use std::path::Path;
 use std::str::FromStr;
 
 pub(crate) const UNVERIFIED: &str = "TLS without a check of the server is not offered; remove this setting, and add ca= with a file that \
-    holds the server's certificate or its authority's";
+    holds the server's certificate or its authority's (`openssl s_client -connect HOST:PORT </dev/null >server.pem` saves the server's), and \
+    domain= if the certificate names another host";
 
 impl FromStr for StoreUrl {
     type Err = Error;
