@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod round_trips;
+mod shards;
 mod worker;
 
 use dlock_fixtures::{PATIENT, Store, is_full, with_parameters};

@@ -85,6 +85,14 @@ fn serve(locks: &Locks, scopes: &Scopes, line: &str) -> String {
             std::mem::forget(locks.election("scheduler").ttl(Duration::from_secs(2)).campaign(address).unwrap());
             "leads".to_owned()
         }
+        ["join", name, folder] => {
+            crate::shards::join(locks, name, Path::new(folder));
+            "ok".to_owned()
+        }
+        ["leave"] => {
+            crate::shards::leave(locks);
+            "ok".to_owned()
+        }
         ["ticket", key] => {
             locks.lock(key).acquire().unwrap().into_ticket(Duration::from_secs(600)).unwrap().to_string()
         }
