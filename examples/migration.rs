@@ -1,6 +1,7 @@
 //! Every instance of a service starts with the migration, and it succeeds once: `cargo run --example migration`
 
 use dlocks::{JobOutcome, Locks};
+use std::time::Duration;
 
 type AppError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -11,7 +12,7 @@ async fn migrate(locks: &Locks) -> Result<JobOutcome<()>, AppError> {
         println!("migrating to version 42");
         Ok(())
     };
-    locks.job("migration").once_for("schema-42").wait().run(migrate).await
+    locks.job("migration").once_for("schema-42").wait_at_most(Duration::from_secs(3_600)).run(migrate).await
 }
 
 #[tokio::main]

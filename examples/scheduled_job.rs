@@ -22,8 +22,12 @@ async fn main() -> Result<(), AppError> {
     let mut replicas = Vec::new();
     for replica in 1..=3 {
         let locks = Locks::new(store.another_client())?;
-        let job = locks.job("report").once_per(schedule.clone()).spawn(move |held| send_report(replica, held))?;
+        let job = locks.job("report").schedule(schedule.clone()).spawn(move |held| send_report(replica, held))?;
         replicas.push((locks, job));
+    }
+    let report = Locks::new(store)?.job("report");
+    while report.history().await?.last_success.is_none() {
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // The replicas are shut down one by one, and the others go on.
     for (locks, job) in replicas {
@@ -31,6 +35,5 @@ async fn main() -> Result<(), AppError> {
         job.stop().await?;
         locks.close().await?;
     }
-    assert!(Locks::new(store)?.job("report").history().await?.last_success.is_some());
     Ok(())
 }

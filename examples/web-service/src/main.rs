@@ -52,9 +52,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let listener = tokio::net::TcpListener::bind(variable("LISTEN").as_deref().unwrap_or("127.0.0.1:3000")).await?;
 
     let fence = Fence::new(database.clone());
-    let nightly = "0 3 * * *".parse::<Period>()?.in_time_zone("UTC")?;
+    // The time of day does not matter. For "at three", call `schedule` with "0 3 * * *".
+    let day = "day".parse::<Period>()?.in_time_zone("UTC")?;
     let for_job = fence.clone();
-    let clean_up = locks.job("clean-up").once_per(nightly).spawn(move |_| remove_old_fences(for_job.clone()))?;
+    let clean_up = locks.job("clean-up").once_per(day).spawn(move |_| remove_old_fences(for_job.clone()))?;
     // This leader has no work. The service only asks whether it leads.
     let candidate = locks.election("primary").spawn(listener.local_addr()?.to_string(), |held| held.resigning());
 
