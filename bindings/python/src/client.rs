@@ -4,17 +4,17 @@ use crate::call::Call;
 use crate::candidate::Candidate;
 use crate::error::{Raises, in_argument, unexpected, without_panic};
 use crate::process::ProcessBound;
-use crate::runs::{Runs, Task};
+use crate::runs::{Runs, Task, end_of_term};
 use crate::settings::{JobSettings, LockSettings, Target};
 use crate::slot::{Guard, Slot};
-use dlocks::internal::spawn_uninterrupted;
+use dlocks::internal::spawn_reporting;
 use dlocks::{Error, ErrorKind, HolderId, JobOutcome, Locks, Result, Ticket, Ttl};
-use futures_util::TryStreamExt;
 use futures_util::future::{join_all, join3};
+use futures_util::{FutureExt, TryStreamExt};
 use pyo3::prelude::*;
 use serde::Serialize;
 use serde_json::json;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 #[pyclass(frozen)]
 pub(crate) struct Config(dlocks::Config);
@@ -153,7 +153,7 @@ impl Client {
 
     fn spawn_job(&self, job: &JobSettings) -> Raises<Runs> {
         let job = job.job(self.0.get()?);
-        Ok(Runs::start(|offering| spawn_uninterrupted(&job, move |held| offering.work(held)).map(Task::Job))?)
+        Ok(Runs::start(|offering| spawn_reporting(&job, move |held| offering.work(held)).map(Task::Job))?)
     }
 
     fn job_history(&self, job: &JobSettings) -> Raises<Call> {
@@ -164,6 +164,21 @@ impl Client {
     fn forget_job(&self, job: &JobSettings) -> Raises<Call> {
         let job = job.job(self.0.get()?);
         Ok(Call::new(async move { job.forget().await }))
+    }
+
+    fn pause_job(&self, job: &JobSettings, reason: Option<String>, until: Option<SystemTime>) -> Raises<Call> {
+        let job = job.job(self.0.get()?);
+        Ok(Call::new(async move { job.pause(reason.as_deref(), until).await }))
+    }
+
+    fn resume_job(&self, job: &JobSettings) -> Raises<Call> {
+        let job = job.job(self.0.get()?);
+        Ok(Call::new(async move { job.resume().await }))
+    }
+
+    fn retry_job(&self, job: &JobSettings) -> Raises<Call> {
+        let job = job.job(self.0.get()?);
+        Ok(Call::new(async move { job.retry().await }))
     }
 
     fn campaign(&self, lock: LockSettings, address: String, slot: &Slot) -> Raises<Call> {
@@ -185,7 +200,7 @@ impl Client {
         let election = lock.election(self.0.get()?);
         let mut handle = None;
         let runs = Runs::start(|offering| {
-            let candidate = election.spawn_fallible(address, move |held| offering.work(held));
+            let candidate = election.spawn_fallible(address, move |held| offering.work(held).map(end_of_term));
             Ok(Task::Leader(handle.insert(candidate).clone()))
         })?;
         Ok((Candidate(ProcessBound::new(handle.expect("`start` has called the closure"))), runs))

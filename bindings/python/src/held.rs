@@ -27,6 +27,11 @@ impl Held {
         async move { if losses.is_empty() { std::future::pending().await } else { select_all(losses).await.0.as_str() } }
     }
 
+    fn wait_unless_lost(&self, event: impl Future<Output = ()> + Send + 'static, limit: Option<Duration>) -> Call {
+        let either = select(Box::pin(event), Box::pin(self.first_loss()));
+        Call::new(async move { Ok(within(limit, either).await.is_some()) })
+    }
+
     fn first(&self) -> dlocks::Result<&dlocks::Held> {
         self.each().next().ok_or_else(|| Error::new(ErrorKind::Unexpected, "no lock is held"))
     }
@@ -68,9 +73,16 @@ impl Held {
 
     /// Waits until the leader is asked to resign, or its lock has ended. The result is `false` if the time is up first.
     fn resigning(&self, limit: Option<Duration>) -> Raises<Call> {
-        let resigning = Box::pin(self.first()?.resigning());
-        let lost = Box::pin(self.first_loss());
-        Ok(Call::new(async move { Ok(within(limit, select(resigning, lost)).await.is_some()) }))
+        Ok(self.wait_unless_lost(self.first()?.resigning(), limit))
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.each().any(dlocks::Held::is_stopping)
+    }
+
+    /// Like `resigning`, but also for a spawned job.
+    fn stopping(&self, limit: Option<Duration>) -> Raises<Call> {
+        Ok(self.wait_unless_lost(self.first()?.stopping(), limit))
     }
 
     fn lost_cause(&self) -> Option<&'static str> {

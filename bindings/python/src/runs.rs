@@ -5,6 +5,7 @@ use crate::error::{Raises, without_panic};
 use crate::process::ProcessBound;
 use crate::slot::{Guard, Slot};
 use dlocks::backend::locked;
+use dlocks::internal::End;
 use dlocks::{Held, Result, SpawnedJob};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -13,22 +14,30 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// The error is a text for the log.
-type Outcome = std::result::Result<(), String>;
-
-pub(crate) const INTERRUPTED: &str = "the work was interrupted";
-
-/// One call of the work. Dropping it reports a failure.
+/// One call of the work. Dropping it reports an interruption.
 pub(crate) struct Run {
     pub(crate) held: Held,
-    end: oneshot::Sender<Outcome>,
+    end: oneshot::Sender<End>,
 }
 
 impl Run {
-    pub(crate) fn end(self, outcome: Outcome) -> Result<()> {
+    pub(crate) fn end(self, end: End) -> Result<()> {
         let kept = self.held.check();
-        let _ = self.end.send(outcome);
+        let _ = self.end.send(end);
         kept
+    }
+}
+
+pub(crate) fn failed(text: String) -> End {
+    End::Failed { log: text.clone(), detail: text }
+}
+
+/// What a leader's work returns. The error is a text for the log.
+pub(crate) fn end_of_term(end: End) -> std::result::Result<(), String> {
+    match end {
+        End::Succeeded => Ok(()),
+        End::Failed { log, .. } => Err(log),
+        End::Interrupted => Err("the work was interrupted".to_owned()),
     }
 }
 
@@ -47,7 +56,7 @@ pub(crate) struct Offering {
 
 impl Offering {
     /// Ends when Python has done the work.
-    pub(crate) fn work(&self, held: Held) -> BoxFuture<'static, Outcome> {
+    pub(crate) fn work(&self, held: Held) -> BoxFuture<'static, End> {
         let patience = held.ttl();
         let (end, mut ended) = oneshot::channel();
         let mut offer = locked(&self.offer);
@@ -60,13 +69,13 @@ impl Offering {
                 Some(ended) => ended,
                 // Otherwise, an event loop that no longer runs would keep the other replicas waiting for ever.
                 None if locked(&offer).run.take().is_some() => {
-                    return Err(
-                        "Python has not started the work within the TTL; keep its event loop running".to_owned()
+                    return failed(
+                        "Python has not started the work within the TTL; keep its event loop running".to_owned(),
                     );
                 }
                 None => ended.await,
             };
-            ended.unwrap_or_else(|_| Err(INTERRUPTED.to_owned()))
+            ended.unwrap_or(End::Interrupted)
         })
     }
 }

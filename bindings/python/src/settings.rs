@@ -2,12 +2,13 @@
 
 use crate::error::{Raises, check_parking_time, in_argument, without_panic};
 use crate::slot::Guard;
+use dlocks::internal::{utc_offset, zone_name};
 use dlocks::{
     Election, Error, ErrorKind, Job, JobGuard, JobOutcome, JobRun, Lock, LockKey, Locks, Period, Result, RunState, Ttl,
 };
 use pyo3::prelude::*;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// Calls a builder's method if the setting has a value.
 fn set<B, T>(builder: B, value: Option<T>, method: impl FnOnce(B, T) -> B) -> B {
@@ -143,7 +144,8 @@ impl Target {
 #[derive(Clone)]
 pub(crate) struct JobSettings {
     lock: LockSettings,
-    period: Option<Period>,
+    schedule: Option<Period>,
+    once_per: Option<Period>,
     once_for: Option<String>,
     attempts: Option<u32>,
     wait: bool,
@@ -151,8 +153,8 @@ pub(crate) struct JobSettings {
     max_hold_from_history: bool,
 }
 
-fn period(text: &str, time_zone: Option<&str>) -> Result<Period> {
-    let period: Period = text.parse().map_err(in_argument("once_per"))?;
+fn period(argument: &str, text: &str, time_zone: Option<&str>) -> Result<Period> {
+    let period: Period = text.parse().map_err(in_argument(argument))?;
     let Some(name) = time_zone else { return Ok(period) };
     period.in_time_zone(name).map_err(in_argument("time_zone"))
 }
@@ -163,6 +165,7 @@ impl JobSettings {
     #[allow(clippy::too_many_arguments, reason = "they are the keyword arguments of `Locks.job`")]
     fn new(
         lock: LockSettings,
+        schedule: Option<&str>,
         once_per: Option<&str>,
         time_zone: Option<&str>,
         once_for: Option<String>,
@@ -171,8 +174,20 @@ impl JobSettings {
         force: bool,
         max_hold_from_history: bool,
     ) -> Raises<Self> {
-        let period = without_panic(|| once_per.map(|text| period(text, time_zone)).transpose())?;
-        Ok(Self { lock, period, once_for, attempts, wait, force, max_hold_from_history })
+        let schedule = without_panic(|| schedule.map(|text| period("schedule", text, time_zone)).transpose())?;
+        let once_per = without_panic(|| once_per.map(|text| period("once_per", text, time_zone)).transpose())?;
+        Ok(Self { lock, schedule, once_per, once_for, attempts, wait, force, max_hold_from_history })
+    }
+
+    /// Returns the same settings with another key and id. `Config::check_job` checks them.
+    fn renamed(&self, key: String, once_for: Option<String>) -> Self {
+        Self { lock: LockSettings { key, ..self.lock.clone() }, once_for, ..self.clone() }
+    }
+
+    /// The offset in seconds and the name of the job's time zone. A duration has no zone.
+    fn zone_at(&self, time: SystemTime) -> Option<(i32, Option<String>)> {
+        let period = self.schedule.as_ref().or(self.once_per.as_ref())?;
+        Some((utc_offset(period, time)?, zone_name(period)))
     }
 }
 
@@ -195,7 +210,8 @@ impl JobSettings {
     }
 
     pub(crate) fn job(&self, locks: &Locks) -> Job {
-        let job = set(locks.job(self.lock.lock(locks)), self.period.clone(), Job::once_per);
+        let job = set(locks.job(self.lock.lock(locks)), self.schedule.clone(), Job::schedule);
+        let job = set(job, self.once_per.clone(), Job::once_per);
         let job = set(job, self.once_for.as_deref(), Job::once_for);
         let job = set(job, self.attempts, Job::attempts);
         let job = if self.wait { job.wait() } else { job };
@@ -206,6 +222,7 @@ impl JobSettings {
     /// Checks the lock alone first, so that the error names the right argument.
     pub(crate) fn check(&self, locks: &Locks) -> Result<()> {
         locks.job(self.lock.lock(locks)).check().map_err(in_argument("key"))?;
-        self.job(locks).check().map_err(in_argument(if self.once_for.is_some() { "once_for" } else { "once_per" }))
+        let times = if self.schedule.is_some() { "schedule" } else { "once_per" };
+        self.job(locks).check().map_err(in_argument(if self.once_for.is_some() { "once_for" } else { times }))
     }
 }

@@ -5,9 +5,10 @@ use crate::candidate::Campaign;
 use crate::error::{Raises, check_parking_time, without_panic};
 use crate::held::Held;
 use crate::process::ProcessBound;
-use crate::runs::{INTERRUPTED, Run};
+use crate::runs::{Run, failed};
 use crate::settings::Target;
 use dlocks::backend::locked;
+use dlocks::internal::End;
 use dlocks::{AllGuard, Error, JobGuard, Leadership, LockGuard, LostCause, Result};
 use pyo3::prelude::*;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -52,7 +53,7 @@ impl Guard {
             Self::All(guard) => guard.release().await,
             Self::Leader(guard) => guard.resign().await,
             Self::Candidate(campaign) => campaign.candidate.resign_within(campaign.within).await,
-            Self::Run(run) => run.end(Ok(())),
+            Self::Run(run) => run.end(End::Succeeded),
             Self::AwaitingTicket(held) => held.check().and(Err(Error::lost(LostCause::Released))),
             Self::Job(guard) => {
                 // As in `Job::run`, a success that can't be recorded is a warning.
@@ -155,16 +156,18 @@ impl Slot {
         Call::new(self.clone().released())
     }
 
-    /// Ends work that has failed, or that was cancelled if there is no `failure`.
-    fn give_up(&self, failure: Option<String>) -> Call {
+    /// Ends work that has raised an exception of this class. Without `is_failure`, the class also stands for a cancellation.
+    fn give_up(&self, exception: String, is_failure: bool) -> Call {
         let slot = self.clone();
         Call::new(async move {
-            match (slot.take()?, failure) {
-                (Some(Guard::Job(job)), Some(failure)) => job.fail(failure).await,
-                (Some(Guard::Job(job)), None) => job.cancel().await,
-                (Some(Guard::Run(run)), failure) => run.end(Err(failure.unwrap_or_else(|| INTERRUPTED.to_owned()))),
-                (Some(guard), _) => guard.unfinished().release().await,
-                (None, _) => Ok(()),
+            match slot.take()? {
+                Some(Guard::Job(job)) if is_failure => job.fail(exception).await,
+                Some(Guard::Job(job)) => job.cancel().await,
+                Some(Guard::Run(run)) if !is_failure && run.held.is_stopping() => run.end(End::Interrupted),
+                // As an interruption, the run would be repeated without a pause.
+                Some(Guard::Run(run)) => run.end(failed(exception)),
+                Some(guard) => guard.unfinished().release().await,
+                None => Ok(()),
             }
         })
     }

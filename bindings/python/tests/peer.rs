@@ -13,9 +13,28 @@ fn main() -> Result<(), Box<dyn Error>> {
         ["count", times] => (0..times.parse::<u32>()?).try_for_each(|_| add_one(&locks))?,
         ["ticket", key] => println!("{}", locks.lock(key).acquire()?.into_ticket(TICKET_TIME)?),
         ["adopt", ticket] => println!("{}", locks.adopt(&ticket.parse()?)?.token()),
-        _ => return Err("expected count TIMES, ticket KEY or adopt TICKET".into()),
+        ["replica", schedule] => serve(&locks, schedule)?,
+        _ => return Err("expected count TIMES, ticket KEY, adopt TICKET or replica SCHEDULE".into()),
     }
     Ok(locks.close()?)
+}
+
+/// Does what `replica.py` does, until its input ends.
+fn serve(locks: &Locks, schedule: &str) -> Result<(), Box<dyn Error>> {
+    let schedule = schedule.parse::<dlocks::Period>()?.in_time_zone("UTC")?;
+    let job = locks.job("report").schedule(schedule).spawn(|held| {
+        std::fs::write(format!("began-{}", std::process::id()), "")?;
+        while !std::fs::exists("may-finish")? {
+            if held.is_stopping() {
+                return Err(std::io::Error::from(std::io::ErrorKind::Interrupted));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        std::fs::write(format!("finished-{}", std::process::id()), "")
+    })?;
+    println!("spawned");
+    std::io::read_to_string(std::io::stdin())?;
+    Ok(job.stop()?)
 }
 
 /// The file `counter` contains the sum and the last writer's token.

@@ -1,13 +1,17 @@
+import os
 import re
+import shutil
 import signal
 import subprocess
 import time
+from collections.abc import Callable
 from contextlib import contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = ROOT / "target/debug"
 PATIENCE = 120
+Start = Callable[..., subprocess.Popen[str]]
 DOCUMENTS = [ROOT / "README.md", ROOT / "bindings/python/README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 PAGES = [str(page.relative_to(ROOT)) for page in DOCUMENTS if "```python" in page.read_text()]
 
@@ -33,6 +37,18 @@ def example(text):
 def is_unused(locks, key):
     info = locks.inspect(key)
     return not info.holders and not info.waiters
+
+
+def states(job):
+    return [run.state for run in reversed(job.history().runs)]
+
+
+def program(name: str) -> str:
+    """Finds a program that `cargo xtask servers` has installed."""
+    folders = [os.environ["PATH"], *map(str, ROOT.glob("target/conda/*/bin"))]
+    found = os.environ.get(f"DLOCK_TEST_{name.upper().replace('-', '_')}") or shutil.which(name, path=":".join(folders))
+    assert found, f"{name} is missing; install it with: cargo xtask install"
+    return found
 
 
 def break_lock(locks, key):

@@ -48,6 +48,7 @@ WRONG = {
         "attempts": [1],
     },
     "daily": {"time_zone": [*TEXTS, "Mars/Olympus"], "once_for": ["1"], "attempts": [0, -1, 1.5, True]},
+    "scheduled": {"schedule": ["fortnight", "61 * * * *", 0, []], "once_per": ["day"], "once_for": ["1"]},
     "any": {"keys": ["abc", 7, [7], [], [dlocks.connect("memory:").lock("k")]]},
     "adopt": {"ticket": [*TEXTS, "", "dlock1.k"]},
     "inspect": {"key": KEYS},
@@ -61,6 +62,7 @@ def test_wrong_argument_is_named(memory, function, name):
         "lock": partial(memory.lock, key="k"),
         "job": partial(memory.job, key="k"),
         "daily": partial(memory.job, key="k", once_per="day"),
+        "scheduled": partial(memory.job, key="k", schedule="0 3 * * *"),
     }.get(function) or getattr(memory, function)
     for value in WRONG[function][name]:
         with pytest.raises((TypeError, ValueError), match=name):

@@ -60,3 +60,35 @@ def test_work_that_would_run_without_the_lock_is_refused(memory):
     with pytest.raises(TypeError, match="coroutine"):
         memory.lock("k")(lambda: asyncio.sleep(0))()
     assert is_unused(memory, "k")
+
+
+def test_each_tenant_has_a_job_of_its_own(memory):
+    @memory.job("invoices/{tenant}", once_per="year", wait=True)
+    def bill(tenant):
+        return tenant
+
+    @memory.job(memory.lock("migration", ttl=60), once_for="v{release.major:02}")
+    async def migrate(release):
+        return release.major
+
+    assert [bill("a"), bill(tenant="b"), bill("a"), bill("c")] == ["a", "b", None, "c"]
+    assert memory.job("invoices/b").history().last_success
+    assert [asyncio.run(migrate(SimpleNamespace(major=major))) for major in (1, 2, 1)] == [1, 2, None]
+    assert memory.job("migration").history().runs[0].id == "v02"
+    with pytest.raises(TypeError, match="differs between processes"):
+        bill(object())
+    with pytest.raises(ValueError, match="key"):
+        bill("k" * 256)
+
+
+@pytest.mark.parametrize(
+    ("key", "filled"),
+    [
+        ("{billing}:nightly", "{billing}:nightly"),
+        ("{billing}:{tenant}", "{billing}:acme"),
+        ("{{tenant}}/{tenant!r:>7}", "{{tenant}}/ 'acme'"),
+        ("}{/{}/{0}/{tenants}/{tenant", "}{/{}/{0}/{tenants}/{tenant"),
+    ],
+)
+def test_job_keeps_the_braces_that_name_no_parameter(memory, key, filled):
+    assert memory.job(key)(lambda tenant="acme": held_keys(memory))() == [filled]

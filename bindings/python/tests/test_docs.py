@@ -7,7 +7,7 @@ import dlocks
 from support import PAGES, example, examples, finish
 
 
-# The examples in the reference, for Celery and Django, have tests of their own.
+# The examples in the reference, for Celery, Django and gunicorn, have tests of their own.
 @pytest.mark.parametrize("page", [page for page in PAGES if page != "docs/reference/python.md"])
 def test_examples_of_the_manual_run_and_have_the_right_types(start, tmp_path, page):
     (tmp_path / "manual.py").write_text("\n".join(examples(page)))
@@ -17,8 +17,11 @@ def test_examples_of_the_manual_run_and_have_the_right_types(start, tmp_path, pa
 
 
 def test_unit_tests_of_the_manual_pass(start, tmp_path):
-    (tmp_path / "test_manual.py").write_text(example("@pytest.fixture"))
-    assert "2 passed" in finish(start(sys.executable, "-m", "pytest", "--quiet", "test_manual.py"))
+    tests = example("@pytest.fixture")
+    (tmp_path / "test_manual.py").write_text(tests)
+    assert f"{tests.count('def test_')} passed" in finish(
+        start(sys.executable, "-m", "pytest", "--quiet", "test_manual.py")
+    )
 
 
 def test_leader_of_the_manual_leads(python):

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import queue
+import re
 import signal
 import threading
 from datetime import timedelta
@@ -10,14 +11,10 @@ from datetime import timedelta
 import pytest
 
 import dlocks
-from support import PATIENCE, break_lock, eventually, example, finish, is_unused
+from support import PATIENCE, break_lock, eventually, examples, finish, is_unused, states
 
 DECADE = timedelta(days=3650)
 PATCH = "from gevent import monkey; monkey.patch_all()"
-
-
-def states(job):
-    return [run.state for run in reversed(job.history().runs)]
 
 
 @pytest.mark.each_store
@@ -159,7 +156,8 @@ def test_end_of_asyncio_run_frees_the_lock(locks, python, spawn):
             await begun.wait()
         asyncio.run(main())
     """)
-    assert "interrupted" in process.communicate(timeout=PATIENCE)[1]
+    log = process.communicate(timeout=PATIENCE)[1]
+    assert states(locks.job("k")) == ["cancelled"] if "job" in spawn else "interrupted" in log
     assert is_unused(locks, "k")
 
 
@@ -265,7 +263,7 @@ def test_leader_whose_work_returns_leaves_with_a_warning(memory, caplog):
 
 
 def test_job_of_the_manual_runs(python):
-    recipe = example(".spawn(send_report)").replace("time.sleep(3)", "sys.stdin.read()")
-    process = python(recipe)
-    assert " 03:00:00+0" in process.stdout.readline()
-    assert finish(process) == ""
+    recipe = examples("docs/guides/run-a-job.md")[0].replace("time.sleep(3)", "sys.stdin.read()")
+    process = python(recipe.replace("0 3 * * *", "* * * * * *"))
+    assert re.fullmatch(r"sending the report for .* \d\d:\d\d:\d\d\+0[12]:00\n", process.stdout.readline())
+    finish(process)

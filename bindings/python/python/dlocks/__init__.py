@@ -20,9 +20,13 @@ Signals:
     it is interrupted. `ExitStack` and `acquire` can't promise that.
 
 Shutdown:
-    When the interpreter exits, spawned jobs and leaders on threads finish their present work, and clients are closed.
-    If daemon threads still run, held locks are left to expire, because those threads may rely on them. Locks also
-    expire after `os._exit`, after SIGTERM without a handler, and when uWSGI stops a worker during a request.
+    When the interpreter exits, spawned jobs and leaders on threads see `held.is_stopping` and finish their present
+    work. But by then, Python refuses new work in a `ThreadPoolExecutor` or `ProcessPoolExecutor`, and since 3.12 new
+    threads too. If your work needs those, call the job's `stop` or the candidate's `resign` before the program ends.
+
+    Then the clients are closed. If daemon threads still run, held locks are left to expire, because those threads may
+    rely on them. Locks also expire after `os._exit`, after SIGTERM without a handler, and when uWSGI stops a worker
+    during a request.
 
     If an asyncio loop is closed with unfinished tasks, their locks are freed. gevent never unwinds the greenlets of a
     thread that has ended, so kill them first, or they keep their locks.
@@ -41,6 +45,7 @@ from ._errors import (
     LeaseLost,
     LostCause,
     OutOfAttempts,
+    Paused,
     TimedOut,
     Unauthorized,
     Unavailable,
@@ -49,7 +54,7 @@ from ._errors import (
 )
 from ._guard import AllGuard, Leadership, LockGuard
 from ._held import AllHeld, Held
-from ._info import HolderInfo, JobHistory, JobRun, Leader, LockInfo, WaiterInfo
+from ._info import HolderInfo, JobHistory, JobPause, JobRun, Leader, LockInfo, WaiterInfo
 from ._job import AlreadyDone, Job, JobOutcome, Ran, RunningElsewhere, SpawnedJob, current_job
 from ._lock import AllLocks, AnyLock, Lock
 from ._locks import Locks, connect
@@ -75,6 +80,7 @@ __all__ = [
     "Job",
     "JobHistory",
     "JobOutcome",
+    "JobPause",
     "JobRun",
     "Leader",
     "Leadership",
@@ -85,6 +91,7 @@ __all__ = [
     "Locks",
     "LostCause",
     "OutOfAttempts",
+    "Paused",
     "Ran",
     "RunningElsewhere",
     "SpawnedJob",

@@ -1,7 +1,7 @@
 """Checks the types of arguments. A message never shows a value, which could be a secret."""
 
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TypeAlias, TypeVar
 
 Duration: TypeAlias = float | timedelta
@@ -50,6 +50,16 @@ def duration(name: str, value: object) -> timedelta:
     if time.days < 0:
         raise ValueError(f"{name} must not be negative")
     return time
+
+
+def moment(name: str, value: object) -> datetime:
+    if not isinstance(value, datetime):
+        raise wrong_type(name, "a datetime", value)
+    if value.utcoffset() is None:
+        raise ValueError(f"{name} has no time zone; add one, as in datetime.now(UTC)")
+    if not datetime.fromtimestamp(0, UTC) <= value <= datetime.max.replace(tzinfo=UTC):
+        raise ValueError(f"{name} must be in the years 1970 to 9999")
+    return value.astimezone(UTC)
 
 
 def positive_duration(name: str, value: object) -> timedelta:

@@ -104,7 +104,7 @@ class Block:
             return self.slot.release()
         # Even `sys.exit(0)` is no success, because signal handlers call it in the middle of the work.
         # The store gets only the exception's class, because its text could contain a secret.
-        return self.slot.give_up(type(error).__name__ if isinstance(error, Exception) else None)
+        return self.slot.give_up(type(error).__name__, isinstance(error, Exception))
 
 
 def _looks_successful(error: BaseException) -> bool:

@@ -2,7 +2,10 @@
 
 import asyncio
 import concurrent.futures
+import functools
 import inspect
+import sys
+from collections.abc import Callable
 from typing import TypeVar
 
 from ._arguments import wrong_type
@@ -13,6 +16,31 @@ T = TypeVar("T")
 def check(body: object) -> None:
     if not callable(body):
         raise wrong_type("body", "a function", body)
+
+
+def _called(body: object) -> list[object]:
+    """Returns `body`, and the method that a call of it runs."""
+    inner = body
+    while isinstance(inner, functools.partial):
+        inner = inner.func
+    return [body, type(inner).__call__]
+
+
+def is_async(body: object) -> bool:
+    return any(map(inspect.iscoroutinefunction, _called(body)))
+
+
+def is_generator(body: object) -> bool:
+    return any(inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one) for one in _called(body))
+
+
+def signature(body: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Like `inspect.signature`, but an annotation may name a type that is imported only for the type checker."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(body, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(body, follow_wrapped=follow_wrapped)
 
 
 def finished(value: T) -> T:

@@ -66,6 +66,10 @@ class OutOfAttempts(Error):
     """The job has used all its `attempts` for this period or id, without a success."""
 
 
+class Paused(Error):
+    """The job is paused, so it has not run. `Job.resume` ends the pause."""
+
+
 class Unexpected(Error):
     """Any other error."""
 

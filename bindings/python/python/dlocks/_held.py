@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from functools import cached_property
 from typing import NoReturn, cast
 from zoneinfo import ZoneInfo
@@ -59,7 +59,7 @@ class Validity:
 class Held(Validity):
     """A lock that was acquired. Other threads and tasks can use this object to watch the lock."""
 
-    _time_zone: str | None = None
+    _job: _native.JobSettings | None = None
 
     @property
     def token(self) -> int:
@@ -88,14 +88,27 @@ class Held(Validity):
 
     @property
     def scheduled_at(self) -> datetime | None:
-        """For a job with `once_per`, the time for which it runs, in the job's time zone. A late run gets it too."""
+        """The time for which a job with `schedule` or `once_per` runs, in its time zone. A late run gets it too."""
         time = self._held.scheduled_at()
-        if time and self._time_zone:
-            # Rust may know a zone that Python does not.
-            with suppress(LookupError, ValueError):
-                return time.astimezone(ZoneInfo(self._time_zone))
-            return time
-        return time and time.astimezone()
+        zone = self._job.zone_at(time) if self._job and time else None
+        return _in_zone(time, *zone) if time and zone else time and time.astimezone()
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether spawned work should end: its job is being stopped, its candidate resigns, or the lock has ended.
+
+        A job that returns counts as done. If it quits early, it must raise an exception, such as `InterruptedError`.
+        Another replica then takes over at once.
+        """
+        return self._held.is_stopping() or not self.is_valid
+
+    def stopping(self, wait_at_most: Duration | None = None) -> bool:
+        """Waits until `is_stopping`, or until the time is up, and returns `is_stopping`."""
+        return bool(wait(self._held.stopping(optional(duration, "wait_at_most", wait_at_most))))
+
+    async def stopping_async(self, wait_at_most: Duration | None = None) -> bool:
+        """Like `stopping`, for asyncio."""
+        return bool(await wait_async(self._held.stopping(optional(duration, "wait_at_most", wait_at_most))))
 
     @property
     def is_resigning(self) -> bool:
@@ -112,6 +125,15 @@ class Held(Validity):
 
     def __repr__(self) -> str:
         return f"<dlocks.{type(self).__name__} {self.name!r} token={self.token} {self.lost_cause or 'valid'}>"
+
+
+def _in_zone(time: datetime, offset_seconds: int, name: str | None) -> datetime:
+    """The library's offset counts, because Python may lack the zone, as in a slim image, or have older rules for it."""
+    offset = timedelta(seconds=offset_seconds)
+    with suppress(LookupError, OSError, ValueError):
+        if name and (local := time.astimezone(ZoneInfo(name))).utcoffset() == offset:
+            return local
+    return time.astimezone(timezone(offset))
 
 
 class AllHeld(Validity):

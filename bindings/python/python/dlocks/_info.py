@@ -47,7 +47,7 @@ class LockInfo:
 
 @dataclass(frozen=True)
 class JobRun:
-    """One run of a job. `id` is its `once_for`, and `period` the start of its `once_per`."""
+    """One run of a job. `id` is its `once_for`, and `period` its scheduled time or the start of its `once_per`."""
 
     label: str
     token: int
@@ -60,13 +60,29 @@ class JobRun:
 
 
 @dataclass(frozen=True)
+class JobPause:
+    """The pause of a job. `by` is the label of the client that has paused it."""
+
+    since: datetime
+    until: datetime | None
+    reason: str | None
+    by: str
+
+
+@dataclass(frozen=True)
 class JobHistory:
-    """The last runs of a job, newest first."""
+    """The last runs of a job, newest first.
+
+    `next_at` is its next scheduled time, and `missed_at` a scheduled time at which nobody has started it.
+    """
 
     key: str
     runs: tuple[JobRun, ...]
     last_success: JobRun | None
     overdue_at: datetime | None
+    next_at: datetime | None = None
+    missed_at: datetime | None = None
+    pause: JobPause | None = None
 
 
 @dataclass(frozen=True)
@@ -120,9 +136,20 @@ def job_run(data: Json) -> JobRun:
     )
 
 
+def _pause(data: Json) -> JobPause:
+    return JobPause(datetime.fromisoformat(data["since"]), _time(data["until"]), data["reason"], data["by"])
+
+
 def job_history(data: Json) -> JobHistory:
-    last_success = job_run(data["last_success"]) if data["last_success"] else None
-    return JobHistory(data["key"], tuple(map(job_run, data["runs"])), last_success, _time(data["overdue_at"]))
+    return JobHistory(
+        key=data["key"],
+        runs=tuple(map(job_run, data["runs"])),
+        last_success=job_run(data["last_success"]) if data["last_success"] else None,
+        overdue_at=_time(data["overdue_at"]),
+        next_at=_time(data["next_at"]),
+        missed_at=_time(data["missed_at"]),
+        pause=_pause(data["pause"]) if data["pause"] else None,
+    )
 
 
 def leader(data: Json) -> Leader | None:

@@ -1,14 +1,15 @@
 """Jobs: work that succeeds once per period or id."""
 
 import functools
-import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
 
-from . import _body, _deadlock, _info, _worker
+from . import _body, _deadlock, _info, _template, _worker
+from ._arguments import moment, optional, text
 from ._block import Block
 from ._connection import Connection
 from ._context import Context
@@ -57,8 +58,8 @@ def current_job() -> Held:
 
 
 @contextmanager
-def _as_current(held: Held, time_zone: str | None) -> Iterator[None]:
-    held._time_zone = time_zone
+def _as_current(held: Held, job: JobSettings) -> Iterator[None]:
+    held._job = job
     previous = _current.set(held)
     try:
         yield
@@ -97,7 +98,10 @@ class SpawnedJob:
         self._worker = worker
 
     def stop(self) -> None:
-        """Waits until the present run has finished and is recorded. This process then starts no further run.
+        """Waits until the present run has ended and is recorded. This process then starts no further run.
+
+        The work sees `held.is_stopping`. If it then raises an exception, the run counts as interrupted and not as
+        failed, and another replica takes over at once.
 
         Raises:
             Closed: The client was closed first.
@@ -119,25 +123,26 @@ class Job:
     """
 
     def __init__(
-        self, connection: Connection, key: str, settings: JobSettings, *, time_zone: str | None, may_wait_for_ever: bool
+        self, connection: Connection, key: str, settings: JobSettings, *, once_for: str | None, may_wait_for_ever: bool
     ) -> None:
         connection.config.check_job(settings)
         self._connection = connection
         self._key = key
         self._settings = settings
         self._turn = _Turn(connection, connection.key(key), settings, may_wait_for_ever)
-        self._time_zone = time_zone
+        self._once_for = once_for
 
     def run(self, body: Callable[[Held], T]) -> JobOutcome[T]:
         """Calls `body` under the lock, unless the job is done or running.
 
-        Raises `LeaseLost` after a loss. One that shows only after the success is recorded is logged as a warning.
+        Raises `Paused` during a pause, and `LeaseLost` after a loss. A loss that shows only after the success is
+        recorded is logged as a warning.
         """
         _body.check(body)
         with self._turn as turn:
             if not isinstance(turn, Held):
                 return turn
-            with _as_current(turn, self._time_zone):
+            with _as_current(turn, self._settings):
                 return Ran(_body.finished(body(turn)))
 
     async def run_async(self, body: Callable[[Held], Awaitable[T]]) -> JobOutcome[T]:
@@ -146,22 +151,29 @@ class Job:
         async with self._turn as turn:
             if not isinstance(turn, Held):
                 return turn
-            with _as_current(turn, self._time_zone):
+            with _as_current(turn, self._settings):
                 return Ran(_body.finished(await body(turn)))
 
     def spawn(self, work: Callable[[Held], object]) -> SpawnedJob:
         """Runs the job whenever it is due, until `stop` or until the client is closed. Call it on every replica.
 
-        `work` gets the held lock. A plain function runs on a thread, and an async one in a task of this loop. If the
-        present period has no success, it runs at once. A failure is logged, and retried after a pause, up to `attempts`
-        runs. The job belongs to this process, so call `spawn` after a fork.
+        `work` gets the held lock. Each run of a plain function has a new thread, and each run of an async one a new
+        task of this loop. After each run, the package closes the run's database connections of Django. The job belongs
+        to this process, so call `spawn` after a fork.
+
+        With `schedule`, a new job waits for its first time. Otherwise, it runs at once if it has no success yet. An
+        exception is logged, and the run is retried after a pause. Only `SystemExit` and `KeyboardInterrupt` in an async
+        function end the program, as in any task.
+
+        A thread can't be stopped. If its lock is lost, for example in a long outage, the run does not count even if it
+        finishes, and is repeated. Call `held.check()` between steps.
 
         The thread does not keep a program alive. The end of `asyncio.run` cancels the task, so await `stop_async`
         first.
         """
         _worker.check(work)
         runs = self._connection.client().spawn_job(self._settings)
-        around = functools.partial(_as_current, time_zone=self._time_zone)
+        around = functools.partial(_as_current, job=self._settings)
         return SpawnedJob(Worker(self._turn.key, runs, work, around))
 
     @overload
@@ -175,16 +187,42 @@ class Job:
 
         Without `wait`, a call is also skipped while another caller runs the job, although that run may still fail. It
         then logs a warning. The function finds its lock with `current_job`.
+
+        Braces that name a parameter of the function are filled in the key and in `once_for`, so each tenant of
+        `"invoices/{tenant}"` has a job of its own. All other braces stay.
         """
         _body.check(body)
+        job_for = self._template_for(body)
 
         def run(*args: P.args, **kwargs: P.kwargs) -> object:
-            return self._value(self.run(lambda _: body(*args, **kwargs)))
+            job = job_for(args, kwargs)
+            return job._value(job.run(lambda _: body(*args, **kwargs)))
 
         async def run_async(*args: P.args, **kwargs: P.kwargs) -> object:
-            return self._value(await self.run_async(lambda _: body(*args, **kwargs)))
+            job = job_for(args, kwargs)
+            return job._value(await job.run_async(lambda _: body(*args, **kwargs)))
 
-        return functools.wraps(body)(run_async if inspect.iscoroutinefunction(body) else run)
+        return functools.wraps(body)(run_async if _body.is_async(body) else run)
+
+    def _template_for(self, body: Callable[..., object]) -> Callable[[tuple[object, ...], dict[str, object]], "Job"]:
+        """Returns a function that finds the job for the arguments of a call."""
+        try:
+            signature = _body.signature(body)
+        except ValueError:
+            # Some built-in functions have no signature.
+            return lambda *_: self
+        if not any(_template.names_any(one, signature.parameters) for one in (self._key, self._once_for or "")):
+            return lambda *_: self
+
+        def job_for(args: tuple[object, ...], kwargs: dict[str, object]) -> Job:
+            arguments = _template.arguments(signature, args, kwargs)
+            key = text("key", _template.fill_named(self._key, arguments))
+            once_for = self._once_for and text("once_for", _template.fill_named(self._once_for, arguments))
+            settings = self._settings.renamed(key, once_for)
+            may_wait_for_ever = self._turn.may_wait_for_ever
+            return Job(self._connection, key, settings, once_for=once_for, may_wait_for_ever=may_wait_for_ever)
+
+        return job_for
 
     def _value(self, outcome: JobOutcome[T]) -> T | None:
         if isinstance(outcome, Ran):
@@ -212,6 +250,41 @@ class Job:
     async def forget_async(self) -> bool:
         """Like `forget`, for asyncio."""
         return bool(await wait_async(self._connection.client().forget_job(self._settings)))
+
+    def pause(self, reason: str | None = None, *, until: datetime | None = None) -> None:
+        """Lets no replica start the job before `resume` or `until`. A run in progress finishes.
+
+        A spawned job waits, and `run` and the decorator raise `Paused`. The times that the pause covers are not made up
+        for. Raises `InvalidKey` if the store does not know the job.
+        """
+        wait(self._pause(reason, until))
+
+    async def pause_async(self, reason: str | None = None, *, until: datetime | None = None) -> None:
+        """Like `pause`, for asyncio."""
+        await wait_async(self._pause(reason, until))
+
+    def _pause(self, reason: str | None, until: datetime | None) -> Call:
+        client = self._connection.client()
+        return client.pause_job(self._settings, optional(text, "reason", reason), optional(moment, "until", until))
+
+    def resume(self) -> bool:
+        """Ends the job's pause. Returns whether it was paused."""
+        return bool(wait(self._connection.client().resume_job(self._settings)))
+
+    async def resume_async(self) -> bool:
+        """Like `resume`, for asyncio."""
+        return bool(await wait_async(self._connection.client().resume_job(self._settings)))
+
+    def retry(self) -> bool:
+        """Gives new attempts to a period or id without a success. Returns whether there was one.
+
+        Raises `InvalidKey` if the store does not know the job.
+        """
+        return bool(wait(self._connection.client().retry_job(self._settings)))
+
+    async def retry_async(self) -> bool:
+        """Like `retry`, for asyncio."""
+        return bool(await wait_async(self._connection.client().retry_job(self._settings)))
 
     def __repr__(self) -> str:
         return f"<dlocks.Job {self._key!r}>"

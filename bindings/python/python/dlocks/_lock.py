@@ -1,6 +1,5 @@
 """Locks that can be acquired: one, all of several, or any of several."""
 
-import inspect
 from abc import abstractmethod
 from collections.abc import Callable
 from datetime import timedelta
@@ -82,16 +81,15 @@ class Acquirable(Context[H], Generic[H, G]):
         `{{` and `}}` for braces. A generator can't be decorated. If you need the token, use a `with` block.
         """
         _body.check(body)
-        if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
+        if _body.is_generator(body):
             raise TypeError("body is a generator, which would run without the lock; take the lock in its consumer")
-        signature = inspect.signature(body)
+        signature = _body.signature(body)
         for part in self._parts:
             _template.check(part.key, signature)
 
         def lock_for(args: tuple[object, ...], kwargs: dict[str, object]) -> Acquirable[H, G]:
-            call = signature.bind(*args, **kwargs)
-            call.apply_defaults()
-            parts = [part._replace(key=text("key", _template.fill(part.key, call.arguments))) for part in self._parts]
+            arguments = _template.arguments(signature, args, kwargs)
+            parts = [part._replace(key=text("key", _template.fill(part.key, arguments))) for part in self._parts]
             return type(self)(self._connection, parts)
 
         def run(*args: object, **kwargs: object) -> object:
@@ -102,7 +100,7 @@ class Acquirable(Context[H], Generic[H, G]):
             async with lock_for(args, kwargs):
                 return _body.finished(await body(*args, **kwargs))
 
-        return cast(F, wraps(body)(run_async if inspect.iscoroutinefunction(body) else run))
+        return cast(F, wraps(body)(run_async if _body.is_async(body) else run))
 
     def _keys(self) -> list[_deadlock.Key]:
         return [self._connection.key(part.key) for part in self._parts]

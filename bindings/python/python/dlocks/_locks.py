@@ -134,6 +134,7 @@ class Locks:
         self,
         key: str | Lock,
         *,
+        schedule: Duration | str | None = None,
         once_per: Duration | str | None = None,
         time_zone: str | None = None,
         once_for: str | None = None,
@@ -149,12 +150,14 @@ class Locks:
 
         Args:
             key: The job's lock.
+            schedule: The times at which `spawn` runs the job: a cron expression such as `"0 3 * * *"`, or the beginning
+                of each period of `once_per`. A new job waits for its first time. `run` counts for the latest time.
             once_per: The job succeeds once per `"hour"`, `"day"`, `"week"`, `"month"`, or period of this length. With a
-                cron expression such as `"0 22 * * *"`, a period lasts from one scheduled time to the next.
+                cron expression, a period lasts from one scheduled time to the next. A new job runs at once.
             time_zone: The zone of the calendar or schedule, such as `"Europe/Berlin"`. The default is the local zone.
             once_for: The job succeeds once for this id. It remembers its last 32 ids.
             attempts: How often all machines together may start the job per period or id. Later calls raise
-                `OutOfAttempts`. A run that has crashed counts. The default is 3 for `spawn`, and no limit otherwise.
+                `OutOfAttempts`. Every start counts. By default, only `spawn` has a limit, and counts only failures.
             wait: Waits for a run elsewhere, instead of skipping the job.
             wait_at_most: Like `wait`, but raises `TimedOut` after this time.
             force: Runs the job even if it is done.
@@ -162,13 +165,17 @@ class Locks:
             max_hold: As for `lock`.
             max_hold_from_history: Derives `max_hold` from the durations of earlier runs.
         """
-        if once_per is None and time_zone is not None:
-            raise ValueError("time_zone needs once_per; add a period such as 'day'")
-        if attempts is not None and once_per is None and once_for is None:
-            raise ValueError("attempts needs once_per or once_for; add a period such as 'day'")
+        if schedule is not None and (once_per is not None or once_for is not None):
+            raise ValueError("schedule excludes once_per and once_for; use one of them")
+        has_times = schedule is not None or once_per is not None
+        if time_zone is not None and not has_times:
+            raise ValueError("time_zone needs once_per or schedule; add a period such as 'day'")
+        if attempts is not None and not has_times and once_for is None:
+            raise ValueError("attempts needs once_per, once_for or schedule; add a period such as 'day'")
         lock = self._settings("key", key, ttl=ttl, wait_at_most=wait_at_most, max_hold=max_hold)
         settings = JobSettings(
             LockSettings(*lock),
+            optional(_period, "schedule", schedule),
             optional(_period, "once_per", once_per),
             optional(text, "time_zone", time_zone),
             optional(text, "once_for", once_for),
@@ -179,7 +186,7 @@ class Locks:
         )
         # Even without `wait`, a call waits behind a run for another id.
         may_wait_for_ever = (wait or once_for is not None) and lock.wait_at_most is None
-        return Job(self._connection, lock.key, settings, time_zone=time_zone, may_wait_for_ever=may_wait_for_ever)
+        return Job(self._connection, lock.key, settings, once_for=once_for, may_wait_for_ever=may_wait_for_ever)
 
     def election(
         self, key: str, *, ttl: Duration | None = None, margin: Duration | None = None, max_hold: Duration | None = None

@@ -2,8 +2,11 @@
 
 import inspect
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from string import Formatter
+
+# A doubled brace, or a field of `str.format`. The group is the name at the start of the field.
+_BRACES = re.compile(r"\{\{|\{(\w+)(?:[.\[!:](?:[^{}]|\{[^{}]*\})*)?\}")
 
 
 class _KeyFormatter(Formatter):
@@ -35,6 +38,21 @@ def check(template: str, signature: inspect.Signature) -> None:
     for field in fields:
         if re.split(r"[.\[]", field)[0] not in signature.parameters:
             raise ValueError(f"key contains {{{field}}}, which is not a parameter of the function; {remedy}")
+
+
+def arguments(signature: inspect.Signature, args: tuple[object, ...], kwargs: dict[str, object]) -> dict[str, object]:
+    call = signature.bind(*args, **kwargs)
+    call.apply_defaults()
+    return call.arguments
+
+
+def names_any(template: str, parameters: Container[str]) -> bool:
+    return any(name in parameters for name in _BRACES.findall(template))
+
+
+def fill_named(template: str, arguments: Mapping[str, object]) -> str:
+    """Fills only the braces that name an argument. Others are part of the key, as in the hash tag of Redis."""
+    return _BRACES.sub(lambda field: fill(field[0], arguments) if field[1] in arguments else field[0], template)
 
 
 def fill(template: str, arguments: Mapping[str, object]) -> str:

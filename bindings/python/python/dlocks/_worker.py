@@ -1,11 +1,13 @@
 """The thread or asyncio task that does the work of a spawned job or of a leader.
 
-The Rust library decides when the work runs, and holds its lock.
+The Rust library decides when the work runs, and holds its lock. Each run has a new thread or task, so that it inherits
+no thread-local connection and no context variable from an earlier run.
 """
 
 import asyncio
-import inspect
+import logging
 import os
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -13,7 +15,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeAlias
 
-from . import _body, _deadlock
+from . import _body, _deadlock, _django
 from ._block import Block
 from ._context import Context
 from ._errors import Closed, Deadlock, Error
@@ -27,6 +29,9 @@ Work: TypeAlias = Callable[[Held], Any]
 
 # How long a leader may take to finish its batch, unless the caller says otherwise.
 RESIGN_WITHIN = timedelta(seconds=10)
+
+# asyncio passes the first two on to the program, and a signal handler may have raised them.
+_ENDS_THE_LOOP = (KeyboardInterrupt, SystemExit, GeneratorExit)
 
 # Keeps the workers whose handles were dropped.
 _workers: set["Worker"] = set()
@@ -52,15 +57,15 @@ def check(work: Work) -> None:
     """Refuses at once what would otherwise fail only when the work is due."""
     if not callable(work):
         raise TypeError(f"work must be a function, not {type(work).__name__}")
-    if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
+    if _body.is_generator(work):
         raise TypeError("work is a generator, which would not run; pass a plain or async function")
     try:
         # Some built-in functions have no signature.
         with suppress(ValueError):
-            inspect.signature(work, follow_wrapped=False).bind(None)
+            _body.signature(work, follow_wrapped=False).bind(None)
     except TypeError:
         raise TypeError("work must take one argument, the held lock") from None
-    if inspect.iscoroutinefunction(work) and _deadlock.running_loop() is None:
+    if _body.is_async(work) and _deadlock.running_loop() is None:
         raise RuntimeError("work is an async function, but no event loop is running; call spawn from a coroutine")
 
 
@@ -91,7 +96,7 @@ class Worker:
             raise
 
     def _start(self, name: str) -> None:
-        if inspect.iscoroutinefunction(self._work):
+        if _body.is_async(self._work):
             self._on_close = asyncio_dispatcher().when_closed(self._end)
             self._task = asyncio.create_task(self._serve_async(), name=name)
             # A task that is cancelled before its first step runs none of its code.
@@ -105,32 +110,49 @@ class Worker:
         _workers.discard(self)
 
     def _serve(self) -> None:
-        self._caller = _deadlock.caller()
         try:
             # gevent copies its threads into a forked child, where the runs are closed.
             with suppress(Closed):
                 while wait(self._runs.next(), in_background=True):
-                    self._work_once()
+                    self._work_on_new_thread()
         finally:
             self._end()
 
+    def _work_on_new_thread(self) -> None:
+        thread = threading.Thread(target=self._work_once, name=threading.current_thread().name, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:
+            # The system has no thread left, or Python refuses one because the main thread has ended.
+            self._work_once()
+        else:
+            thread.join()
+
     def _work_once(self) -> None:
+        self._caller = _deadlock.caller()
         self._is_working = True
+        held = None
         try:
             with self._run as held:
                 if held:
                     with self._around(held):
                         _body.finished(self._work(held))
-        except (Exception, SystemExit):
-            self._log_failure()
+        except BaseException:
+            self._log_failure(held)
         finally:
             self._is_working = False
+            # A later thread can get the same id.
+            self._caller = None
+            _django.close_connections()
 
     async def _serve_async(self) -> None:
-        self._caller = _deadlock.caller()
         try:
             while await wait_async(self._runs.next()):
-                await self._work_once_async()
+                await asyncio.create_task(self._work_once_async(), name=f"dlocks {self._run.key.name}")
+                # The run's task gets this task's cancellation, and may swallow it.
+                if self._is_cancelled():
+                    raise asyncio.CancelledError
+                await _django.close_connections_async()
         except asyncio.CancelledError:
             # `asyncio.run` waits for this, so the lock is free before the program ends.
             self._runs.close()
@@ -139,20 +161,39 @@ class Worker:
             raise
 
     async def _work_once_async(self) -> None:
+        self._caller = _deadlock.caller()
+        held = None
         try:
             async with self._run as held:
                 if held:
-                    with self._around(held):
-                        _body.finished(await self._work(held))
-        except (Exception, asyncio.CancelledError) as error:
+                    await self._await_work(held)
+        except _ENDS_THE_LOOP:
+            raise
+        except BaseException:
             # The work may also have awaited another task that was cancelled.
-            if self._task and self._task.cancelling():
-                raise asyncio.CancelledError from error
-            self._log_failure()
+            if not self._is_cancelled():
+                self._log_failure(held)
+        finally:
+            self._caller = None
 
-    def _log_failure(self) -> None:
+    async def _await_work(self, held: Held) -> None:
+        try:
+            with self._around(held):
+                _body.finished(await self._work(held))
+        except BaseException as error:
+            if self._is_cancelled() or isinstance(error, _ENDS_THE_LOOP):
+                # The run then counts as interrupted, and this process does not start it again.
+                self._runs.ask_to_stop()
+            raise
+
+    def _is_cancelled(self) -> bool:
+        return bool(self._task and self._task.cancelling())
+
+    def _log_failure(self, held: Held | None) -> None:
         """The Rust library logs the outcome, but has no traceback."""
-        logger.warning("the work under %r has raised an exception", self._run.key.name, exc_info=True)
+        has_quit = held and held._held.is_stopping() and isinstance(sys.exception(), InterruptedError)
+        level = logging.INFO if has_quit else logging.WARNING
+        logger.log(level, "the work under %r has raised an exception", self._run.key.name, exc_info=True)
 
     def _is_caller(self) -> bool:
         return self._caller == _deadlock.caller() and self in _workers
