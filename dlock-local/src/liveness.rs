@@ -154,6 +154,13 @@ impl LivenessFile {
     pub(crate) fn for_command(&self) -> io::Result<File> {
         let own = self.file.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let number = self.commands.fetch_add(1, Ordering::Relaxed);
+        if number > 0 {
+            // A process that lives for months would otherwise leave a file for each of its commands.
+            let has_ended = |file: &DirEntry| File::open(file.path()).is_ok_and(|file| file.try_lock_shared().is_ok());
+            for file in command_files(&self.folder, &self.origin).into_iter().flatten().filter(has_ended) {
+                let _ = std::fs::remove_file(file.path());
+            }
+        }
         // If creating the command's liveness file fails, the command shares this process's file instead. Other processes
         // then treat this process as alive until the command ends.
         create_locked(&self.folder, &command_file(&self.origin, number)).or_else(|_| own.with(File::try_clone))
@@ -180,10 +187,8 @@ impl LivenessFile {
             Ok(file) => file.try_lock_shared().is_err(),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
-        let prefix = format!("{}.", other.file);
-        let belongs = |file: &DirEntry| file.file_name().to_string_lossy().starts_with(&prefix);
-        match std::fs::read_dir(&self.folder) {
-            Ok(files) => files.flatten().filter(belongs).any(is_locked),
+        match command_files(&self.folder, &other) {
+            Ok(mut files) => files.any(is_locked),
             // A user who may only read the lock file goes by the expiry times.
             Err(error) => error.kind() != io::ErrorKind::NotFound && self.file.is_some(),
         }
@@ -198,6 +203,11 @@ impl LivenessFile {
 
 fn command_file(origin: &Origin, number: u32) -> String {
     format!("{}.{number}", origin.file)
+}
+
+fn command_files(folder: &Path, origin: &Origin) -> io::Result<impl Iterator<Item = DirEntry>> {
+    let prefix = format!("{}.", origin.file);
+    Ok(std::fs::read_dir(folder)?.flatten().filter(move |file| file.file_name().to_string_lossy().starts_with(&prefix)))
 }
 
 /// Returns an identifier for the clock that this process uses. On Linux, a clock belongs to a time namespace, so the identifier
