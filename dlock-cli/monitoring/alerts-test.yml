@@ -43,3 +43,14 @@ tests:
       - expr: 'count by (alertname, key) (ALERTS{alertstate="firing"})'
         eval_time: 7m
         exp_samples: [{ labels: '{alertname="DlockJobFailed",key="given-up"}', value: 1 }]
+  # A missed run is reported unless a machine starts it late, and also during a gap.
+  - interval: 1m
+    input_series:
+      - { series: 'dlock_store_job_missed{key="late"}', values: "0 1 0x10" }
+      - { series: 'dlock_store_job_missed{key="missed"}', values: "0 1x3 stale _x4 0" }
+    promql_expr_test:
+      - expr: 'count by (alertname, key) (ALERTS{alertstate="firing"})'
+        eval_time: 3m
+        exp_samples: [{ labels: '{alertname="DlockJobMissed",key="missed"}', value: 1 }]
+      - { expr: 'count(ALERTS{alertstate="firing"})', eval_time: 8m, exp_samples: [{ labels: "{}", value: 1 }] }
+      - { expr: "ALERTS", eval_time: 10m, exp_samples: [] }

@@ -23,6 +23,14 @@ groups:
         annotations:
           summary: "The job {{ $labels.key }} has been overdue for {{ $value | humanizeDuration }}"
           description: "`dlock jobs` shows its last runs. If the job no longer exists, run `dlock forget KEY`."
+      - alert: DlockJobMissed
+        expr: last_over_time(dlock_store_job_missed[10m]) > 0
+        # A replica that starts now still makes up for the run.
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "No machine has started the job {{ $labels.key }} at its last scheduled time"
+          description: "Check its scheduler. `dlock jobs KEY` shows the time. If the job no longer exists, run `dlock forget KEY`."
       - alert: DlockJobFailed
         expr: last_over_time(dlock_store_job_last_run_failed[10m]) > 0
         # Another machine may still succeed.
@@ -30,7 +38,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last run of the job {{ $labels.key }} has failed"
-          description: "`dlock jobs KEY` shows its last runs. The alert ends with the next success, or with `dlock forget KEY`."
+          description: "`dlock jobs KEY` shows its last runs, and `dlock retry KEY` repeats it. The alert ends with the next success, or with `dlock forget KEY`."
       - alert: DlockStoreDown
         expr: dlock_store_up == 0
         for: 2m

@@ -1,7 +1,7 @@
 //! Writes metrics in Prometheus's text format.
 
 use super::census::{Count, GroupCount, Long};
-use super::jobs::Jobs;
+use super::jobs::{Job, Jobs};
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
@@ -17,6 +17,14 @@ const OF_GROUPS: [(&str, &str, Value); 6] = [
     ("finished_jobs", "Locks that the store keeps only because of at_least", |group| group.finished_jobs as f64),
     ("longest_hold_seconds", "How long the oldest holder has held its lock", |group| group.longest_hold.as_secs_f64()),
     ("longest_wait_seconds", "How long the oldest waiter has waited", |group| group.longest_wait.as_secs_f64()),
+];
+
+type Flag = fn(&Job) -> bool;
+
+const OF_JOBS: [(&str, &str, Flag); 3] = [
+    ("job_last_run_failed", "Whether the job's last finished run has failed or crashed", |job| job.has_failed),
+    ("job_missed", "Whether no machine has started the job for its last scheduled time", |job| job.is_missed),
+    ("job_paused", "Whether an operator has paused the job", |job| job.is_paused),
 ];
 
 /// `count` is `None` if the store could not be read. The page then has no series of locks, because zeros would end their alerts.
@@ -73,16 +81,25 @@ impl Page {
         jobs.named
             .iter()
             .for_each(|job| self.sample(name, &[("key", &job.key)], job.last_success.map_or(0.0, timestamp)));
-        let name = "job_last_run_failed";
-        self.header(name, "Whether the job's last finished run has failed or crashed");
-        jobs.named.iter().for_each(|job| self.sample(name, &[("key", &job.key)], f64::from(u8::from(job.has_failed))));
-        let periodic = || jobs.named.iter().filter_map(|job| Some((&job.key, timestamp(job.overdue_at?))));
+        for (name, help, flag) in OF_JOBS {
+            self.header(name, help);
+            jobs.named.iter().for_each(|job| self.sample(name, &[("key", &job.key)], f64::from(u8::from(flag(job)))));
+        }
+        let name = "job_next_timestamp_seconds";
+        self.header(name, "The job's next scheduled time");
+        for (key, at) in jobs.named.iter().filter_map(|job| Some((&job.key, job.next_at?))) {
+            self.sample(name, &[("key", key)], timestamp(at));
+        }
+        let periodic = jobs.named.iter().filter_map(|job| Some((&job.key, timestamp(job.overdue_at?))));
         let name = "job_overdue_timestamp_seconds";
         self.header(name, "When the job is overdue, unless it succeeds before");
-        periodic().for_each(|(key, at)| self.sample(name, &[("key", key)], at));
+        periodic.for_each(|(key, at)| self.sample(name, &[("key", key)], at));
         let name = "job_overdue_seconds";
         self.header(name, "For how long the job was overdue at the last read");
-        periodic().for_each(|(key, at)| self.sample(name, &[("key", key)], (now - at).max(0.0)));
+        // An alert outlasts a series that is gone, so a job that is no longer due needs a zero.
+        for job in jobs.named.iter().filter(|job| job.has_period) {
+            self.sample(name, &[("key", &job.key)], job.overdue_at.map_or(0.0, |at| (now - timestamp(at)).max(0.0)));
+        }
     }
 
     fn header(&mut self, name: &str, help: &str) {

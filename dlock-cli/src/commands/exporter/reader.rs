@@ -15,7 +15,8 @@ const PATIENCE: Duration = Duration::from_secs(8);
 /// After a failure, the exporter reads again this soon, even if its interval is longer.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 const SEARCHING: &str = "the store has many other keys, so locks appear only as a slow search finds them; \
-                         give the locks a prefix, or a database of their own";
+                         give the locks a prefix, or a database of their own, but clients with different \
+                         prefixes or databases don't exclude each other";
 
 #[derive(Clone)]
 pub(super) struct Reader {
