@@ -46,6 +46,9 @@ impl Cli {
             };
             command = command.mut_subcommands(|subcommand| subcommand.mut_args(one_key));
         }
+        if !std::env::args_os().any(|word| word == "--help" || word == "help") {
+            command = command.override_help(help::SHORT);
+        }
         let matches = command.try_get_matches()?;
         let mut cli = Self::from_arg_matches(&matches)?;
         cli.store.is_url_on_command_line = matches.value_source("url") == Some(ValueSource::CommandLine);
@@ -78,6 +81,9 @@ pub(crate) enum Command {
     #[command(override_usage = help::RUN_USAGE, before_help = help::RUN_EXAMPLES)]
     #[command(after_help = help::RUN_SEE_MORE, after_long_help = help::run())]
     Run(Box<RunArgs>),
+    /// Run a crontab on every replica, and each of its lines on one of them
+    #[command(after_help = help::CRON)]
+    Cron(CronArgs),
     /// Take a lock for several steps of a pipeline, and print its ticket
     #[command(after_help = help::TICKETS)]
     Acquire(AcquireArgs),
@@ -111,7 +117,7 @@ pub(crate) enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Show how the jobs of --once-per, --once-for and --history went
+    /// Show how each job went, and when it runs next
     Jobs {
         /// Show only jobs whose key starts with this prefix, and the last runs of the job with exactly this key
         #[arg(default_value = "", value_name = "PREFIX", id = "begin")]
@@ -119,6 +125,18 @@ pub(crate) enum Command {
         /// Print JSON, one job per line
         #[arg(long)]
         json: bool,
+    },
+    /// Let a job start no run on any machine; a run in progress finishes
+    Pause(PauseArgs),
+    /// End the pause of a job; the times in the pause are not made up for
+    Resume {
+        /// The job's key
+        key: String,
+    },
+    /// Give new attempts to a job whose present period or id has no success
+    Retry {
+        /// The job's key
+        key: String,
     },
     /// Forget all runs of a job, so that it is neither done nor overdue
     Forget {
@@ -201,6 +219,31 @@ pub(crate) enum Command {
         /// The folder, for example /usr/local/share/man/man1
         folder: PathBuf,
     },
+}
+
+#[derive(Args, Debug)]
+#[cfg_attr(not(unix), allow(dead_code))]
+pub(crate) struct CronArgs {
+    /// The crontab, or - for standard input
+    pub(crate) file: PathBuf,
+    /// Run nothing, and print each job's key, time zone and next time; needs no store
+    #[arg(long)]
+    pub(crate) check: bool,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct PauseArgs {
+    /// The job's key, as `dlock jobs` prints it
+    pub(crate) key: String,
+    /// Why the job is paused, for `dlock jobs`
+    #[arg(long, value_name = "TEXT")]
+    pub(crate) reason: Option<String>,
+    /// End the pause after this long [default: wait for `dlock resume`]
+    #[arg(long = "for", value_parser = duration, value_name = "DURATION", conflicts_with = "until")]
+    pub(crate) time: Option<Duration>,
+    /// End the pause at this time, such as '2030-01-31 08:00' (local) or 2030-01-31T08:00Z
+    #[arg(long, value_name = "TIME")]
+    pub(crate) until: Option<String>,
 }
 
 #[derive(Args, Debug)]
@@ -369,7 +412,7 @@ pub(crate) struct JobArgs {
     /// Start CMD at most N times per period or id, on all machines together; a run that crashed counts [default: no limit]
     #[arg(long, requires = "recorded", conflicts_with = "history", value_parser = attempts, value_name = "N")]
     pub(crate) attempts: Option<u32>,
-    /// Run CMD even if this run is done or has no attempt left; `dlock` still waits for the lock
+    /// Run CMD even if this run is done, paused or has no attempt left; `dlock` still waits for the lock
     #[arg(long, requires = "recorded")]
     pub(crate) force: bool,
     /// End CMD if it takes much longer than its earlier successes; --max-hold stays the upper limit

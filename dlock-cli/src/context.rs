@@ -1,7 +1,7 @@
 //! [`Context`]: what a command knows about its store besides the options.
 
 use dlocks::{Locks, Moment, Registry};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::task::JoinHandle;
 
 #[derive(Clone, Debug, Default)]
@@ -12,6 +12,8 @@ pub(crate) struct Context {
     pub(crate) wait_until: Option<Moment>,
     /// Whether the user wants a single attempt.
     pub(crate) tries_once: bool,
+    /// The label that `dlock run` has given to its locks.
+    pub(crate) label: Arc<OnceLock<String>>,
     /// The clients that must be closed, however the command ends.
     pub(crate) clients: Arc<Mutex<Vec<Locks>>>,
     /// The task that warns if the URL is out of date after a move.

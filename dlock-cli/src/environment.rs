@@ -71,7 +71,11 @@ pub(crate) fn for_command(
 
 /// Only a recorded run sets or removes this variable, so that a plain lock inside a job passes it on.
 pub(crate) fn of_job(job: &JobGuard) -> (&'static str, Option<String>) {
-    ("DLOCK_SCHEDULED_AT", job.scheduled_at().map(crate::text::time))
+    scheduled_at(job)
+}
+
+pub(crate) fn scheduled_at(held: &Held) -> (&'static str, Option<String>) {
+    ("DLOCK_SCHEDULED_AT", held.scheduled_at().map(crate::text::time))
 }
 
 fn inherited() -> Vec<Holding> {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 /// `dlock show --quiet` found that the lock is free.
 pub(crate) const FREE: u8 = 1;
-/// The command line, a key or a TTL is not valid.
+/// The command line, a key, a TTL or a crontab is not valid.
 pub(crate) const USAGE: u8 = 64;
 /// The store is down, or can't serve requests now.
 pub(crate) const UNAVAILABLE: u8 = 69;
@@ -14,7 +14,7 @@ pub(crate) const SOFTWARE: u8 = 70;
 pub(crate) const HELD_BY_OTHERS: u8 = 75;
 /// The lock was lost while the command ran.
 pub(crate) const LOST: u8 = 76;
-/// A job has used all its `--attempts`.
+/// A job has used all its `--attempts`, or is paused. Either way, it waits for an operator.
 pub(crate) const OUT_OF_ATTEMPTS: u8 = 77;
 /// The store is not set up, or its URL is not valid.
 pub(crate) const CONFIG: u8 = 78;
@@ -62,10 +62,10 @@ impl From<Error> for Failure {
             ErrorKind::Unavailable => UNAVAILABLE,
             ErrorKind::TimedOut => HELD_BY_OTHERS,
             ErrorKind::LeaseLost => LOST,
-            ErrorKind::OutOfAttempts => OUT_OF_ATTEMPTS,
+            ErrorKind::OutOfAttempts | ErrorKind::Paused => OUT_OF_ATTEMPTS,
             _ => SOFTWARE,
         };
-        let hint = if code == OUT_OF_ATTEMPTS { ", with --force" } else { "" };
+        let hint = if error.kind() == ErrorKind::OutOfAttempts { ", with --force" } else { "" };
         Self { code, message: error.chain() + hint, is_not_set_up: error.is_not_set_up() }
     }
 }

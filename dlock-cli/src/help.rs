@@ -7,13 +7,39 @@ use clap::{Arg, Command};
 use dlocks::Registry;
 use dlocks::backend::Driver;
 
+/// All of `dlock -h`. It fits a screen.
+pub(crate) const SHORT: &str = "\
+Run a command under a distributed lock, and see who holds which lock
+
+Usage: dlock [--url URL] [--prefix PREFIX] <COMMAND>
+
+Examples:
+  export DLOCK_URL=redis://locks.internal:6379
+  dlock run deploy -- ./deploy                  a second caller waits its turn
+  dlock run --once-per day report -c ./report   once a day, on any machine
+  dlock --prefix shop cron ./crontab            each line on one of the replicas
+
+Commands:
+  run                          run a command while holding a lock
+  acquire, renew, release      hold a lock across the steps of a pipeline
+  ls, show, break, deadlocks   see locks, or take one from its holder
+  cron                         run a crontab on a fleet
+  jobs, forget                 see how each job went, or forget its runs
+  pause, resume, retry         steer a job on all machines
+  exporter                     serve metrics to Prometheus
+  init, doctor, check, bench   set up and test a store
+  move, completions, manual    change the store; files for a shell and for man
+
+`dlock COMMAND -h` has the options, and `dlock --help` stores and exit codes.
+";
+
 const EXAMPLES: &str = "\
 Examples:
   export DLOCK_URL=redis://locks.internal:6379
   dlock run deploy -- ./deploy         wait for the lock, then run ./deploy
   dlock run --try deploy -- ./deploy   give up if another client holds it
   dlock show deploy                    see who holds the lock and who waits
-  dlock run --once-per day report -- ./report   once a day, on any machine";
+  dlock run --once-per day report -c ./report   once a day, on any machine";
 
 const MORE: &str = "\
 See also:
@@ -25,7 +51,7 @@ pub(crate) const RUN_EXAMPLES: &str = "\
 Examples:
   dlock run deploy -- ./deploy                  a second caller waits its turn
   dlock run --try sync -- ./sync                a second caller exits with 75
-  dlock run --once-per day report -- ./report   once a day, on any machine";
+  dlock run --once-per day report -c ./report   once a day, on any machine";
 
 /// The options that `dlock run -h` shows, by their ids. Each text fits beside its option in 80 columns.
 const USUAL_RUN_OPTIONS: [(&str, &str); 9] = [
@@ -50,7 +76,7 @@ Other forms:
 
 More examples:
   dlock run --wait 10m backup -c 'pg_dump shop | gzip > shop.gz'
-  dlock run --once-per '0 3 * * *' --time-zone UTC nightly -- ./report
+  dlock run --once-per '0 3 * * *' --time-zone UTC nightly -c './dump | ./send'
   dlock run --once-for v42 schema -- ./migrate
   dlock run --any gpu/0 gpu/1 -c './train --device $DLOCK_KEY'";
 
@@ -82,15 +108,30 @@ Options of flock:
 const EXIT_CODES: &str = "\
 Exit status:
   0-255  the exit status of CMD; 128+N if signal N ended it
-  64     wrong usage, key or TTL
+  64     wrong usage, key, TTL or crontab
   69     the store is down, or can't serve requests now
   70     a check failed, jobs were in a deadlock, or something unexpected
   75     others hold the lock (`run` returns --skip-code instead)
   76     the lock was lost while CMD ran, or a ticket is used up
-  77     the job has no --attempts left for this period or id
+  77     the job has no --attempts left, or a job with --once-for is paused
   78     the store is not set up: its URL, credentials, rights or table
   126    CMD can't be executed
   127    CMD was not found";
+
+pub(crate) const CRON: &str = "\
+Examples:
+  dlock cron --check ./crontab
+  dlock --url redis://locks.internal --prefix shop cron ./crontab
+
+Options in a comment above a line:
+  # dlock: everywhere    run it on each replica, as log rotation needs
+  # dlock: name=report   its key is cron/report, even if its command changes
+  # dlock: attempts=3    try again after a failure; with 1, nothing repeats
+
+Signals:
+  At SIGTERM, dlock starts no further run, and waits for the present ones. A
+  second signal ends them, and another replica runs them again. dlock reloads
+  the file when it changes, and at SIGUSR2.";
 
 pub(crate) const TICKETS: &str = "\
 Examples:

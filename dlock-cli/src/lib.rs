@@ -10,6 +10,8 @@
 mod cli;
 mod commands;
 mod context;
+#[cfg(unix)]
+mod crontab;
 mod environment;
 mod exit;
 mod help;
@@ -39,7 +41,7 @@ pub fn main(registry: Registry) -> ExitCode {
     }
     let mut cli = match cli::Cli::read(&registry) {
         Ok(cli) => cli,
-        Err(error) => return usage::report(error, &registry),
+        Err(error) => return usage::report(error),
     };
     cli.store.context.registry = registry;
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {

@@ -15,8 +15,8 @@ use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Further messages are dropped while this many wait to be written.
-const QUEUE_LENGTH: usize = 64;
+/// Further messages are dropped while this many wait to be written. Thousands of a crontab's lines may be due together.
+const QUEUE_LENGTH: usize = 4_096;
 /// Without `--verbose`, the same warning is printed at most once in this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,9 +67,18 @@ pub(crate) async fn flush() {
 
 /// Prints the library's warnings. With `verbose`, prints all events from all dlock crates.
 pub(crate) fn print_library_events(verbose: bool) {
+    print_events(verbose, false);
+}
+
+/// Prints the library's warnings, each after its key, for a command that has many jobs.
+pub(crate) fn print_warnings_with_keys() {
+    print_events(false, true);
+}
+
+fn print_events(verbose: bool, names_keys: bool) {
     let is_printed =
         filter_fn(move |event| event.target().starts_with("dlock") && (verbose || *event.level() <= LevelFilter::WARN));
-    let sentences = Sentences { verbose, last_printed: Mutex::default() };
+    let sentences = Sentences { verbose, names_keys, last_printed: Mutex::default() };
     // A program that embeds the command may have its own subscriber.
     let _ = tracing_subscriber::registry()
         .with(sentences.with_filter(is_printed.with_max_level_hint(LevelFilter::DEBUG)))
@@ -79,6 +88,7 @@ pub(crate) fn print_library_events(verbose: bool) {
 /// Turns events into plain sentences.
 struct Sentences {
     verbose: bool,
+    names_keys: bool,
     last_printed: Mutex<HashMap<String, Instant>>,
 }
 
@@ -86,10 +96,13 @@ impl<S: Subscriber> Layer<S> for Sentences {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut sentence = Sentence::default();
         event.record(&mut sentence);
+        if !self.verbose && NOT_PRINTED.contains(&sentence.message.as_str()) {
+            return;
+        }
+        if self.names_keys && !sentence.key.is_empty() {
+            sentence.message = format!("{}: {}", sentence.key, sentence.message);
+        }
         if !self.verbose {
-            if NOT_PRINTED.contains(&sentence.message.as_str()) {
-                return;
-            }
             let mut last_printed = self.last_printed.lock().unwrap_or_else(PoisonError::into_inner);
             if last_printed.get(&sentence.message).is_some_and(|at| at.elapsed() < REPEAT_AFTER) {
                 return;
@@ -103,6 +116,7 @@ impl<S: Subscriber> Layer<S> for Sentences {
 
 #[derive(Default)]
 struct Sentence {
+    key: String,
     message: String,
     details: String,
 }
@@ -112,8 +126,7 @@ impl Visit for Sentence {
         // Writing to a `String` can't fail.
         let _ = match field.name() {
             "message" => write!(self.message, "{value:?}"),
-            // The user has named the keys.
-            "key" => Ok(()),
+            "key" => write!(self.key, "{value:?}"),
             "error" => write!(self.details, ", {value:?}"),
             name => write!(self.details, ", {name} {value:?}"),
         };

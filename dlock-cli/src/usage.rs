@@ -9,13 +9,13 @@ use std::io::Write;
 use std::process::ExitCode;
 
 /// Prints the help, the version or the mistake that `error` stands for, and returns the exit code.
-pub(crate) fn report(mut error: Error, registry: &dlocks::Registry) -> ExitCode {
+pub(crate) fn report(mut error: Error) -> ExitCode {
     if !error.use_stderr() {
         let _ = error.print();
         return ExitCode::SUCCESS;
     }
     if error.kind() == ErrorKind::MissingSubcommand {
-        let _ = write!(std::io::stderr(), "{}", Cli::described(registry).render_help());
+        let _ = write!(std::io::stderr(), "{}", crate::help::SHORT);
         return USAGE.into();
     }
     if let Some(hint) = hint(&error) {
@@ -99,6 +99,10 @@ fn subcommand_hint(typed: &str) -> Option<String> {
         "list" | "ps" | "locks" => "`dlock ls` lists all locks",
         "lock" | "exec" | "hold" | "with" => RUN_FORMS,
         "history" | "runs" | "log" => "`dlock jobs` shows how each job went, and `dlock jobs KEY` its last runs",
+        "suspend" | "disable" | "stop" => "`dlock pause KEY` keeps a job from running",
+        "unpause" | "enable" => "`dlock resume KEY` ends the pause of a job",
+        "rerun" | "trigger" => "`dlock retry KEY` repeats a failed run, and `dlock run --force` any run",
+        "crontab" | "crond" | "schedule" => "`dlock cron FILE` runs a crontab",
         "version" => "write `dlock --version`",
         _ if typed.contains("://") => return Some(URL_HINT.to_owned()),
         _ if typed.contains('/') => return Some(format!("dlock locks a key in a store, and not a file; {RUN_FORMS}")),

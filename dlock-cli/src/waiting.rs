@@ -4,9 +4,9 @@ use crate::cli::{StoreArgs, WaitArgs};
 use crate::environment::Holding;
 use crate::exit::{Failure, UNAVAILABLE};
 use crate::{environment, messages, store, text};
-use dlocks::{AllGuard, ErrorKind, HolderId, Lock, LockGuard, LockInfo, Locks};
+use dlocks::{AllGuard, ErrorKind, HolderId, HolderInfo, Lock, LockGuard, LockInfo, Locks};
 use futures_util::future::try_join_all;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The time limit for asking the store who holds the locks.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -124,8 +124,18 @@ impl<'a> Wanted<'a> {
     }
 
     async fn report_wait(&self) {
+        let began = SystemTime::now();
         tokio::time::sleep(QUIET_WAIT).await;
-        let seen = self.look().await.and_then(Result::ok).unwrap_or_default();
+        let mut seen = self.look().await.and_then(Result::ok).unwrap_or_default();
+        // The store shows this command too: with some of `--all` locks, or with a grant that is still in flight. Other callers may have
+        // the same label, but then they have mostly held the lock before.
+        let is_this = |holder: &HolderInfo| {
+            holder.label.as_ref() == self.store.context.label.get()
+                && holder.label.is_some()
+                && holder.since.is_none_or(|since| since + QUIET_WAIT / 10 >= began)
+        };
+        seen.iter_mut().for_each(|info| info.holders.retain(|holder| !is_this(holder)));
+        seen.retain(|info| info.is_held() || self.parts.len() > 1);
         if !self.is_quiet {
             let held = self.holders(&seen).map_or_else(String::new, |holders| format!(", {holders}"));
             let is_own = seen.iter().flat_map(|info| &info.holders).any(|holder| environment::is_from(&holder.id));

@@ -3,9 +3,10 @@
 
 mod common;
 
-use common::{SOON, TestStore, stderr, wait_for_exit};
-use dlock_fixtures::{RedisServer, wait_until};
+use common::{Replica, SOON, TestStore, stderr, wait_for_exit};
+use dlock_fixtures::{RedisServer, wait_until, with_parameters};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 fn redis_cli(url: &str, arguments: &[&str]) -> String {
     let output = Command::new("redis-cli").args(["-u", url]).args(arguments).output().unwrap();
@@ -122,4 +123,53 @@ fn wait_outlasts_a_failure_that_begins_before_the_first_grant() {
     server.expect_ok(&["CONFIG", "SET", "maxmemory", "0"]);
     let (code, text) = wait_for_exit(waiter, SOON);
     assert_eq!(code, Some(0), "{text}");
+}
+
+/// The cells of the table in `docs/reference/outages.md`, as the shell sees them.
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn each_kind_of_call_tries_for_as_long_as_the_manual_says() {
+    const TWO_SECONDS: Duration = Duration::from_secs(2);
+    let mut store = TestStore::redis();
+    store.url = with_parameters(&store.url, "ttl=6s&outage=2s&op_timeout=1s");
+    let run = |store: &TestStore, options: &str| {
+        let arguments: Vec<_> = ["run"].into_iter().chain(options.split(' ')).chain(["--", "true"]).collect();
+        store.dlock(&arguments).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let mut holders = Vec::new();
+    let [queued, queued_job, patient, patient_job] =
+        ["a", "--history b", "--wait 5m c", "--wait 5m --history d"].map(|options| {
+            let key = &options[options.len() - 1..];
+            let script = format!("echo {key} holds >>$J; exec sleep 200");
+            holders.push(store.start(&["run", key, "-c", &script], &format!("{key} holds")));
+            let waiter = run(&store, options);
+            store.wait_for_waiter(key);
+            waiter
+        });
+    let began = Instant::now();
+    store.kill_server();
+    let mut patient = vec![patient, patient_job, run(&store, "--wait 5m e"), run(&store, "--wait 5m --once-for 1 f")];
+    let short = run(&store, "--wait 2s g");
+    let cron = Replica::start(&store, "r", "* * * * * * * echo cron runs >>$J");
+
+    for options in ["h", "--once-for 1 h", "--try h", "--try --once-for 1 h"] {
+        let (code, text) = wait_for_exit(run(&store, options), SOON);
+        assert!(code == Some(69) && !text.contains("trying again"), "{options}: {text}");
+    }
+    for waiter in [queued, queued_job, short] {
+        let (code, text) = wait_for_exit(waiter, SOON);
+        assert!(code == Some(69) && began.elapsed() >= TWO_SECONDS, "{text}");
+    }
+    for holder in holders {
+        let (code, text) = wait_for_exit(holder, SOON);
+        assert!(code == Some(76) && text.contains("could not renew"), "{text}");
+    }
+    assert!(patient.iter_mut().all(|waiter| waiter.try_wait().unwrap().is_none()), "a call with a limit has given up");
+    store.server.as_mut().unwrap().restart_process();
+    for waiter in patient {
+        let (code, text) = wait_for_exit(waiter, SOON);
+        assert_eq!(code, Some(0), "{text}");
+    }
+    store.wait_for("cron runs", SOON);
+    cron.stop();
 }

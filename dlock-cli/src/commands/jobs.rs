@@ -4,7 +4,7 @@ use super::ls::{as_json, collect, report_unreadable};
 use crate::cli::StoreArgs;
 use crate::exit::{Failure, HELD_BY_OTHERS, print_message};
 use crate::{keys, store, text};
-use dlocks::{JobHistory, JobRun, RunState};
+use dlocks::{JobHistory, JobPause, JobRun, RunState};
 use std::process::ExitCode;
 use std::time::SystemTime;
 
@@ -24,17 +24,37 @@ pub(crate) async fn jobs(store: &StoreArgs, prefix: &str, json: bool) -> Result<
 
 /// One line, which begins with the last outcome.
 fn summary(job: &JobHistory) -> String {
-    let Some(last) = job.runs.first() else { return String::new() };
-    let details =
-        [Some(text::ago(Some(last.started))), last.id.as_ref().map(|id| format!("for {id}")), last.detail.clone()];
-    let details = details.into_iter().flatten().collect::<Vec<_>>().join(", ");
+    let last = job.runs.first();
     let success = match &job.last_success {
-        _ if last.state == RunState::Succeeded => String::new(),
-        Some(run) => format!(", last success {}", text::ago(Some(run.started))),
-        None => ", no success yet".to_owned(),
+        _ if last.is_none_or(|last| last.state == RunState::Succeeded) => None,
+        Some(run) => Some(format!("last success {}", text::ago(Some(run.started)))),
+        None => Some("no success yet".to_owned()),
     };
-    let overdue = if job.overdue_at.is_some_and(|at| at <= SystemTime::now()) { ", OVERDUE" } else { "" };
-    text::printable(&format!("{}: {} ({details}){success}{overdue}", job.key, last.state)) + "\n"
+    let parts = [
+        Some(last.map_or_else(|| "no run yet".to_owned(), outcome)),
+        success,
+        job.overdue_at.filter(|at| *at <= SystemTime::now()).map(|_| "OVERDUE".to_owned()),
+        job.missed_at.map(|at| format!("MISSED {}", text::time(at))),
+        job.pause.as_ref().map(|paused| pause(paused).replacen("paused", "PAUSED", 1)),
+        job.next_at.map(|at| format!("next {}", text::time(at))),
+    ];
+    text::printable(&format!("{}: {}", job.key, joined(parts))) + "\n"
+}
+
+fn outcome(run: &JobRun) -> String {
+    let details =
+        [Some(text::ago(Some(run.started))), run.id.as_ref().map(|id| format!("for {id}")), run.detail.clone()];
+    format!("{} ({})", run.state, joined(details))
+}
+
+pub(super) fn pause(pause: &JobPause) -> String {
+    let until = pause.until.map(|until| format!(" until {}", text::time(until))).unwrap_or_default();
+    let details = [Some(text::ago(Some(pause.since))), Some(format!("by {:?}", pause.by)), pause.reason.clone()];
+    format!("paused{until} ({})", joined(details))
+}
+
+fn joined(parts: impl IntoIterator<Item = Option<String>>) -> String {
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 fn runs(job: &JobHistory) -> String {

@@ -3,6 +3,8 @@
 mod bench;
 mod break_lock;
 mod check;
+#[cfg(unix)]
+mod cron;
 mod deadlocks;
 mod doctor;
 #[cfg(feature = "exporter")]
@@ -15,9 +17,10 @@ mod move_store;
 #[cfg(unix)]
 mod run;
 mod show;
+mod steer;
 mod ticket;
 
-use crate::cli::{Cli, Command};
+use crate::cli::{Cli, Command, PauseArgs};
 use crate::exit::{self, CONFIG, Failure, UNAVAILABLE, USAGE};
 use crate::signals::Signals;
 use crate::{environment, keys, messages, store, text};
@@ -81,6 +84,7 @@ fn wait_limit(command: &Command) -> Option<Duration> {
 fn print_warnings(command: &Command) {
     match command {
         Command::Run(args) => messages::print_library_events(args.verbose),
+        Command::Cron(_) => messages::print_warnings_with_keys(),
         // These commands examine the store, and report its risks in their own form.
         Command::Doctor { .. } | Command::Init | Command::Check { .. } | Command::Move(_) => {}
         Command::Show { quiet: true, .. } => {}
@@ -92,10 +96,12 @@ fn print_warnings(command: &Command) {
 /// their output, unless they wait for [`stop_signal`].
 fn must_clean_up(command: &Command) -> bool {
     use Command::{Acquire, Bench, Doctor, Forget, Init, Release, Renew, Run};
-    matches!(
-        command,
-        Run(_) | Acquire(_) | Renew { .. } | Release { .. } | Forget { .. } | Init | Doctor { .. } | Bench { .. }
-    )
+    matches!(command, Command::Cron(args) if !args.check)
+        || matches!(command, Command::Pause(_) | Command::Resume { .. } | Command::Retry { .. })
+        || matches!(
+            command,
+            Run(_) | Acquire(_) | Renew { .. } | Release { .. } | Forget { .. } | Init | Doctor { .. } | Bench { .. }
+        )
 }
 
 /// Fails with the number of a signal that has ended the command.
@@ -110,6 +116,8 @@ async fn run_until_signalled(
         (Err(failure), _) => Ok(Err(failure)),
         #[cfg(unix)]
         (Ok(()), Command::Run(args)) => Ok(Box::pin(run::run(&cli.store, args, due, signals)).await),
+        #[cfg(unix)]
+        (Ok(()), Command::Cron(args)) => Ok(Box::pin(cron::cron(&cli.store, args, signals)).await),
         (Ok(()), _) => signals.unless_signalled(Box::pin(run_command(cli))).await,
     }
 }
@@ -117,7 +125,11 @@ async fn run_until_signalled(
 async fn prepare(cli: &Cli) -> Result<(), Failure> {
     match &cli.command {
         Command::Completions { .. } | Command::Manual { .. } | Command::Move(_) => return Ok(()),
+        Command::Cron(args) if args.check => return Ok(()),
         Command::Show { key, .. } | Command::Break { key, .. } | Command::Forget { key } => keys::refuse_ticket(key)?,
+        Command::Pause(PauseArgs { key, .. }) | Command::Resume { key } | Command::Retry { key } => {
+            keys::refuse_ticket(key)?
+        }
         Command::Ls { begin, .. } | Command::Jobs { begin, .. } => keys::refuse_ticket(begin)?,
         _ => {}
     }
@@ -128,6 +140,9 @@ async fn prepare(cli: &Cli) -> Result<(), Failure> {
         Command::Acquire(args) => &args.keys[..],
         Command::Show { key, .. } | Command::Break { key, .. } if environment::is_own_key(key) => &[],
         Command::Show { key, .. } | Command::Break { key, .. } | Command::Forget { key } => std::slice::from_ref(key),
+        Command::Pause(PauseArgs { key, .. }) | Command::Resume { key } | Command::Retry { key } => {
+            std::slice::from_ref(key)
+        }
         Command::Ls { begin, .. } | Command::Jobs { begin, .. } if !begin.is_empty() => std::slice::from_ref(begin),
         _ => &[],
     };
@@ -138,10 +153,19 @@ async fn prepare(cli: &Cli) -> Result<(), Failure> {
 async fn run_command(cli: Cli) -> Result<ExitCode, Failure> {
     let store = cli.store;
     match cli.command {
-        // On Unix, `run_until_signalled` runs this command.
+        // On Unix, `run_until_signalled` runs this command, and `cron` without `--check`.
         Command::Run(_) => {
             Err(Failure::new(USAGE, "`dlock run` does not work on this system: it needs Unix process groups"))
         }
+        #[cfg(unix)]
+        Command::Cron(args) => cron::check(&args.file).await,
+        #[cfg(not(unix))]
+        Command::Cron(_) => {
+            Err(Failure::new(USAGE, "`dlock cron` does not work on this system: it needs Unix process groups"))
+        }
+        Command::Pause(args) => steer::pause(&store, &args).await,
+        Command::Resume { key } => steer::resume(&store, &key).await,
+        Command::Retry { key } => steer::retry(&store, &key).await,
         Command::Acquire(args) => ticket::acquire(&store, args).await,
         Command::Renew { ticket, time, .. } => ticket::renew(&store, &ticket, time).await,
         Command::Release { ticket, wait } => ticket::release(&store, &ticket, wait).await,

@@ -31,7 +31,7 @@ pub(crate) async fn connect(store: &StoreArgs, label: Option<String>) -> Result<
         ));
     }
     let mut config = config(url, store);
-    config.label = label;
+    config.label = label.inspect(|label| drop(store.context.label.set(label.clone())));
     connect_with(store, &config, messages::queue).await
 }
 

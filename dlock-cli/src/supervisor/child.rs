@@ -128,8 +128,12 @@ impl Supervisor {
         let mut children = signal(SignalKind::child())?;
         let mut is_connected = true;
         let mut own_signal = None;
+        let mut has_reported_signal = false;
         loop {
             self.reap()?;
+            if signals.was_told_to_end() && !std::mem::replace(&mut has_reported_signal, true) {
+                self.reports.push(Report::Signalled);
+            }
             if let Some(report) = self.check() {
                 return Ok(report);
             }

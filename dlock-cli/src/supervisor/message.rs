@@ -29,6 +29,8 @@ pub(super) enum Report {
     Starting(Pid),
     /// A message for the user.
     Notice(String),
+    /// The supervisor itself has received a termination signal, as when systemd signals every process of a service.
+    Signalled,
     /// The command has exited with this status. The rest of the job may still run.
     Exited(u8),
     /// The supervisor has sent SIGTERM to processes that the command left running.
@@ -78,6 +80,7 @@ impl Report {
         let line = match self {
             Report::Starting(pid) => format!("starting {pid}\n"),
             Report::Notice(text) => format!("notice {}\n", crate::text::printable(text)),
+            Report::Signalled => "signalled \n".to_owned(),
             Report::Exited(status) => format!("exited {status}\n"),
             Report::EndingLeftovers => "leftovers \n".to_owned(),
             Report::Ended(status) => format!("ended {status}\n"),
@@ -99,6 +102,7 @@ impl Report {
         match line.split_once(' ')? {
             ("starting", pid) => Pid::from_raw(pid.parse().ok()?).map(Report::Starting),
             ("notice", text) => Some(Report::Notice(text.to_owned())),
+            ("signalled", _) => Some(Report::Signalled),
             ("exited", status) => status.parse().ok().map(Report::Exited),
             ("leftovers", _) => Some(Report::EndingLeftovers),
             ("ended", status) => status.parse().ok().map(Report::Ended),
@@ -130,6 +134,7 @@ mod tests {
         for report in [
             Report::Starting(Pid::from_raw(42).unwrap()),
             Report::Notice("two words".to_owned()),
+            Report::Signalled,
             Report::Exited(1),
             Report::EndingLeftovers,
             Report::Ended(143),

@@ -89,7 +89,23 @@ pub(crate) struct Settings {
     pub(crate) signal_all: bool,
 }
 
+/// The default for `--grace`, unless the hold is short.
+const DEFAULT_GRACE: Duration = Duration::from_secs(5);
+/// How long before the lease's deadline the job gets SIGKILL, unless the hold is short. Timers fire late, and a process takes time to die.
+const KILL_MARGIN: Duration = Duration::from_millis(100);
+
 impl Settings {
+    /// The defaults for a hold that is safe for at most `longest` at a time, because of its TTL or its limit.
+    pub(crate) fn for_hold_of(longest: Duration) -> Self {
+        let grace = DEFAULT_GRACE.min(longest / 3);
+        Self { grace, margin: KILL_MARGIN.min(longest / 20), linger: Duration::ZERO, signal_all: false }
+    }
+
+    /// How much of its lease a command needs at its start, so that the supervisor does not terminate it at once.
+    pub(crate) fn time_to_start(self) -> Duration {
+        self.grace.max(self.margin).mul_f64(1.7)
+    }
+
     fn arguments(self) -> Vec<String> {
         let times = [("grace", self.grace), ("margin", self.margin), ("linger", self.linger)];
         let times =

@@ -10,18 +10,27 @@ use super::{Settings, internal_subcommand, reaper};
 use crate::exit::{self, Failure, SOFTWARE};
 use crate::messages;
 use dlocks::Moment;
+use dlocks::backend::locked;
 use rustix::process::{Pid, Signal, getpid, kill_process};
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream as StdStream;
 use std::os::unix::process::ExitStatusExt;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::process::{Child, Command};
+
+/// The supervisors that this process has started, and not yet seen exit.
+static SUPERVISORS: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
+
+fn pid_of(process: &Child) -> Option<Pid> {
+    Pid::from_raw(i32::try_from(process.id()?).ok()?)
+}
 
 /// A command that runs under a supervisor.
 #[derive(Debug)]
@@ -30,6 +39,8 @@ pub(crate) struct SupervisedCommand {
     instructions: OwnedWriteHalf,
     reports: Lines<BufReader<OwnedReadHalf>>,
     has_own_group: bool,
+    is_unattended: bool,
+    was_signalled_directly: bool,
     /// The children that `dlock` had before it started the supervisor, such as `tee` in `dlock run … > >(tee log)`.
     outsiders: Vec<Pid>,
     command: Option<Pid>,
@@ -66,28 +77,60 @@ impl SupervisedCommand {
         settings: Settings,
         lock_keeper: Option<OwnedFd>,
     ) -> Result<Self, Failure> {
-        let (here, there) = StdStream::pair()?;
         let stdin = io::stdin().as_fd().try_clone_to_owned()?;
-        Handoff { deadline, stdin, lock_keeper: lock_keeper.map(File::from) }.send(&here)?;
-        here.set_nonblocking(true)?;
-        let has_own_group = terminal::needs_own_group();
         terminal::undo_ctrl_z()?;
+        let handoff = Handoff { deadline, stdin, lock_keeper: lock_keeper.map(File::from) };
+        Self::spawn(command, environment, handoff, settings, false)
+    }
+
+    /// Like [`Self::start`], for one of several commands. It has no input, and neither the terminal nor a signal to the caller's
+    /// process group reaches it.
+    pub(crate) fn start_unattended(
+        command: &[OsString],
+        environment: &[(&str, Option<OsString>)],
+        deadline: Moment,
+        settings: Settings,
+        lock_keeper: Option<OwnedFd>,
+    ) -> Result<Self, Failure> {
+        let handoff =
+            Handoff { deadline, stdin: File::open("/dev/null")?.into(), lock_keeper: lock_keeper.map(File::from) };
+        Self::spawn(command, environment, handoff, settings, true)
+    }
+
+    fn spawn(
+        command: &[OsString],
+        environment: &[(&str, Option<impl AsRef<OsStr>>)],
+        handoff: Handoff,
+        settings: Settings,
+        is_unattended: bool,
+    ) -> Result<Self, Failure> {
+        let (here, there) = StdStream::pair()?;
+        handoff.send(&here)?;
+        here.set_nonblocking(true)?;
+        let has_own_group = is_unattended || terminal::needs_own_group();
         // If the supervisor is killed, `dlock` must still find the job.
         reaper::adopt_orphans()?;
         let outsiders = Process::own().map(|_| children(getpid())).unwrap_or_default();
         let mut supervisor = Command::from(internal_subcommand("__supervisor", there)?);
         supervisor.args(settings.arguments()).args(has_own_group.then_some("--own-group")).arg("--").args(command);
+        if is_unattended {
+            supervisor.process_group(0);
+        }
         for (name, value) in environment {
             match value {
                 Some(value) => supervisor.env(name, value),
                 None => supervisor.env_remove(name),
             };
         }
+        let (reports, instructions) = UnixStream::from_std(here)?.into_split();
+        let mut all = locked(&SUPERVISORS);
         let supervisor = supervisor
             .spawn()
             .map_err(|error| Failure::new(SOFTWARE, format!("can't start the supervisor process: {error}")))?;
-        let (reports, instructions) = UnixStream::from_std(here)?.into_split();
-        Ok(Self::new(supervisor, reports, instructions, has_own_group, outsiders))
+        all.extend(pid_of(&supervisor));
+        let mut command = Self::new(supervisor, reports, instructions, has_own_group, outsiders);
+        command.is_unattended = is_unattended;
+        Ok(command)
     }
 
     fn new(
@@ -102,6 +145,8 @@ impl SupervisedCommand {
             instructions,
             reports: BufReader::new(reports).lines(),
             has_own_group,
+            is_unattended: false,
+            was_signalled_directly: false,
             outsiders,
             command: None,
             witness: None,
@@ -114,11 +159,18 @@ impl SupervisedCommand {
 
     /// Lets the command start, after [`Event::Ready`].
     pub(crate) async fn proceed(&mut self) -> io::Result<()> {
-        self.witness = Witness::start()?;
-        self.outsiders.extend(self.witness.as_ref().map(Witness::pid));
-        self.foreground = self.own_group().and_then(Foreground::give_to);
+        if !self.is_unattended {
+            self.witness = Witness::start()?;
+            self.outsiders.extend(self.witness.as_ref().map(Witness::pid));
+            self.foreground = self.own_group().and_then(Foreground::give_to);
+        }
         self.instruct(Instruction::Start).await;
         Ok(())
+    }
+
+    /// Whether a termination signal has reached an unattended command's supervisor. The job has then got one too.
+    pub(crate) fn was_signalled_directly(&self) -> bool {
+        self.was_signalled_directly
     }
 
     fn own_group(&self) -> Option<Pid> {
@@ -150,7 +202,7 @@ impl SupervisedCommand {
 
     /// Kills the job directly, and resumes the supervisor if it was suspended.
     pub(crate) fn kill(&self) {
-        if let Some(supervisor) = self.supervisor.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
+        if let Some(supervisor) = pid_of(&self.supervisor) {
             Job::new(supervisor, self.own_group(), Vec::new()).kill();
             let _ = kill_process(supervisor, Signal::CONT);
         }
@@ -176,13 +228,21 @@ impl SupervisedCommand {
                 }
                 Some(Report::Notice(text)) => messages::queue(&text),
                 Some(Report::EndingLeftovers) => self.has_ended_leftovers = true,
+                Some(Report::Signalled) if self.is_unattended => {
+                    self.was_signalled_directly = true;
+                    // The sender may have chosen its targets by their program, and so have left out the command.
+                    let _ = self.instructions.try_write(&Instruction::Signal(Signal::TERM).encode());
+                }
+                Some(Report::Signalled) => {}
                 Some(Report::Exited(status)) => return Ok(Event::Exited(status)),
                 Some(report) => self.last_report = Some(report),
                 None => break,
             }
         }
         // Waiting fails if `reap_orphans` has reaped the supervisor first.
+        let pid = pid_of(&self.supervisor);
         let signal = self.supervisor.wait().await.ok().and_then(|status| status.signal());
+        locked(&SUPERVISORS).retain(|other| Some(*other) != pid);
         match (&self.last_report, self.command, signal) {
             (Some(Report::Ended(status)), ..) => Ok(Event::Ended(*status)),
             (Some(Report::NotExecuted(status)), ..) => Ok(Event::NotExecuted(*status)),
@@ -200,13 +260,7 @@ impl SupervisedCommand {
     }
 
     async fn kill_adopted_job(&mut self) {
-        let mut job = Job::new(getpid(), self.own_group(), self.outsiders.clone());
-        loop {
-            job.kill();
-            job.members().iter().filter_map(|member| Some(member.process()?.pid)).for_each(reaper::reap);
-            if job.members().is_empty() {
-                return;
-            }
+        while let Some(job) = self.kill_adopted_members() {
             if job.has_other_user && !std::mem::replace(&mut self.has_reported_other_user, true) {
                 messages::queue(
                     "the supervisor process was killed, and the command still runs as another user; waiting until it ends",
@@ -214,6 +268,15 @@ impl SupervisedCommand {
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+    }
+
+    /// Returns the job, unless it has ended. The jobs of other supervisors go on, and none can start meanwhile.
+    fn kill_adopted_members(&self) -> Option<Job> {
+        let others = locked(&SUPERVISORS);
+        let mut job = Job::new(getpid(), self.own_group(), [&self.outsiders[..], &others[..]].concat());
+        job.kill();
+        job.members().iter().filter_map(|member| Some(member.process()?.pid)).for_each(reaper::reap);
+        (!job.members().is_empty()).then_some(job)
     }
 }
 

@@ -2,8 +2,11 @@
 //! tests read.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test file uses its part")]
 
+mod replica;
 mod test_store;
 
+#[allow(unused_imports, reason = "each test file uses its part")]
+pub use replica::{Replica, children};
 #[allow(unused_imports, reason = "each test file uses its part")]
 pub(crate) use test_store::on_every;
 #[allow(unused_imports, reason = "each test file uses its part")]

@@ -4,6 +4,7 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+mod crontab;
 mod migration;
 #[cfg(feature = "zk")]
 mod moved_job;

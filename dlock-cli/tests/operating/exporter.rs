@@ -24,7 +24,7 @@ impl Exporter {
         http(self.port, "GET /metrics").unwrap().1
     }
 
-    fn wait_for(&self, line: &str) -> String {
+    pub(crate) fn wait_for(&self, line: &str) -> String {
         let mut page = String::new();
         wait_until(line, SOON, || {
             page = self.page();
@@ -203,4 +203,20 @@ fn failed_run_is_shown_until_a_success_and_standbys_have_no_long_wait() {
     std::fs::write(store.path("journal.go"), "").unwrap();
     assert!([retry, standby].into_iter().all(|mut child| child.wait().unwrap().success()));
     exporter.wait_for(r#"dlock_store_job_last_run_failed{key="mig"} 0"#);
+}
+
+#[test]
+fn interrupted_run_is_no_failure_once_another_has_taken_over() {
+    let store = TestStore::local();
+    let exporter = Exporter::start(&store.url, &["--interval", "0"]);
+    let start = |word: &str| {
+        store.start(&["run", "--once-for", "1", "k", "-c", &format!("echo {word} >>$J; exec sleep 200")], word)
+    };
+    for word in ["first", "second"] {
+        let run = start(word);
+        exporter.wait_for(r#"dlock_store_job_last_run_failed{key="k"} 0"#);
+        crate::shell::terminate(&run);
+        crate::common::wait_for_exit(run, SOON);
+        exporter.wait_for(r#"dlock_store_job_last_run_failed{key="k"} 1"#);
+    }
 }

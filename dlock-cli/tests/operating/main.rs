@@ -1,9 +1,11 @@
-//! Jobs, pipelines, nested commands, moving to another store, the exporter, and stuck holders.
+//! Jobs, crontabs, pipelines, nested commands, moving to another store, the exporter, and stuck holders.
 #![cfg(all(unix, feature = "local", feature = "redis"))]
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
 mod common;
+mod cron;
+mod crontab;
 #[cfg(feature = "exporter")]
 mod exporter;
 mod guides;
@@ -19,6 +21,7 @@ mod recipes;
 mod rollout;
 mod schedules;
 mod shell;
+mod steering;
 mod stuck;
 
 use std::process::{Command, Output, Stdio};

@@ -38,6 +38,10 @@ fn alerts_fire_and_every_query_of_the_dashboard_has_data() {
     let _stuck = locks.lock(key).label("worker\n7").acquire().unwrap();
     let mut waiter = store.dlock(&["run", key, "--", "true"]).stderr(Stdio::null()).spawn().unwrap();
     crate::succeeds(&["--url", &store.url, "run", "--once-per", "2s", "report", "--", "true"]);
+    crate::fails(1, &["--url", &store.url, "run", "--history", "failing", "--", "false"]);
+    crate::succeeds(&["--url", &store.url, "pause", "failing"]);
+    let long_ago = crate::schedules::at("2020-01-01 00:00:00");
+    crate::shell::expect(&store, &format!("{long_ago} dlock run --once-per '0 0 1 1 *' yearly -- true"), 0, "");
 
     // The rules are those of the repository, with seconds in place of minutes.
     let rules = std::fs::read_to_string(format!("{FOLDER}/alerts.yml"))
@@ -68,6 +72,7 @@ fn alerts_fire_and_every_query_of_the_dashboard_has_data() {
     fires("DlockHeldTooLong");
     fires("DlockAwaitedTooLong");
     fires("DlockJobOverdue");
+    fires("DlockJobMissed");
     promtool(&["check", "metrics"], &exporter.page());
     let named = &query(port, "dlock_store_hold_seconds")[0]["metric"];
     assert_eq!((&named["key"], &named["holder"]), (&Value::from(key), &Value::from("worker\n7")));
@@ -87,7 +92,7 @@ fn alerts_fire_and_every_query_of_the_dashboard_has_data() {
     let status = || query(port, &status["expr"].as_str().unwrap().replace("$instance", ".*"))[0]["value"][1].clone();
     store.kill_server();
     fires("DlockStoreDown");
-    let of_locks = r#"ALERTS{alertname=~"DlockHeldTooLong|DlockAwaitedTooLong|DlockJobOverdue",alertstate="firing"}"#;
+    let of_locks = r#"ALERTS{alertname=~"DlockHeldTooLong|DlockAwaitedTooLong|DlockJobOverdue",alertstate="firing",key!="yearly"}"#;
     assert_eq!(query(port, of_locks).len(), 3, "the outage has resolved an alert");
     store.server.as_mut().unwrap().restart_process();
     wait_until("the dashboard is green", PATIENCE, || status() == "1");

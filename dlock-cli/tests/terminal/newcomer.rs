@@ -52,6 +52,40 @@ fn short_help_of_run_fits_a_screen_and_begins_with_examples() {
 }
 
 #[test]
+fn short_help_fits_a_screen_and_names_every_subcommand() {
+    let store = TestStore::local();
+    let (code, text) = printed(&store, &["-h"]);
+    assert!(
+        code == Some(0) && text.lines().count() < 24 && text.lines().all(|line| line.chars().count() <= 80),
+        "{text}"
+    );
+    let (_, completions) = printed(&store, &["completions", "fish"]);
+    let top = completions.lines().filter(|line| line.contains("needs_subcommand\" -f -a "));
+    let names: Vec<_> = top.filter_map(|line| line.split(" -a \"").nth(1)?.split('"').next()).collect();
+    assert!(names.contains(&"cron"), "{names:?}");
+    let (_, commands) = text.split_once("Commands:").unwrap();
+    for name in names.into_iter().filter(|name| *name != "help") {
+        assert!(commands.split([' ', ',']).any(|word| word == name), "{name} is not in: {text}");
+    }
+}
+
+#[test]
+fn waiting_message_names_the_other_holder_and_not_the_waiter() {
+    let store = TestStore::local();
+    let mut holder = store.dlock(&["run", "--label", "other", "b", "-c", "echo holds >>$J; cat"]);
+    let mut holder = holder.stdin(Stdio::piped()).spawn().unwrap();
+    store.wait_for("holds", SOON);
+    let log = store.path("log");
+    let mut waiter = store.dlock(&["run", "--label", "waiter", "--all", "a", "b", "--", "true"]);
+    let mut waiter = waiter.stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+    let message = || std::fs::read_to_string(&log).unwrap();
+    dlock_fixtures::wait_until("the message", SOON, || message().contains("waiting for the locks"));
+    drop(holder.stdin.take());
+    assert!(holder.wait().unwrap().success() && waiter.wait().unwrap().success());
+    assert!(!message().contains("\"waiter\"") && message().contains("\"b\" is held by \"other\""), "{}", message());
+}
+
+#[test]
 fn long_help_and_manual_page_of_run_have_every_option() {
     let store = TestStore::local();
     assert_prints(&store, &["manual", "man"], 0, "");

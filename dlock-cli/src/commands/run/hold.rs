@@ -105,7 +105,7 @@ impl Hold<'_> {
         let held = self.taken;
         let mut valid_until = held.valid_until();
         // If the lease is about to expire, wait for its renewal, so that the supervisor does not terminate the command at once.
-        while valid_until.since(self.taken.locks.clock().now()) < self.warning_time().mul_f64(1.7) {
+        while valid_until.since(self.taken.locks.clock().now()) < self.taken.settings.time_to_start() {
             tokio::select! {
                 biased;
                 (key, cause) = held.lost() => return Err(lost(key, cause)),

@@ -7,12 +7,6 @@ use crate::{store, text};
 use dlocks::{Lock, Locks, Ticket};
 use std::time::Duration;
 
-/// The default for `--grace`, unless the TTL or `--max-hold` is short.
-const DEFAULT_GRACE: Duration = Duration::from_secs(5);
-/// How long before the lease's deadline the job gets SIGKILL, unless the TTL or `--max-hold` is short. Timers fire late, and a process
-/// takes time to die.
-const KILL_MARGIN: Duration = Duration::from_millis(100);
-
 /// Refuses or warns about options that can't do what the user evidently wants.
 pub(super) fn check(args: &RunArgs) -> Result<(), Failure> {
     if args.max_hold.is_some_and(|limit| limit.is_zero()) {
@@ -106,6 +100,7 @@ pub(super) fn lock(locks: &Locks, key: &str, args: &RunArgs, max_hold: Option<Du
 pub(super) fn settings(ttl: Duration, max_hold: Option<Duration>, args: &RunArgs) -> Result<Settings, Failure> {
     let longest = max_hold.map_or(ttl, |limit| limit.min(ttl));
     let limit = longest / 3;
+    let usual = Settings::for_hold_of(longest);
     let grace = match args.grace {
         Some(grace) if grace > limit => {
             let option = if longest < ttl { "--max-hold" } else { "the TTL" };
@@ -117,7 +112,7 @@ pub(super) fn settings(ttl: Duration, max_hold: Option<Duration>, args: &RunArgs
             return Err(Failure::new(USAGE, message));
         }
         Some(grace) => grace,
-        None => limit.min(DEFAULT_GRACE),
+        None => usual.grace,
     };
-    Ok(Settings { grace, margin: KILL_MARGIN.min(longest / 20), linger: args.linger, signal_all: args.signal_all })
+    Ok(Settings { grace, linger: args.linger, signal_all: args.signal_all, ..usual })
 }

@@ -1,0 +1,120 @@
+//! `dlock pause`, `dlock resume` and `dlock retry`: steer a job on all machines.
+
+use super::jobs;
+use crate::cli::{PauseArgs, StoreArgs};
+use crate::exit::{Failure, HELD_BY_OTHERS, USAGE, print_message};
+use crate::{store, text};
+use dlocks::internal::utc_offset;
+use dlocks::{Job, JobHistory, Period, RunState};
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime};
+
+pub(crate) async fn pause(store: &StoreArgs, args: &PauseArgs) -> Result<ExitCode, Failure> {
+    let until = end_of(args)?;
+    let key = &args.key;
+    let job = job(store, key).await?;
+    job.pause(args.reason.as_deref(), until).await?;
+    let end = until.map_or_else(|| "`dlock resume`".to_owned(), text::time);
+    text::print(&format!("paused the job {key:?} until {end}\n"))?;
+    // The pause is made, so a failure of this read must not look like its failure.
+    if let Ok(history) = job.history().await
+        && let Some(run) = history.runs.first().filter(|run| run.state == RunState::Running)
+    {
+        text::print(&format!("the run by {:?} goes on; `dlock break` ends it\n", run.label))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn resume(store: &StoreArgs, key: &str) -> Result<ExitCode, Failure> {
+    let job = job(store, key).await?;
+    if job.resume().await? {
+        text::print(&format!("resumed the job {key:?}; the times in its pause are not made up for\n"))?;
+    } else if is_unknown(&job.history().await?) {
+        return Err(Failure::new(USAGE, format!("the job {key:?} is unknown; `dlock jobs` lists the jobs")));
+    } else {
+        text::print(&format!("the job {key:?} is not paused\n"))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Failure> {
+    let job = job(store, key).await?;
+    if !job.retry().await? {
+        let message =
+            format!("the job {key:?} has no failed period or id to retry; `dlock run --force` runs it anyway");
+        return Err(Failure::new(HELD_BY_OTHERS, message));
+    }
+    text::print(&format!(
+        "the job {key:?} has new attempts; a service or `dlock cron` uses them within a minute, and `dlock run` at its next call\n"
+    ))?;
+    if let Ok(JobHistory { pause: Some(pause), .. }) = job.history().await {
+        print_message(&format!("warning: the job is {}; `dlock resume` ends that", jobs::pause(&pause)));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn job(store: &StoreArgs, key: &str) -> Result<Job, Failure> {
+    Ok(store::connect_existing(store, print_message).await?.job(key))
+}
+
+fn is_unknown(history: &JobHistory) -> bool {
+    history.runs.is_empty() && history.next_at.is_none()
+}
+
+fn end_of(args: &PauseArgs) -> Result<Option<SystemTime>, Failure> {
+    let now = SystemTime::now();
+    let (end, advice) = match (args.time, &args.until) {
+        (Some(time), _) => (now.checked_add(time), "--for must be longer than 0s, and end before the year 10000"),
+        (None, Some(until)) => (
+            parse_time(until),
+            "--until needs a time in the future, such as '2030-01-31 08:00' on this machine's clock, or 2030-01-31T08:00:00+01:00",
+        ),
+        (None, None) => return Ok(None),
+    };
+    end.filter(|end| *end > now && text::time(*end) != "-").map(Some).ok_or_else(|| Failure::new(USAGE, advice))
+}
+
+/// Reads RFC 3339. The seconds or the whole time of day may be missing. A time without an offset is local.
+fn parse_time(text: &str) -> Option<SystemTime> {
+    let text = text.trim().to_ascii_uppercase();
+    let (date, rest) = text.split_at_checked(10)?;
+    let rest = if rest.is_empty() { "00:00" } else { rest.strip_prefix(['T', ' '])? };
+    let (clock, zone) = rest.split_at(rest.find(['Z', '+', '-', ' ']).unwrap_or(rest.len()));
+    let seconds = if clock.len() == 5 { ":00" } else { "" };
+    let shown = humantime::parse_rfc3339(&format!("{date}T{clock}{seconds}Z")).ok()?;
+    let before = |offset: i32| {
+        let shift = Duration::from_secs(offset.unsigned_abs().into());
+        if offset < 0 { shown.checked_add(shift) } else { shown.checked_sub(shift) }
+    };
+    match zone.trim_start() {
+        "Z" | "UTC" => Some(shown),
+        // The first offset is wrong if the clocks change nearby.
+        "" => before(utc_offset(&Period::DAY, before(utc_offset(&Period::DAY, shown)?)?)?),
+        zone => {
+            let digits = zone.strip_prefix(['+', '-'])?.replace(':', "");
+            let (hours, minutes) = digits.split_at_checked(2)?;
+            let hours = hours.parse::<u8>().ok().filter(|hours| *hours < 24)?;
+            let minutes =
+                if minutes.is_empty() { 0 } else { minutes.parse::<u8>().ok().filter(|minutes| *minutes < 60)? };
+            let offset = i32::from(hours) * 3_600 + i32::from(minutes) * 60;
+            before(if zone.starts_with('-') { -offset } else { offset })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn offset_of_a_time_counts() {
+        for text in
+            ["2030-01-31T07:00:00Z", "2030-01-31 08:00+01:00", "2030-01-31t01:30-0530", "2030-01-31 07:00:00 UTC"]
+        {
+            assert_eq!(parse_time(text).map(text::time).as_deref(), Some("2030-01-31T07:00:00Z"), "{text}");
+        }
+        for text in ["08:00", "tomorrow", "31.01.2030", "2030-02-31", "2030-01-31 08:00 CET", "2030-01-31 08:00+25"] {
+            assert_eq!(parse_time(text), None, "{text}");
+        }
+    }
+}

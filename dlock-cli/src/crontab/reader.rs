@@ -1,0 +1,167 @@
+//! Reads a crontab line by line.
+
+use super::command::{self, Machine};
+use super::options::{self, Heading};
+use super::times::{self, Times};
+use super::variables::{self, Variables};
+use super::{BLANKS, CronJob, KEYS, Remark};
+use std::borrow::Cow;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+const MOST_JOBS: usize = 10_000;
+const MOST_VARIABLES: usize = 1_000;
+
+#[derive(Default)]
+pub(super) struct Lines {
+    /// One job for each line.
+    pub(super) jobs: Vec<CronJob>,
+    pub(super) warnings: Vec<Remark>,
+    pub(super) refusals: Vec<Remark>,
+}
+
+pub(super) fn read(bytes: &[u8], machine: &Machine) -> Lines {
+    let mut reader = Reader {
+        machine,
+        lines: Lines::default(),
+        variables: Variables::default(),
+        above: None,
+        jobs: 0,
+        assignments: 0,
+    };
+    for (bytes, line) in bytes.split(|byte| *byte == b'\n').zip(1..) {
+        let mut warnings = Vec::new();
+        let refusal = reader.read(bytes, line, &mut warnings).err();
+        reader.lines.warnings.extend(warnings.into_iter().map(|text| Remark { line, text }));
+        reader.lines.refusals.extend(refusal.map(|text| Remark { line, text }));
+        if bytes.contains(&0) || reader.jobs > MOST_JOBS || reader.assignments > MOST_VARIABLES {
+            return reader.lines;
+        }
+    }
+    if let Some(above) = reader.above.filter(|above| above.disabled_job.is_none()) {
+        let text = "no job follows these options; put them above their job".to_owned();
+        reader.lines.refusals.push(Remark { line: above.line, text });
+    }
+    reader.lines
+}
+
+struct Reader<'a> {
+    machine: &'a Machine,
+    lines: Lines,
+    variables: Variables,
+    above: Option<Above>,
+    /// How many lines of each kind have been read.
+    jobs: usize,
+    assignments: usize,
+}
+
+/// The `# dlock:` comments that wait for their job.
+#[derive(Default)]
+struct Above {
+    line: usize,
+    heading: Heading,
+    has_gap: bool,
+    /// The line of a job that is commented out below them.
+    disabled_job: Option<usize>,
+}
+
+impl Reader<'_> {
+    fn read(&mut self, bytes: &[u8], line: usize, warnings: &mut Vec<String>) -> Result<(), String> {
+        if bytes.contains(&0) {
+            return Err("the file has a zero byte, as UTF-16 has; save it as UTF-8".to_owned());
+        }
+        let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes).trim_ascii();
+        if bytes.contains(&b'\r') {
+            return Err("a carriage return stands within the line; end each line with LF or CRLF".to_owned());
+        }
+        // Like cron, dlock passes any bytes on to the shell. Latin-1 has a character for each byte.
+        let text = str::from_utf8(bytes).map_or_else(|_| bytes.iter().copied().map(char::from).collect(), Cow::from);
+        let is_latin_1 = matches!(text, Cow::Owned(_));
+        let encode = |text: &str| match is_latin_1 {
+            true => OsString::from_vec(text.chars().filter_map(|c| u8::try_from(c).ok()).collect()),
+            false => OsString::from(text),
+        };
+        if text.is_empty() {
+            self.above.take_if(|above| above.disabled_job.is_some());
+            self.above.iter_mut().for_each(|above| above.has_gap = true);
+            Ok(())
+        } else if text.starts_with('#') {
+            self.read_comment(&text, line)
+        } else if let Some((name, value)) = variables::assignment(&text)? {
+            self.assignments += 1;
+            if self.assignments > MOST_VARIABLES {
+                return Err(format!(
+                    "the file sets more than {MOST_VARIABLES} variables; move some to the environment"
+                ));
+            }
+            variables::check(name, value, self.jobs > 0, warnings)?;
+            self.variables.set(name, encode(value));
+            Ok(())
+        } else {
+            self.read_job(&text, line, encode, warnings)
+        }
+    }
+
+    fn read_comment(&mut self, comment: &str, line: usize) -> Result<(), String> {
+        if let Some(words) = options::in_comment(comment) {
+            self.above.take_if(|above| above.disabled_job.is_some());
+            return self.above.get_or_insert_with(|| Above { line, ..Above::default() }).heading.add(words);
+        }
+        if let Some(above) = &mut self.above
+            && times::read(comment.trim_start_matches(['#', ' ', '\t']), None, &mut Vec::new()).is_ok()
+        {
+            above.disabled_job = Some(line);
+        }
+        Ok(())
+    }
+
+    fn read_job(
+        &mut self,
+        text: &str,
+        line: usize,
+        encode: impl Fn(&str) -> OsString,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), String> {
+        let above = self.above.take().unwrap_or_default();
+        self.jobs += 1;
+        if self.jobs > MOST_JOBS {
+            return Err(format!(
+                "the file has more than {MOST_JOBS} jobs; split it, and give each part its own prefix"
+            ));
+        }
+        let (times, rest) = times::read(text, self.variables.zone(), warnings)?;
+        if let Some(disabled) = above.disabled_job {
+            return Err(format!(
+                "the options in line {} may belong to this job, or to the one in the comment in line {disabled}; move them \
+                 directly above this job, or put an empty line above it",
+                above.line
+            ));
+        }
+        if above.has_gap {
+            warnings.push(format!("the options in line {} apply to this job; put them directly above it", above.line));
+        }
+        let command = command::read(rest.trim_start_matches(BLANKS), warnings)?;
+        self.machine.check_user_column(&command, &self.variables, warnings)?;
+        let bytes = encode(&command);
+        let Heading { name, options } = above.heading;
+        let name = name.unwrap_or_else(|| command::default_name(&command, bytes.as_encoded_bytes()));
+        let (key, schedules) = match times {
+            // The same command often has a line with a schedule too.
+            Times::Start => (format!("{KEYS}{name}@reboot"), Vec::new()),
+            Times::Schedule(schedule) => (format!("{KEYS}{name}"), vec![schedule]),
+            Times::Never => {
+                warnings.push("the line is skipped, because its month never has its day".to_owned());
+                return Ok(());
+            }
+        };
+        self.lines.jobs.push(CronJob {
+            key,
+            line,
+            schedules,
+            command: bytes,
+            variables: self.variables.clone(),
+            options,
+        });
+        Ok(())
+    }
+}
