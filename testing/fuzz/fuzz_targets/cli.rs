@@ -2,8 +2,14 @@
 #![no_main]
 #![allow(dead_code)]
 
+extern crate dlock_core as dlocks;
+
 #[path = "../../../dlock-cli/src/cli.rs"]
 mod cli;
+#[path = "../../../dlock-cli/src/context.rs"]
+mod context;
+#[path = "../../../dlock-cli/src/help.rs"]
+mod help;
 
 /// `cli.rs` uses this constant, but its value does not matter for this test.
 mod exit {
