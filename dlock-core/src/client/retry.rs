@@ -33,6 +33,9 @@ use std::time::Duration;
 /// How long refusals are repeated while somebody waits. A right that stays revoked delays its error by this time.
 const SHORT_REFUSAL: Duration = Duration::from_secs(3);
 
+/// The most requests that one try of a job sends in a row, including the one that connects.
+const REQUESTS_PER_TRY: u32 = 8;
+
 /// How many leases may end before their caller receives them.
 pub(crate) const MAX_EXPIRED: usize = 3;
 
@@ -232,6 +235,9 @@ impl<'a> Retry<'a> {
     pub fn judge(&mut self, error: Error) -> Verdict {
         let now = self.clock.now();
         let sort = error.kind().sort();
+        if self.has_waited_in_queue(now) {
+            self.answered();
+        }
         if self.failures == 0 {
             self.failing_since = now;
         }
@@ -250,6 +256,12 @@ impl<'a> Retry<'a> {
             Verdict::Again(error) => self.judge_limit(error, now),
             verdict => verdict,
         }
+    }
+
+    /// Whether the try that ends now has lasted too long for requests that fail. A job's try includes its wait for the lock.
+    fn has_waited_in_queue(&self, now: Moment) -> bool {
+        let (OutageLimit::After(outage), Some(store)) = (self.outage, self.store) else { return false };
+        now.since(self.next_try) > outage.max(store.settings.op_timeout * REQUESTS_PER_TRY)
     }
 
     /// Returns whether this was the last quick try.

@@ -4,7 +4,7 @@ use super::store::Faulty;
 use super::{FOR_EVER, REFUSALS, assert_seconds, events};
 use crate::support::SECOND;
 use dlock_core::ErrorKind::{Unauthorized, Unavailable};
-use dlock_core::LockGuard;
+use dlock_core::{Error, JobOutcome, LockGuard};
 use std::time::Duration;
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -125,6 +125,36 @@ async fn revoked_right_does_not_hang_the_close_of_a_holder() {
         assert_eq!(closed.unwrap_err().kind(), Unauthorized);
         assert_seconds(time, seconds);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_ends_during_refusals_runs_once() {
+    for (kind, time) in REFUSALS.into_iter().flat_map(|kind| [(kind, 2 * SECOND), (kind, 20 * SECOND)]) {
+        let store = Faulty::new();
+        let job = store.new_client().job("a").once_for("v1");
+        let JobOutcome::Ran(guard) = job.begin().await.unwrap() else { panic!("the job is due") };
+        let standby = store.healthy_client().job("a").once_for("v1").wait();
+        let standby = tokio::spawn(standby.run(async |_| Ok::<_, Error>(())));
+        store.pass(SECOND).await;
+        store.fail_notes(kind, time);
+        let (recorded, waited) = store.timed(guard.succeed()).await;
+        assert_eq!(recorded.is_ok(), time == 2 * SECOND, "{kind:?}");
+        assert_seconds(waited, 2.0..=3.2);
+        assert!(!matches!(store.timed(standby).await.0.unwrap().unwrap(), JobOutcome::Ran(())), "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_ends_the_tries_to_record_a_success_with_a_warning() {
+    let store = Faulty::new();
+    let locks = store.new_client();
+    let job = locks.job(locks.lock("a").ttl(10 * MINUTE)).once_for("v1");
+    let JobOutcome::Ran(guard) = job.begin().await.unwrap() else { panic!("the job is due") };
+    events::take();
+    store.fail(Unauthorized, FOR_EVER);
+    assert_eq!(store.timed(guard.succeed()).await.0.unwrap_err().kind(), Unauthorized);
+    assert_seconds(store.timed(locks.close()).await.1, 0.0..=3.2);
+    assert!(has_warning("was not recorded"));
 }
 
 async fn guard_after_a_wait(store: &Faulty, ttl: Duration) -> LockGuard {

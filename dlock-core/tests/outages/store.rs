@@ -30,6 +30,7 @@ struct Fault {
     until: Moment,
     /// Only the keys with this ending fail.
     ending: &'static str,
+    spares_locks: bool,
 }
 
 impl Faulty {
@@ -62,8 +63,14 @@ impl Faulty {
     }
 
     pub(crate) fn fail_keys(&self, ending: &'static str, kind: ErrorKind, time: Duration) {
-        self.state.lock().unwrap().fault = Some(Fault { kind, until: self.clock().now() + time, ending });
+        self.state.lock().unwrap().fault =
+            Some(Fault { kind, until: self.clock().now() + time, ending, spares_locks: false });
         self.notifier().notify_all();
+    }
+
+    pub(crate) fn fail_notes(&self, kind: ErrorKind, time: Duration) {
+        self.state.lock().unwrap().fault =
+            Some(Fault { kind, until: self.clock().now() + time, ending: "", spares_locks: true });
     }
 
     pub(crate) fn requests(&self) -> usize {
@@ -95,6 +102,11 @@ impl Faulty {
 
     pub(crate) async fn pass(&self, time: Duration) {
         self.timed(self.clock().sleep(time)).await;
+    }
+
+    fn reach_lock(&self, key: &LockKey) -> Result<&MemoryStore> {
+        let is_spared = self.state.lock().unwrap().fault.as_ref().is_some_and(|fault| fault.spares_locks);
+        if is_spared { Ok(self.memory.store()) } else { self.reach(key) }
     }
 
     fn reach(&self, key: &LockKey) -> Result<&MemoryStore> {
@@ -138,12 +150,12 @@ impl RecordStore for Faulty {
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
-        self.reach(key)?.read(key, answer_by).await
+        self.reach_lock(key)?.read(key, answer_by).await
     }
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         self.state.lock().unwrap().writes += 1;
-        self.reach(&change.key)?.swap(change).await
+        self.reach_lock(&change.key)?.swap(change).await
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, at_most: Duration) -> Result<()> {

@@ -65,6 +65,38 @@ async fn job_that_does_not_wait_fails_within_op_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn job_that_waits_goes_on_for_outage() {
+    let store = Faulty::new();
+    let job = store.new_client().job("a").wait();
+    store.fail(Unavailable, FOR_EVER);
+    assert_fails(&store, run(job.clone()), 29.0..=35.1).await;
+    store.fail(Unavailable, OUTAGE);
+    assert!(store.timed(run(job)).await.0.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn queued_job_does_not_get_outage_twice() {
+    let store = Faulty::new();
+    let _holder = store.healthy_client().lock("a").acquire().await.unwrap();
+    let waiting = tokio::spawn(run(store.new_client().job("a").wait()));
+    store.pass(SECOND).await;
+    store.fail(Unavailable, FOR_EVER);
+    assert_fails(&store, async { waiting.await.unwrap() }, 28.9..=30.2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_has_waited_for_long_gets_outage_again() {
+    let store = Faulty::new();
+    let holder = store.healthy_client().lock("a").acquire().await.unwrap();
+    store.fail(Unavailable, OUTAGE);
+    let waiting = tokio::spawn(run(store.new_client().job("a").wait()));
+    store.pass(2 * LIMIT).await;
+    store.fail_notes(Unavailable, OUTAGE);
+    holder.release().await.unwrap();
+    assert!(store.timed(waiting).await.0.unwrap().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
 async fn job_with_a_limit_goes_on_until_that_limit() {
     let store = Faulty::new();
     let job = store.new_client().job("a").wait_at_most(LIMIT);
@@ -95,6 +127,17 @@ async fn holder_keeps_its_lock_until_the_lease_ends() {
     let (cause, time) = store.timed(guard.lost()).await;
     assert_eq!(cause, LostCause::Expired);
     assert_seconds(time, 29.6..=29.8);
+}
+
+#[tokio::test(start_paused = true)]
+async fn success_fails_with_the_lease_and_is_recorded_in_the_background() {
+    let store = Faulty::new();
+    let job = store.new_client().job("a").once_for("v1");
+    let JobOutcome::Ran(guard) = job.begin().await.unwrap() else { panic!("the job is due") };
+    store.fail(Unavailable, 5 * LIMIT);
+    assert_fails(&store, guard.succeed(), 28.6..=29.8).await;
+    store.pass(5 * LIMIT).await;
+    assert!(job.done().await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]
