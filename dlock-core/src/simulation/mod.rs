@@ -6,7 +6,7 @@
 //! | `world`, `settings`, `phases` | one run: its processes, its choice of calls and faults, and its healthy end |
 //! | `hosts` | gives each process a runtime and a clock, so that it can be paused |
 //! | `call` | one use of the API: how patient its caller is, and how long it may take |
-//! | `work`, `scopes`, `jobs`, `schedules`, `tickets`, `elections` | what the programs do |
+//! | `work`, `scopes`, `jobs`, `schedules`, `deployments`, `tickets`, `elections` | what the programs do |
 //! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
 //! | `model` | judges what the programs have seen |
 //! | `audit` | compares that with what the stores contain, at every moment |
@@ -21,6 +21,7 @@
 mod audit;
 mod call;
 mod chance;
+mod deployments;
 mod elections;
 mod faults;
 mod gates;

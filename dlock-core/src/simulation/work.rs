@@ -28,6 +28,7 @@ pub(super) enum Kind {
     Election,
     Once,
     Spawn,
+    Deploy,
     Any,
 }
 
@@ -47,6 +48,7 @@ pub(super) const KINDS: &[Kind] = &[
     Kind::Once,
     Kind::Once,
     Kind::Spawn,
+    Kind::Deploy,
     Kind::Any,
 ];
 
@@ -83,6 +85,7 @@ impl Call {
             Kind::Scope if one_in(4) => self.nested().await,
             Kind::Scope => Box::pin(self.scope()).await,
             Kind::Once => self.once().await,
+            Kind::Deploy => self.deploy().await,
             Kind::Spawn => self.spawn_job().await,
             Kind::Any => self.any().await,
             Kind::Election if one_in(3) => self.lead_in_background().await,
