@@ -11,6 +11,10 @@ pub fn provider() -> Result<Arc<CryptoProvider>> {
 }
 
 #[cfg(feature = "ring")]
+#[allow(
+    deprecated,
+    reason = "ring has no post-quantum key exchange; a program that needs it installs another provider"
+)]
 fn built_in() -> Result<Arc<CryptoProvider>> {
     Ok(Arc::new(rustls::crypto::ring::default_provider()))
 }
