@@ -4,6 +4,8 @@ use super::framing::{Framing, ProtocolParser, ServerUnit};
 use super::gateway;
 use super::link::{Direction, Link};
 use super::rule::{Action, Rule};
+use super::wire::Meter;
+use dlock_core::locked;
 use std::collections::{HashMap, VecDeque};
 use std::future::pending;
 use std::io;
@@ -51,19 +53,41 @@ type Input = mpsc::UnboundedReceiver<io::Result<(Instant, Vec<u8>)>>;
 /// Reads data as soon as it arrives, because delays are measured from its arrival.
 async fn read_ahead(
     mut from: ReadHalf<'_>,
+    way: Direction,
+    meter: &Meter,
     input: mpsc::UnboundedSender<io::Result<(Instant, Vec<u8>)>>,
 ) -> Result<(), Reset> {
-    loop {
-        let mut bytes = Vec::with_capacity(4096);
-        let read = match from.read_buf(&mut bytes).await {
-            Ok(0) => return Ok(()),
-            read => read.map(|_| (Instant::now(), bytes)),
-        };
-        let is_over = read.is_err();
-        if input.send(read).is_err() || is_over {
-            return Ok(());
+    let mut bytes = Vec::with_capacity(1 << 16);
+    let ended = loop {
+        bytes.clear();
+        match from.read_buf(&mut bytes).await {
+            Ok(1..) if meter.is_silent() => {}
+            Ok(1..) => {
+                meter.count(way, &bytes);
+                if input.send(Ok((Instant::now(), bytes.clone()))).is_err() {
+                    return Ok(());
+                }
+            }
+            ended => break ended,
         }
+    };
+    if way == Direction::Up {
+        meter.close();
     }
+    if meter.is_silent() {
+        pending::<()>().await;
+    }
+    if let Err(error) = ended {
+        let _has_ended = input.send(Err(error));
+    }
+    Ok(())
+}
+
+/// Removes the first bytes of a buffer. In a debug build, `drain` and `collect` would copy them one by one.
+fn take(buffer: &mut Vec<u8>, length: usize) -> Vec<u8> {
+    let bytes = buffer[..length].to_vec();
+    buffer.drain(..length);
+    bytes
 }
 
 impl Drop for Forwarder {
@@ -73,14 +97,21 @@ impl Drop for Forwarder {
 }
 
 impl Forwarder {
-    /// Forwards a client's connection until one side closes it or `Proxy::cut` is called.
-    pub(super) async fn carry(link: Arc<Link>, framing: Option<Framing>, mut client: TcpStream, upstream: Arc<str>) {
-        if link.until(|_| true).await.is_failing_gateway {
+    /// Forwards a client's connection until one side closes it or the number of cuts is no longer `cuts`.
+    pub(super) async fn carry(
+        link: Arc<Link>,
+        framing: Option<Framing>,
+        mut client: TcpStream,
+        meter: Meter,
+        cuts: u64,
+    ) {
+        if link.state().is_failing_gateway {
             let _client_has_left = gateway::refuse(framing, &mut client).await;
             return;
         }
         let ended = async {
-            let mut server = TcpStream::connect(&*upstream).await?;
+            let upstream = locked(&link.upstream).clone();
+            let mut server = TcpStream::connect(upstream).await?;
             server.set_nodelay(true)?;
             client.set_nodelay(true)?;
             let state = Mutex::new(ConnectionState {
@@ -94,18 +125,18 @@ impl Forwarder {
             let (client_input, client_sent) = mpsc::unbounded_channel();
             let (server_input, server_sent) = mpsc::unbounded_channel();
             tokio::try_join!(
-                read_ahead(from_client, client_input),
-                read_ahead(from_server, server_input),
+                read_ahead(from_client, Direction::Up, &meter, client_input),
+                read_ahead(from_server, Direction::Down, &meter, server_input),
                 forwarder.to_server(client_sent, to_server),
                 forwarder.to_client(server_sent, to_client)
             )
         };
         let reset = tokio::select! {
             biased;
-            _ = link.until(|state| state.cut) => true,
+            _ = link.until(|state| state.cuts != cuts) => true,
             ended = ended => ended.is_err(),
         };
-        if reset && !link.until(|_| true).await.closes_normally {
+        if reset && !link.state().closes_normally {
             // Without a reset, the client would see the connection close normally.
             let _ = client.set_zero_linger();
         }
@@ -130,7 +161,7 @@ impl Forwarder {
             loop {
                 let unit = self.state().parser.next_from_client(&buffer);
                 let Some(unit) = unit else { break };
-                let bytes: Vec<u8> = buffer.drain(..unit.length).collect();
+                let bytes = take(&mut buffer, unit.length);
                 self.link.passes(Direction::Up, arrived).await;
                 self.wait_if_stalled().await;
                 if unit.cancels.is_some_and(|id| self.state().is_held(id)) {
@@ -154,6 +185,7 @@ impl Forwarder {
                     // Keep the connection open, because a server may drop the request of a client that has disconnected.
                     rule.answered().await;
                 }
+                self.link.end_passes(Direction::Up).await;
                 // Ignore the error, because the server may already have closed the connection.
                 let _ = to.shutdown().await;
                 return Ok(());
@@ -201,7 +233,10 @@ impl Forwarder {
             loop {
                 let unit = self.state().parser.next_from_server(&buffer);
                 let Some((length, unit)) = unit else { break };
-                let bytes: Vec<u8> = buffer.drain(..length).collect();
+                let bytes = take(&mut buffer, length);
+                if self.link.state().loses_replies {
+                    return Err(Reset);
+                }
                 self.link.passes(Direction::Down, arrived).await;
                 let passes = match unit {
                     ServerUnit::Other => true,
@@ -223,6 +258,7 @@ impl Forwarder {
                 }
                 ended => {
                     self.state().end();
+                    self.link.end_passes(Direction::Down).await;
                     ended.transpose()?;
                     let _ = to.shutdown().await;
                     return Ok(());

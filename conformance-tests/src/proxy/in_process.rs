@@ -31,7 +31,7 @@ impl Proxy {
     ) -> Result<T> {
         let clock = Clock::system();
         let answer_by = clock.now() + within;
-        let state = self.link.until(|_| true).await;
+        let state = self.link.state();
         if state.cut {
             return Err(refused());
         }

@@ -1,6 +1,7 @@
 //! [`Link`]: the state that all connections of a proxy share.
 
 use super::rule::Rule;
+use super::wire::Traffic;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -22,11 +23,19 @@ pub(super) struct Link {
     /// Whether the proxy currently refuses connections. `None` until the proxy has started.
     cut: watch::Sender<Option<bool>>,
     rules: Mutex<Vec<Rule>>,
+    /// The server's `host:port`.
+    pub(super) upstream: Mutex<String>,
+    pub(super) traffic: Traffic,
+    /// Whether [`wire::start`](super::wire::start) has made the proxy.
+    is_wire: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct State {
     pub(super) cut: bool,
+    /// How often `cut` has been set. A connection that sleeps through a brief cut must still end.
+    pub(super) cuts: u64,
+    pub(super) loses_replies: bool,
     /// Whether a fault closes its connection normally, instead of resetting it.
     pub(super) closes_normally: bool,
     pub(super) is_failing_gateway: bool,
@@ -54,8 +63,24 @@ impl State {
 }
 
 impl Link {
+    pub(super) fn to(upstream: String) -> Self {
+        Self { upstream: Mutex::new(upstream), ..Self::default() }
+    }
+
+    pub(super) fn wire(upstream: String) -> Self {
+        Self { is_wire: true, ..Self::to(upstream) }
+    }
+
+    pub(super) fn state(&self) -> State {
+        *self.state.borrow()
+    }
+
     pub(super) fn change(&self, change: impl FnOnce(&mut State)) {
-        self.state.send_modify(change);
+        self.state.send_modify(|state| {
+            let before = *state;
+            change(state);
+            state.cuts = before.cuts + u64::from(state.cut && !before.cut);
+        });
     }
 
     /// Waits until the state meets a condition, and returns the state.
@@ -68,8 +93,26 @@ impl Link {
     pub(super) async fn passes(&self, way: Direction, arrived: Instant) {
         let mut state = self.until(|state| !state.is_frozen(way)).await;
         let delay = state.of(way).delay;
-        if !delay.is_zero() {
-            tokio::time::sleep_until(arrived + delay).await;
+        if delay.is_zero() {
+            return;
+        }
+        let due = arrived + delay;
+        // tokio's timers round up to whole milliseconds, so a thread sleeps for the end of an exact delay.
+        let exact = if self.is_wire { delay.min(Duration::from_millis(2)) } else { Duration::ZERO };
+        if due - exact > Instant::now() {
+            tokio::time::sleep_until(due - exact).await;
+        }
+        if self.is_wire && due > Instant::now() {
+            let due = due.into_std();
+            let rest = move || std::thread::sleep(due.saturating_duration_since(std::time::Instant::now()));
+            let _runtime_has_ended = tokio::task::spawn_blocking(rest).await;
+        }
+    }
+
+    /// Waits until the end of a connection may pass.
+    pub(super) async fn end_passes(&self, way: Direction) {
+        if self.is_wire {
+            self.passes(way, Instant::now()).await;
         }
     }
 

@@ -6,6 +6,8 @@ mod gateway;
 mod in_process;
 mod link;
 mod rule;
+#[doc(hidden)]
+pub mod wire;
 
 pub use framing::Framing;
 pub use link::Direction;
@@ -25,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::{AbortHandle, JoinSet};
+use wire::Meter;
 
 /// A proxy between clients and their server that can lose, delay, hold back and repeat requests and replies. All connections
 /// close when the last clone of the proxy is dropped.
@@ -63,7 +66,7 @@ impl Proxy {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     pub async fn any_protocol(upstream: impl Into<String>) -> io::Result<Self> {
-        Self::listen(None, upstream.into()).await
+        Self::listen(None, Link::to(upstream.into())).await
     }
 
     /// Like [`Proxy::any_protocol`], for a protocol that the proxy can parse. A fault then hits the right reply, even if a connection
@@ -75,14 +78,14 @@ impl Proxy {
     /// # Panics
     /// Panics if called outside a tokio runtime.
     pub async fn tcp(framing: Framing, upstream: impl Into<String>) -> io::Result<Self> {
-        Self::listen(Some(framing), upstream.into()).await
+        Self::listen(Some(framing), Link::to(upstream.into())).await
     }
 
-    async fn listen(framing: Option<Framing>, upstream: String) -> io::Result<Self> {
+    async fn listen(framing: Option<Framing>, link: Link) -> io::Result<Self> {
         let port = bind(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))?;
         let address = port.local_addr()?;
-        let link = Arc::new(Link::default());
-        let serving = tokio::spawn(serve(link.clone(), address, framing, upstream)).abort_handle();
+        let link = Arc::new(link);
+        let serving = tokio::spawn(serve(link.clone(), address, framing)).abort_handle();
         link.applied(false).await;
         Ok(Self { link, tcp: Some(Arc::new(Tcp { address, framing, _port: port, serving })), misses_keys: false })
     }
@@ -190,10 +193,9 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-async fn serve(link: Arc<Link>, address: SocketAddr, framing: Option<Framing>, upstream: String) {
-    let upstream: Arc<str> = upstream.into();
+async fn serve(link: Arc<Link>, address: SocketAddr, framing: Option<Framing>) {
     loop {
-        link.until(|state| !state.cut).await;
+        let cuts = link.until(|state| !state.cut).await.cuts;
         let listener: TcpListener =
             bind(address).and_then(|socket| socket.listen(1024)).expect("another socket keeps the port");
         link.apply(false);
@@ -201,9 +203,9 @@ async fn serve(link: Arc<Link>, address: SocketAddr, framing: Option<Framing>, u
         loop {
             tokio::select! {
                 biased;
-                _ = link.until(|state| state.cut) => break,
+                _ = link.until(|state| state.cuts != cuts) => break,
                 accepted = listener.accept() => if let Ok((client, _)) = accepted {
-                    connections.spawn(Forwarder::carry(link.clone(), framing, client, upstream.clone()));
+                    connections.spawn(Forwarder::carry(link.clone(), framing, client, Meter::new(link.clone()), cuts));
                 },
                 Some(_) = connections.join_next() => {}
             }

@@ -4,7 +4,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`schedule`](mod@schedule) | which faults occur, and when; the seed determines both |
-//! | `nemesis`, `proxy`, `store`, `redis_failover` | how faults are injected |
+//! | `nemesis`, `store`, `redis_failover` | how faults are injected |
 //! | `moving` | the steps of a move between two stores |
 //! | `worker`, `resource` | the processes that take locks, and the process to which they write |
 //! | [`history`] | what the processes record |
@@ -18,7 +18,6 @@ pub mod check;
 pub mod history;
 mod moving;
 mod nemesis;
-mod proxy;
 mod redis_failover;
 pub mod resource;
 pub mod run;

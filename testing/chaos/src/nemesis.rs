@@ -1,10 +1,9 @@
 //! [`Nemesis`]: injects faults according to a schedule.
 
 use crate::history::{NemesisEvent, Recorder, Timed};
-use crate::proxy::{Proxy, ProxyState};
 use crate::schedule::{Fault, ScheduledFault, index};
 use dlock_core::locked;
-use dlock_fixtures::{Network, Nodes, Rule, TestServer};
+use dlock_fixtures::{Disturbance, Network, Nodes, Relay, Rule, TestServer};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -17,8 +16,8 @@ use tokio::task::JoinSet;
 pub(crate) struct Nemesis {
     pub(crate) members: Vec<Arc<Member>>,
     pub(crate) workers: Vec<Mutex<WorkerProcess>>,
-    /// The proxy through which each worker connects to the store.
-    pub(crate) proxies: Vec<Proxy>,
+    /// The proxies through which each worker connects to the store's servers.
+    pub(crate) proxies: Vec<Vec<Relay>>,
     pub(crate) recorder: Recorder,
 }
 
@@ -29,12 +28,12 @@ pub(crate) struct Member {
     /// This mutex is locked while the server is down or paused, so that the next fault has to wait.
     fault_in_progress: tokio::sync::Mutex<()>,
     /// The proxies through which the other members of the cluster connect to this member.
-    peer_proxies: Vec<Proxy>,
+    peer_proxies: Vec<Relay>,
     nodes: Nodes,
 }
 
 impl Member {
-    pub(crate) fn new(server: Box<dyn TestServer>, peer_proxies: Vec<Proxy>) -> Self {
+    pub(crate) fn new(server: Box<dyn TestServer>, peer_proxies: Vec<Relay>) -> Self {
         Self {
             nodes: server.nodes(),
             server: Mutex::new(server),
@@ -210,26 +209,26 @@ impl Nemesis {
             Fault::LagMember { member, .. } => self.filter(fault, member, Network::lag, wait).await,
             Fault::IsolateMember { member, .. } => {
                 let member = self.member(member);
-                let disconnected = ProxyState { disconnected: true, ..ProxyState::default() };
+                let disconnected = Disturbance { disconnected: true, ..Disturbance::default() };
                 self.record_start(fault, None);
-                member.peer_proxies.iter().for_each(|proxy| proxy.set(disconnected));
+                member.peer_proxies.iter().for_each(|proxy| proxy.disturb(disconnected));
                 wait.await;
-                member.peer_proxies.iter().for_each(|proxy| proxy.set(ProxyState::default()));
+                member.peer_proxies.iter().for_each(|proxy| proxy.disturb(Disturbance::default()));
             }
             Fault::Disconnect { worker, .. } => {
-                let state = ProxyState { disconnected: true, ..ProxyState::default() };
+                let state = Disturbance { disconnected: true, ..Disturbance::default() };
                 self.disturb(fault, worker, state, wait).await;
             }
             Fault::Stall { worker, requests, replies, .. } => {
-                let state = ProxyState { holds_requests: requests, holds_replies: replies, ..ProxyState::default() };
+                let state = Disturbance { holds_requests: requests, holds_replies: replies, ..Disturbance::default() };
                 self.disturb(fault, worker, state, wait).await;
             }
             Fault::Delay { worker, by_ms, .. } => {
-                let state = ProxyState { delay: Duration::from_millis(by_ms), ..ProxyState::default() };
+                let state = Disturbance { delay: Duration::from_millis(by_ms), ..Disturbance::default() };
                 self.disturb(fault, worker, state, wait).await;
             }
             Fault::LoseReplies { worker, .. } => {
-                let state = ProxyState { loses_replies: true, ..ProxyState::default() };
+                let state = Disturbance { loses_replies: true, ..Disturbance::default() };
                 self.disturb(fault, worker, state, wait).await;
             }
         }
@@ -246,16 +245,16 @@ impl Nemesis {
         run_blocking(move || drop(rule)).await;
     }
 
-    /// Puts a worker's proxy into `state` until `end` completes. If `worker` is `None`, this affects all proxies.
-    async fn disturb(&self, fault: Fault, worker: Option<u32>, state: ProxyState, end: impl Future<Output = ()>) {
+    /// Puts a worker's proxies into `state` until `end` completes. If `worker` is `None`, this affects all proxies.
+    async fn disturb(&self, fault: Fault, worker: Option<u32>, state: Disturbance, end: impl Future<Output = ()>) {
         let proxies = match worker {
             Some(worker) => std::slice::from_ref(&self.proxies[index(worker)]),
             None => &self.proxies,
         };
         self.record_start(fault, None);
-        proxies.iter().for_each(|proxy| proxy.set(state));
+        proxies.iter().flatten().for_each(|proxy| proxy.disturb(state));
         end.await;
-        proxies.iter().for_each(|proxy| proxy.set(ProxyState::default()));
+        proxies.iter().flatten().for_each(|proxy| proxy.disturb(Disturbance::default()));
     }
 
     /// Kills a worker and does not restart it. This function blocks.

@@ -4,12 +4,11 @@ use crate::check::{Report, check};
 use crate::history::{ProbeEvent, Recorder, RunInfo, Timed, millis};
 use crate::moving;
 use crate::nemesis::{Member, Nemesis, WorkerProcess};
-use crate::proxy::Proxy;
 use crate::schedule::{Targets, schedule};
 use crate::store::Store;
 use crate::worker::{LONGEST_TTL, SERVED_WITHIN, Usage, keys};
 use dlock_core::locked;
-use dlock_fixtures::{Network, Peer, free_port};
+use dlock_fixtures::{Network, Peer, Relay, free_port};
 use dlocks::{Error, Lifetime, Locks, Wake};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -89,8 +88,8 @@ async fn record_history(options: &RunOptions, folder: &Path) -> Result<(), Strin
         let mut proxies_of_member = Vec::new();
         for _ in 0..options.store.peer_ports {
             let port = free_port();
-            let proxy = Proxy::start(&[port]).await.map_err(io_error)?;
-            ports_of_member.push(Peer { port, advertised: proxy.ports()[0] });
+            let proxy = Relay::to(port);
+            ports_of_member.push(Peer { port, advertised: proxy.port() });
             proxies_of_member.push(proxy);
         }
         peers.push(ports_of_member);
@@ -116,9 +115,9 @@ async fn record_history(options: &RunOptions, folder: &Path) -> Result<(), Strin
     let mut proxies = Vec::new();
     let may_leave_old_store = Arc::new(AtomicBool::new(false));
     for worker in 0..options.workers {
-        let proxy = Proxy::start(&ports).await.map_err(io_error)?;
-        let url = options.store.url(proxy.ports(), folder);
-        proxies.push(proxy);
+        let relays: Vec<_> = ports.iter().copied().map(Relay::to).collect();
+        let url = options.store.url(&relays.iter().map(Relay::port).collect::<Vec<_>>(), folder);
+        proxies.push(relays);
         let command = worker_command(options, folder, worker, url, resource.port, may_leave_old_store.clone());
         workers.push(Mutex::new(WorkerProcess::start(command).map_err(io_error)?));
     }

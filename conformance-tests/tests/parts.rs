@@ -1,0 +1,6 @@
+//! The tests that need no program of their own. Each further program would have to be compiled and linked.
+
+mod gaps;
+mod proxy;
+mod relay;
+mod table;
