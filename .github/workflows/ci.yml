@@ -38,6 +38,8 @@ jobs:
             arguments: xtask compat b98f3f50
           - name: release a3f40433
             arguments: xtask compat a3f40433
+          - name: release 5c2d6800
+            arguments: xtask compat 5c2d6800
           - name: minimum Rust versions
             arguments: xtask minimum-rust
           - name: oldest dependencies

@@ -1,4 +1,4 @@
-"""Checks that the package keeps the names and signatures of each release. As a script, this file prints today's API."""
+"""Checks that the package keeps the names and signatures of each release. As a script, it prints what is new."""
 
 import dataclasses
 import inspect
@@ -94,7 +94,8 @@ def test_package_keeps_the_names_and_signatures_of_each_release():
     assert releases
     for release in releases:
         released = json.loads(release.read_text())
-        current = describe_package(name for name in released if hasattr(dlocks, name))
+        names = {path.split(".")[0] for path in released}
+        current = describe_package(name for name in names if hasattr(dlocks, name))
         broken = {
             name: (old, current.get(name)) for name, old in released.items() if not is_kept(old, current.get(name))
         }
@@ -123,5 +124,9 @@ def test_only_changes_that_break_a_call_are_found(old, new, is_compatible):
 
 
 if __name__ == "__main__":
-    lines = (f"  {json.dumps(name)}: {json.dumps(one)}" for name, one in describe_package(dlocks.__all__).items())
+    # The shell has already created the empty file of the new release.
+    earlier = [json.loads(release.read_text() or "{}") for release in RELEASES.glob("*.json")]
+    api = describe_package(dlocks.__all__)
+    new = {name: one for name, one in api.items() if all(release.get(name) != one for release in earlier)}
+    lines = (f"  {json.dumps(name)}: {json.dumps(one)}" for name, one in new.items())
     print("{\n" + ",\n".join(lines) + "\n}")

@@ -1,7 +1,10 @@
-//! Uses every public item of each release, by its path and with its signature. If this crate does not compile, a change has broken the
-//! programs of users: see docs/COMPATIBILITY.md. `cargo xtask released-api` writes the modules from `7c605ca7` on.
+//! Uses every public item of each release, by its path and with its signature. Each module has only what its release added. If this
+//! crate does not compile, a change has broken the programs of users: see docs/COMPATIBILITY.md. `cargo xtask released-api` writes the
+//! modules from `7c605ca7` on.
 #![allow(warnings, let_underscore_lock, clippy::all)]
 
+#[rustfmt::skip]
+mod commit_5c2d6800;
 #[rustfmt::skip]
 mod commit_7c605ca7;
 mod commit_953303f;

@@ -1,7 +1,7 @@
 //! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in both orders.
 
 use super::client::Client;
-use super::{jobs, moves, notes, parked, steps};
+use super::{jobs, moves, notes, parked, spawned, steps};
 use crate::shell::TaskResult;
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,8 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("job once per period", Needs::Jobs, jobs::once_per_period),
     ("waiter skips a job that succeeds", Needs::Jobs, jobs::waiter_skips_a_job_that_succeeds),
     ("failed and killed runs are repeated", Needs::Jobs, jobs::failed_and_killed_runs_are_repeated),
+    ("spawned jobs run each period once", Needs::SpawnedJobs, spawned::each_period_runs_once),
+    ("spawned job takes over a killed run", Needs::SpawnedJobs, spawned::killed_run_is_taken_over),
     ("move out of the store", Needs::Moves, moves::out_of_the_store),
     ("move into the store", Needs::Moves, moves::into_the_store),
     ("notes move out of the store", Needs::Jobs, moves::notes_out_of_the_store),
@@ -51,6 +53,7 @@ pub(super) enum Needs {
     Jobs,
     /// Steps under a ticket, which came with jobs.
     Steps,
+    SpawnedJobs,
 }
 
 impl Needs {
@@ -60,6 +63,9 @@ impl Needs {
         Ok(match self {
             Self::Moves if code(&["move", "--help"])? != Some(0) => Some("the earlier release has no moves"),
             Self::Jobs if code(&["jobs", "--help"])? != Some(0) => Some("the earlier release has no jobs"),
+            Self::SpawnedJobs if !old.replica().exists() => {
+                Some("the earlier release's command has no replica beside it")
+            }
             Self::Steps if Self::Jobs.lack(old)?.is_some() => Some("the earlier release has no steps"),
             Self::Steps => Self::Parking.lack(old)?,
             Self::Parking if code(&["acquire", "--help"])? != Some(0) => Some("the earlier release parks no locks"),

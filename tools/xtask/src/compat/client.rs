@@ -1,7 +1,7 @@
 //! [`Client`]: the `dlock` command of one release, and the processes that it starts.
 
 use super::checks::HELD;
-use crate::shell::{TaskResult, interrupted};
+use crate::shell::{TaskResult, at, interrupted};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -18,10 +18,10 @@ pub(super) struct Client {
     folder: PathBuf,
 }
 
-/// A `dlock run` that waits for its lock, and then holds it until it is told to release it. Dropping this value kills the process.
+/// A `dlock run` that holds its lock until it is told to release it, or a replica of a service. Dropping this value kills the process.
 pub(super) struct Run {
     child: Child,
-    /// The command writes its fencing token and its process id to this file.
+    /// The command writes its fencing token and its process id to this file, and a replica writes its runs.
     token_file: tempfile::TempPath,
 }
 
@@ -84,9 +84,25 @@ impl Client {
             .map_err(|error| format!("{} `dlock {subcommand} {key}`: {error}", self.name))
     }
 
+    fn new_file(&self) -> TaskResult<tempfile::NamedTempFile> {
+        tempfile::NamedTempFile::new_in(&self.folder).map_err(|error| error.to_string())
+    }
+
+    /// The path of this release's build of `bin/replica.rs`.
+    pub(super) fn replica(&self) -> PathBuf {
+        format!("{}-replica", self.program.display()).into()
+    }
+
+    /// Starts a replica that spawns a job with this work.
+    pub(super) fn spawn_job(&self, key: &str, work: &str) -> TaskResult<Run> {
+        let (file, token_file) = self.new_file()?.into_parts();
+        let mut command = Command::new(self.replica());
+        command.args([key, self.name, work]).env("DLOCK_URL", &self.url).stdin(Stdio::piped()).stdout(file);
+        Ok(Run { child: command.spawn().map_err(at(&self.replica()))?, token_file })
+    }
+
     pub(super) fn start(&self, key: &str, options: &[&str]) -> TaskResult<Run> {
-        let token_file =
-            tempfile::NamedTempFile::new_in(&self.folder).map_err(|error| error.to_string())?.into_temp_path();
+        let token_file = self.new_file()?.into_temp_path();
         let mut command = self.command(&["run", "--label", self.name]);
         command
             .args(options)
@@ -117,6 +133,11 @@ impl Run {
         self.written(0)
     }
 
+    /// What a replica has printed.
+    pub(super) fn lines(&self) -> Vec<String> {
+        std::fs::read_to_string(&self.token_file).unwrap_or_default().lines().map(str::to_owned).collect()
+    }
+
     fn written(&self, index: usize) -> Option<u64> {
         std::fs::read_to_string(&self.token_file).ok()?.strip_suffix('\n')?.split(' ').nth(index)?.parse().ok()
     }
@@ -136,13 +157,21 @@ impl Run {
 
     /// Waits until the process ends, and fails unless it exits with `code`.
     pub(super) fn ends_with(mut self, code: i32) -> TaskResult {
+        self.wait(code)
+    }
+
+    fn wait(&mut self, code: i32) -> TaskResult {
         let status = wait_for("a holder ends", || self.child.try_wait().map_err(|error| error.to_string()))?;
         if status.code() == Some(code) { Ok(()) } else { Err(format!("a holder ended with {status}, not {code}")) }
     }
 
     pub(super) fn release(mut self) -> TaskResult {
+        self.stop()
+    }
+
+    pub(super) fn stop(&mut self) -> TaskResult {
         drop(self.child.stdin.take());
-        self.ends_with(0)
+        self.wait(0)
     }
 }
 

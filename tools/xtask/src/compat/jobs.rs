@@ -28,7 +28,7 @@ pub(super) fn fail(client: &Client, key: &str, occasion: &str) -> TaskResult {
 }
 
 /// Returns the runs of a job, oldest first. Fails unless both clients show the same ones.
-fn runs(clients: [&Client; 2], key: &str) -> TaskResult<Vec<Value>> {
+pub(super) fn runs(clients: [&Client; 2], key: &str) -> TaskResult<Vec<Value>> {
     let read = |client: &Client| -> TaskResult<Vec<Value>> {
         let job = client.json("jobs", key)?;
         let runs = job["runs"].as_array().ok_or_else(|| format!("{} shows no runs: {job}", client.name))?;

@@ -6,6 +6,7 @@ mod jobs;
 mod moves;
 mod notes;
 mod parked;
+mod spawned;
 mod steps;
 
 use crate::install::{build_programs, built_program, provide_all};
@@ -22,12 +23,12 @@ pub(crate) struct Compat {
     /// The earlier commit or tag
     commit: String,
     /// The stores to test
-    #[arg(default_values = ["local", "redis", "postgres", "mariadb", "etcd", "zk"])]
+    #[arg(default_values = ["local", "redis", "postgres", "mariadb", "etcd", "zk", "mongo"])]
     stores: Vec<String>,
-    /// Use this `dlock` command of the earlier commit, instead of building one
+    /// Use this `dlock` command of the earlier commit, instead of building one. Spawned jobs need PATH-replica too
     #[arg(long, value_name = "PATH")]
     old: Option<PathBuf>,
-    /// Use this `dlock` command of the checkout, instead of building one
+    /// Use this `dlock` command of the checkout, instead of building one. Spawned jobs need PATH-replica too
     #[arg(long, value_name = "PATH")]
     new: Option<PathBuf>,
 }
@@ -39,7 +40,13 @@ pub(crate) fn compat(options: &Compat) -> TaskResult {
     let old = options.old.clone().map_or_else(|| build_earlier(&options.commit), Ok)?;
     let new = options.new.clone().map_or_else(build_checkout, Ok)?;
     let mut failed = Vec::new();
+    let mut tested = Vec::new();
     for name in &options.stores {
+        if name == "mongo" && !output(Command::new(&old).arg("--help"))?.contains("mongodb://") {
+            println!("n/a     {name}: the earlier release lacks this store");
+            continue;
+        }
+        tested.push(name.as_str());
         let folder = tempfile::tempdir().map_err(|error| error.to_string())?;
         let started = stores.iter().find(|store| store.name == name).map(|store| store.start());
         let file = || format!("local:{}", folder.path().join("locks.db").display());
@@ -70,7 +77,7 @@ pub(crate) fn compat(options: &Compat) -> TaskResult {
     if !failed.is_empty() {
         return Err(format!("the checkout and {} disagree:\n  {}", options.commit, failed.join("\n  ")));
     }
-    println!("the checkout and {} work together on {}", options.commit, options.stores.join(", "));
+    println!("the checkout and {} work together on {}", options.commit, tested.join(", "));
     Ok(())
 }
 
@@ -96,6 +103,14 @@ fn build_earlier(commit: &str) -> TaskResult<PathBuf> {
     let mut build = cargo(&["build", "--quiet", "--locked", "--profile=test", "--workspace", "--all-features"]);
     // With an example, the dependencies have the same features as in the tests.
     build.args(["--bin=dlock", "--example=quickstart"]);
+    if sources.join("dlock-core/src/jobs/spawn.rs").exists() {
+        // Release 5 has spawned jobs, but no program for them.
+        if !sources.join("tools/xtask/src/bin/replica.rs").exists() {
+            let replica = sources.join("tools/xtask/src/bin/dlock-replica.rs");
+            std::fs::write(&replica, include_str!("../bin/replica.rs")).map_err(at(&replica))?;
+        }
+        build.arg("--bin=dlock-replica");
+    }
     build.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env("CARGO_BUILD_BUILD_DIR", target_folder()?);
     run(build.arg("--target-dir").arg(&folder).current_dir(sources))?;
     Ok(folder.join("debug/dlock"))

@@ -58,6 +58,10 @@ fn collect(
             if import.is_null() { (id, &item(json, id)["name"]) } else { (&import["id"], &import["name"]) };
         let defined = definition(json, id);
         let path = if import["is_glob"] == true { path.to_owned() } else { format!("{path}::{}", text(name)) };
+        if path == "dlocks::manual" {
+            // Only rustdoc compiles this module.
+            continue;
+        }
         match crates.get(&defined) {
             Some(other) => collect(crates, other, &other["root"], &path, exports),
             None => collect(crates, json, id, &path, exports),

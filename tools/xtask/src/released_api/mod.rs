@@ -1,8 +1,9 @@
-//! `cargo xtask released-api`: writes the public API of the checkout as Rust code, which every later commit must compile.
+//! `cargo xtask released-api`: writes what is new in the public API of the checkout as Rust code, which every later commit must compile.
 //!
 //! The code uses each item by its path and with its signature. So an alias or a hidden item passes, but a removed or changed one doesn't.
 
 mod items;
+mod news;
 mod syntax;
 
 use crate::install::provide_all;
@@ -61,7 +62,15 @@ pub(crate) fn released_api(options: &ReleasedApi) -> TaskResult {
                 .to_owned(),
         );
     }
-    std::fs::write(&path, heading.to_owned() + &checks).map_err(at(&path))?;
+    let sources = root().join("testing/released-api/src");
+    let mut earlier = String::new();
+    for file in std::fs::read_dir(&sources).map_err(at(&sources))? {
+        let file = file.map_err(at(&sources))?.path();
+        if file != path {
+            earlier += std::fs::read_to_string(&file).map_err(at(&file))?.strip_prefix(heading).unwrap_or_default();
+        }
+    }
+    std::fs::write(&path, heading.to_owned() + &news::only_new(&checks, &earlier)).map_err(at(&path))?;
     println!("wrote {}; add the module to lib.rs", path.display());
     Ok(())
 }

@@ -4,10 +4,11 @@ use serde_json::Value;
 use std::collections::HashMap;
 
 /// The crates that define a type in a private module, and export it from the crate's root.
-const EXPORTED_AT_ROOT: [(&str, &str); 11] = [
+const EXPORTED_AT_ROOT: [(&str, &str); 12] = [
     ("aws_credential_types", "aws_credential_types"),
     ("bytes", "bytes"),
     ("http", "http"),
+    ("mongodb", "mongodb"),
     ("object_store", "object_store"),
     ("redis", "redis"),
     ("rustls", "rustls"),
