@@ -202,6 +202,7 @@ pub fn cases() -> Vec<Case> {
     [
         crate::cases::harness::CASES,
         crate::cases::basics::CASES,
+        crate::cases::first_causes::CASES,
         crate::cases::record_store::CASES,
         crate::cases::clock_readings::CASES,
         crate::cases::other_writes::CASES,
@@ -246,6 +247,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::late_requests::CASES,
         crate::cases::outages::CASES,
         crate::cases::recovery::CASES,
+        crate::cases::refusals::CASES,
         crate::cases::processes::CASES,
         crate::cases::auth::CASES,
     ]

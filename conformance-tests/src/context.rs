@@ -138,7 +138,7 @@ impl CaseContext {
         self.supported_ttl(Duration::from_millis(millis).max(if has_session { STEADY } else { Duration::ZERO }))
     }
 
-    fn supported_ttl(&self, least: Duration) -> Duration {
+    pub(crate) fn supported_ttl(&self, least: Duration) -> Duration {
         let range = self.capabilities.ttl;
         Ttl::new(least.max(range.min)).expect("a valid TTL").rounded_up_to(range.step).get()
     }

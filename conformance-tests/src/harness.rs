@@ -14,6 +14,9 @@ use std::time::Duration;
 pub(crate) const ADD_A_PROXY: &str = "the faults did not reach the store's connection; add Fault::Proxy, return Proxy::any_protocol \
                                       from Harness::proxy, and implement Harness::proxied_client";
 
+/// The default of [`Harness::refusals`]. Every message contains this text.
+pub(crate) const UNNAMED_REFUSAL: &str = "";
+
 /// An optional feature of a harness. Most of these features let the suite inject a fault into the store or a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -69,7 +72,7 @@ impl Fault {
 }
 
 /// Connects the suite to a backend. Only [`Harness::client`] is required. If a harness implements optional methods,
-/// [`Harness::faults`] must list them, except for [`Harness::purging_store`].
+/// [`Harness::faults`] must list them, except for [`Harness::purging_store`] and [`Harness::refuse_writes`].
 #[async_trait]
 pub trait Harness: Debug + Send + Sync + 'static {
     /// Connects a new client with its own connection or session.
@@ -185,6 +188,24 @@ pub trait Harness: Debug + Send + Sync + 'static {
     /// Fails if the client can't connect.
     async fn purging_store(&self, _proxy: Option<&Proxy>, _op_timeout: Duration) -> Result<Option<AnyPurge>> {
         Ok(None)
+    }
+
+    /// Makes the store answer writes with an error if `is_on`, and accept them again otherwise, as with full memory or a revoked right.
+    /// Return when the change applies to all connected clients. `refusal` is one of [`Harness::refusals`].
+    ///
+    /// The suite first calls this method with `false`, and then connects the clients that will be refused. No other case runs meanwhile.
+    ///
+    /// # Errors
+    /// The default fails with [`ErrorKind::Unsupported`]. The run then reports that refused writes were not checked.
+    async fn refuse_writes(&self, _refusal: &str, _is_on: bool) -> Result<()> {
+        Err(Error::new(ErrorKind::Unsupported, "this harness can't make its store refuse writes"))
+    }
+
+    /// Lists the ways in which [`Harness::refuse_writes`] can refuse, each as a word of the store's error, such as `OOM`. The backend's
+    /// errors must contain that word, and be [`ErrorKind::Unavailable`] or [`ErrorKind::Unauthorized`]. The default is one empty
+    /// text, which also allows [`ErrorKind::Unexpected`] and [`ErrorKind::InvalidConfig`].
+    fn refusals(&self) -> &'static [&'static str] {
+        &[UNNAMED_REFUSAL]
     }
 
     /// Starts a new proxy in front of the store's server. Call [`Proxy::any_protocol`] with the server's address.

@@ -22,7 +22,8 @@
 //!
 //! If your store has a server, add `Fault::Proxy`, return [`Proxy::any_protocol`] from [`Harness::proxy`], and implement
 //! [`Harness::proxied_client`]. The suite then injects faults into your real connections. If your backend is a
-//! [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement [`Harness::record_store`].
+//! [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement [`Harness::record_store`]. With
+//! [`Harness::refuse_writes`], the suite checks that your backend never takes an error of the store for an answer.
 //!
 //! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is ignored if the
 //! backend lacks a feature, or if the case could not check its requirement. The end of the run then says what the harness lacks. A failing

@@ -3,7 +3,7 @@
 
 mod broken;
 
-use broken::{CAUGHT, Flaw, Harness as Broken, Remote, WithoutProxy};
+use broken::{CAUGHT, Flaw, Harness as Broken, NAMED, Remote, WithoutProxy};
 use dlock_conformance::{Case, Harness, Outcome, cases, run, run_case};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ fn harness(kind: Flaw, flaw: Option<Flaw>, file: Option<PathBuf>) -> Arc<dyn Har
 struct Miss {
     case: &'static str,
     flaw: Flaw,
-    /// Whether the case has found a wrong result in the correct backend. A second try could only hide that.
+    /// Whether the case has found a wrong result in the correct backend, or has not named the bug. A second try could only hide that.
     is_final: bool,
 }
 
@@ -62,16 +62,19 @@ fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<Miss> {
     for &flaw in flaws {
         let start = Instant::now();
         let sound = &*sound.entry((flaw.is_about_sessions(), flaw.is_remote())).or_insert_with(|| run(flaw, None));
+        let named = NAMED.iter().filter(|(name, _)| *name == case.name).flat_map(|(_, named)| *named);
+        let words = named.filter(|(other, _)| *other == flaw).map(|(_, words)| *words).next();
         // Some bugs are races, which a case does not win each time.
+        let tries = if words.is_some() { 1 } else { 3 };
         let mut flawed = Vec::new();
-        while flawed.len() < 3 && !matches!(flawed.last(), Some(Outcome::Failed(_))) {
+        while flawed.len() < tries && !matches!(flawed.last(), Some(Outcome::Failed(_))) {
             flawed.push(run(flaw, Some(flaw)));
         }
         let took = start.elapsed();
         // Some cases have nothing to check in the correct backend, which has no clock readings and no real restart.
         let is_sound = !matches!(sound, Outcome::Failed(_));
-        if let (true, Some(Outcome::Failed(why))) = (is_sound, flawed.last()) {
-            let why = why.lines().next().unwrap_or_default();
+        let why = if let Some(Outcome::Failed(why)) = flawed.last() { why.lines().next() } else { None };
+        if let Some(why) = why.filter(|why| is_sound && why.contains(words.unwrap_or_default())) {
             println!("{}: {flaw:?} caught at try {} ({took:.1?})\n    {why}", case.name, flawed.len());
         } else {
             println!(
@@ -82,7 +85,7 @@ fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<Miss> {
             missed.push(Miss {
                 case: case.name,
                 flaw,
-                is_final: matches!(sound, Outcome::Failed(_)) && !sound.is_delay(),
+                is_final: matches!(sound, Outcome::Failed(_)) && !sound.is_delay() || is_sound && words.is_some(),
             });
         }
     }
@@ -195,6 +198,8 @@ fn main() -> ExitCode {
     wrong.extend(cases.keys().filter(|name| !is_tested(name)).map(|name| format!("{name}: no flaw for this case")));
     let is_used = |flaw: &Flaw| *flaw == Flaw::TryHangs || CAUGHT.iter().any(|(_, flaws)| flaws.contains(flaw));
     wrong.extend(Flaw::ALL.iter().filter(|flaw| !is_used(flaw)).map(|flaw| format!("{flaw:?}: no case for this flaw")));
+    let slow = NAMED.iter().filter(|(name, _)| cases[name].is_slow());
+    wrong.extend(slow.map(|(name, _)| format!("{name}: the quick suite leaves it out")));
     let count = |wanted| {
         CAUGHT.iter().filter(|(name, _)| is_wanted(name) == wanted).map(|(_, flaws)| flaws.len()).sum::<usize>()
     };

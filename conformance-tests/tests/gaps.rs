@@ -110,6 +110,16 @@ fn record_store_without_purging_store_is_told_that_purge_was_not_checked() {
 }
 
 #[test]
+fn harness_that_cannot_refuse_writes_is_told_so() {
+    for backend in [Backend::Records(&[Fault::RecordStore]), Backend::FromScratch(Lifetime::Session)] {
+        assert_eq!(
+            reasons(backend, "refusals::"),
+            ["not checked: what the backend does while the store refuses writes; implement Harness::refuse_writes"]
+        );
+    }
+}
+
+#[test]
 fn only_a_record_store_is_told_to_add_its_fault() {
     assert_eq!(
         reasons(Backend::Records(&[]), "record_store::"),

@@ -26,6 +26,11 @@ impl Harness for InMemory {
         Ok(any_store(self.0.store().clone()))
     }
 
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        self.0.set_available(!is_on);
+        Ok(())
+    }
+
     async fn lose_data(&self) -> Result<()> {
         self.0.store().clear();
         Ok(())

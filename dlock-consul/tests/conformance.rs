@@ -6,7 +6,7 @@ use dlock_conformance::proxy::Framing;
 use dlock_conformance::{Fault, Harness, Proxy, run};
 use dlock_consul::ConsulBackend;
 use dlock_core::{LockBackend, LockKey, Result};
-use dlock_fixtures::{ConsulOptions, ConsulServer};
+use dlock_fixtures::{ConsulOptions, ConsulServer, Gateway, HttpRequest};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -18,6 +18,7 @@ const URL: &str = "DLOCK_CONSUL_TEST_SERVER";
 struct Consul {
     url: String,
     server: Mutex<Option<ConsulServer>>,
+    gateway: Gateway,
 }
 
 async fn connect(url: &str) -> Result<Arc<dyn LockBackend>> {
@@ -27,10 +28,10 @@ async fn connect(url: &str) -> Result<Arc<dyn LockBackend>> {
 impl Consul {
     fn new() -> Self {
         if let Ok(url) = std::env::var(URL) {
-            return Self { url, server: Mutex::new(None) };
+            return Self { url, server: Mutex::new(None), gateway: Gateway::default() };
         }
         let server = ConsulServer::start();
-        Self { url: server.url(), server: Mutex::new(Some(server)) }
+        Self { url: server.url(), server: Mutex::new(Some(server)), gateway: Gateway::default() }
     }
 
     fn with<T>(&self, what: impl FnOnce(&mut ConsulServer) -> T) -> T {
@@ -41,7 +42,7 @@ impl Consul {
 #[async_trait]
 impl Harness for Consul {
     async fn client(&self) -> Result<Arc<dyn LockBackend>> {
-        connect(&self.url).await
+        connect(&self.gateway.route(&self.url)).await
     }
 
     fn faults(&self) -> &'static [Fault] {
@@ -73,6 +74,17 @@ impl Harness for Consul {
 
     async fn requests(&self) -> Result<u64> {
         Ok(self.with(|server| server.requests(None)))
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        let is_write = |request: &HttpRequest| {
+            let verbs = request.text().matches(r#""Verb":""#).count();
+            verbs > request.text().matches(r#""Verb":"get"#).count()
+                || ["PUT /v1/kv/", "DELETE "].iter().any(|start| request.first_line().starts_with(start))
+        };
+        let body = "Permission denied";
+        self.gateway.refuse(self.with(|server| server.port()), is_on, is_write, body);
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

@@ -10,7 +10,7 @@ use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_cosmos::{CosmosBackend, CosmosStore};
-use dlock_fixtures::CosmosServer;
+use dlock_fixtures::{CosmosServer, Gateway, HttpRequest};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
@@ -25,6 +25,7 @@ struct Cosmos {
     address: String,
     container: Container,
     server: Mutex<Option<CosmosServer>>,
+    gateway: Gateway,
 }
 
 impl Cosmos {
@@ -37,7 +38,12 @@ impl Cosmos {
                 (server.address(), Some(server))
             }
         };
-        Ok(Self { container: Container::at(&address), address, server: Mutex::new(server) })
+        Ok(Self {
+            container: Container::at(&address),
+            address,
+            server: Mutex::new(server),
+            gateway: Gateway::default(),
+        })
     }
 }
 
@@ -54,7 +60,7 @@ async fn connect(address: &str, op_timeout: Duration) -> Result<Arc<dyn LockBack
 #[async_trait]
 impl Harness for Cosmos {
     async fn client(&self) -> Result<Arc<dyn LockBackend>> {
-        connect(&self.address, Duration::from_secs(5)).await
+        connect(&self.gateway.route(&self.address), Duration::from_secs(5)).await
     }
 
     fn faults(&self) -> &'static [Fault] {
@@ -105,12 +111,21 @@ impl Harness for Cosmos {
     }
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
-        Ok(any_store(store(&self.address, Duration::from_secs(5)).await?))
+        Ok(any_store(store(&self.gateway.route(&self.address), Duration::from_secs(5)).await?))
     }
 
     async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
-        let address = proxy.map_or_else(|| self.address.clone(), |proxy| proxy.address().to_string());
+        let address = proxy.map_or_else(|| self.gateway.route(&self.address), |proxy| proxy.address().to_string());
         Ok(Some(AnyPurge::new(store(&address, op_timeout).await?)))
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        let is_write = |request: &HttpRequest| {
+            !request.first_line().starts_with("GET ") && request.header("x-ms-documentdb-isquery").is_none()
+        };
+        let body = r#"{"code":"Forbidden","message":"refused by the test"}"#;
+        self.gateway.refuse(self.server.lock().unwrap().as_ref().unwrap().port(), is_on, is_write, body);
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

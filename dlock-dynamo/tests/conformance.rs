@@ -8,7 +8,7 @@ use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_dynamo::{DynamoBackend, DynamoStore};
-use dlock_fixtures::DynamoServer;
+use dlock_fixtures::{DynamoServer, Gateway, HttpRequest};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,16 +21,17 @@ const ENDPOINT: &str = "DLOCK_DYNAMO_TEST_SERVER";
 struct Dynamo {
     endpoint: String,
     server: Mutex<Option<DynamoServer>>,
+    gateway: Gateway,
 }
 
 impl Dynamo {
     fn new() -> std::result::Result<Self, String> {
         if let Ok(endpoint) = std::env::var(ENDPOINT) {
-            return Ok(Self { endpoint, server: Mutex::new(None) });
+            return Ok(Self { endpoint, server: Mutex::new(None), gateway: Gateway::default() });
         }
         DynamoServer::program()?;
         let server = DynamoServer::start();
-        Ok(Self { endpoint: server.endpoint(), server: Mutex::new(Some(server)) })
+        Ok(Self { endpoint: server.endpoint(), server: Mutex::new(Some(server)), gateway: Gateway::default() })
     }
 }
 
@@ -47,7 +48,7 @@ async fn connect(endpoint: &str, op_timeout: Duration) -> Result<Arc<dyn LockBac
 #[async_trait]
 impl Harness for Dynamo {
     async fn client(&self) -> Result<Arc<dyn LockBackend>> {
-        connect(&self.endpoint, Duration::from_secs(5)).await
+        connect(&self.gateway.route(&self.endpoint), Duration::from_secs(5)).await
     }
 
     fn faults(&self) -> &'static [Fault] {
@@ -105,12 +106,23 @@ impl Harness for Dynamo {
     }
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
-        Ok(any_store(store(&self.endpoint, Duration::from_secs(5)).await?))
+        Ok(any_store(store(&self.gateway.route(&self.endpoint), Duration::from_secs(5)).await?))
     }
 
     async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
-        let endpoint = proxy.map_or_else(|| self.endpoint.clone(), |proxy| format!("http://{}", proxy.address()));
+        let endpoint =
+            proxy.map_or_else(|| self.gateway.route(&self.endpoint), |proxy| format!("http://{}", proxy.address()));
         Ok(Some(AnyPurge::new(store(&endpoint, op_timeout).await?)))
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        let is_write = |request: &HttpRequest| {
+            let operation = request.header("x-amz-target").unwrap_or_default();
+            ["Put", "Update", "Delete", "Write"].iter().any(|word| operation.contains(word))
+        };
+        let body = r#"{"__type":"com.amazon.coral.service#AccessDeniedException","message":"refused by the test"}"#;
+        self.gateway.refuse(self.server.lock().unwrap().as_ref().unwrap().port(), is_on, is_write, body);
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

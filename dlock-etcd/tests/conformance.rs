@@ -7,6 +7,7 @@ use dlock_conformance::{Fault, Harness, Proxy, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_etcd::EtcdBackend;
 use dlock_fixtures::EtcdServer;
+use etcd_client::{AlarmAction, AlarmType, Client};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -79,6 +80,18 @@ impl Harness for Etcd {
 
     async fn requests(&self) -> Result<u64> {
         Ok(self.with(|server| server.messages(None)))
+    }
+
+    fn refusals(&self) -> &'static [&'static str] {
+        &["space"]
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        // The server raises this alarm when its database is full.
+        let action = if is_on { AlarmAction::Activate } else { AlarmAction::Deactivate };
+        let mut client = Client::connect([self.url.replace("etcd://", "http://")], None).await.unwrap();
+        client.alarm(action, AlarmType::Nospace, None).await.unwrap();
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

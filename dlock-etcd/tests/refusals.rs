@@ -33,14 +33,12 @@ async fn stopped_server_is_unavailable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_database_is_unavailable_and_the_error_says_what_to_do() {
     let server = EtcdServer::start_with(&EtcdOptions { quota: Some(1_000_000), ..EtcdOptions::default() });
-    let (hasty, patient) = clients(&server.url()).await;
+    let (_, patient) = clients(&server.url()).await;
     let held = patient.lock("held").acquire().await.unwrap();
     let broken = patient.lock("broken").acquire().await.unwrap();
     let filler = "x".repeat(100_000);
     while server.etcdctl().args(["put", "filler", &filler]).output().unwrap().status.success() {}
 
-    let error = assert_never_contended(&hasty, "out of space").await;
-    assert!(error.is_retryable(), "{}", error.chain());
     let error = patient.lock("nobody-has-it").try_acquire().await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("--auto-compaction-retention"), "{}", error.chain());
     held.release().await.expect("locks can be released while the database is full");

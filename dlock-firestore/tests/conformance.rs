@@ -8,7 +8,7 @@ use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_firestore::{FirestoreBackend, FirestoreStore};
-use dlock_fixtures::FirestoreServer;
+use dlock_fixtures::{FirestoreServer, Gateway, HttpRequest};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -22,6 +22,7 @@ struct Firestore {
     address: String,
     database: Database,
     server: Mutex<Option<FirestoreServer>>,
+    gateway: Gateway,
 }
 
 impl Firestore {
@@ -34,7 +35,7 @@ impl Firestore {
                 (server.address(), Some(server))
             }
         };
-        Ok(Self { database: Database::at(&address), address, server: Mutex::new(server) })
+        Ok(Self { database: Database::at(&address), address, server: Mutex::new(server), gateway: Gateway::default() })
     }
 }
 
@@ -50,7 +51,7 @@ async fn connect(address: &str, op_timeout: Duration) -> Result<Arc<dyn LockBack
 #[async_trait]
 impl Harness for Firestore {
     async fn client(&self) -> Result<Arc<dyn LockBackend>> {
-        connect(&self.address, Duration::from_secs(5)).await
+        connect(&self.gateway.route(&self.address), Duration::from_secs(5)).await
     }
 
     fn faults(&self) -> &'static [Fault] {
@@ -100,12 +101,19 @@ impl Harness for Firestore {
     }
 
     async fn record_store(&self) -> Result<AnyRecordStore> {
-        Ok(any_store(store(&self.address, Duration::from_secs(5)).await?))
+        Ok(any_store(store(&self.gateway.route(&self.address), Duration::from_secs(5)).await?))
     }
 
     async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
-        let address = proxy.map_or_else(|| self.address.clone(), |proxy| proxy.address().to_string());
+        let address = proxy.map_or_else(|| self.gateway.route(&self.address), |proxy| proxy.address().to_string());
         Ok(Some(AnyPurge::new(store(&address, op_timeout).await?)))
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        let is_write = |request: &HttpRequest| request.first_line().contains(":commit");
+        let body = r#"{"error":{"code":403,"message":"refused by the test","status":"PERMISSION_DENIED"}}"#;
+        self.gateway.refuse(self.server.lock().unwrap().as_ref().unwrap().port(), is_on, is_write, body);
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

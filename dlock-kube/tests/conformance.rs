@@ -6,7 +6,7 @@ use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::record::RecordStore;
 use dlock_core::{LockBackend, LockKey, Result};
-use dlock_fixtures::KubeServer;
+use dlock_fixtures::{Gateway, HttpRequest, KubeServer};
 use dlock_kube::{KubeBackend, KubeStore};
 use futures_util::StreamExt;
 use std::process::ExitCode;
@@ -21,6 +21,7 @@ struct Kube {
     url: String,
     /// `None` in a worker process.
     server: Mutex<Option<KubeServer>>,
+    gateway: Gateway,
 }
 
 async fn connect(url: &str) -> Result<Arc<dyn LockBackend>> {
@@ -30,10 +31,10 @@ async fn connect(url: &str) -> Result<Arc<dyn LockBackend>> {
 impl Kube {
     fn new() -> Self {
         if let Ok(url) = std::env::var(URL) {
-            return Self { url, server: Mutex::new(None) };
+            return Self { url, server: Mutex::new(None), gateway: Gateway::default() };
         }
         let server = KubeServer::start();
-        Self { url: server.url(), server: Mutex::new(Some(server)) }
+        Self { url: server.url(), server: Mutex::new(Some(server)), gateway: Gateway::default() }
     }
 
     fn with<T>(&self, what: impl FnOnce(&mut KubeServer) -> T) -> T {
@@ -41,7 +42,12 @@ impl Kube {
     }
 
     async fn store(&self) -> Result<KubeStore> {
-        KubeStore::connect(&self.url.parse()?).await
+        KubeStore::connect(&self.url().parse()?).await
+    }
+
+    /// The gateway speaks no TLS.
+    fn url(&self) -> String {
+        self.gateway.address().map_or_else(|| self.url.clone(), |address| KubeServer::url_at(&address))
     }
 
     /// Waits until the records with this prefix may be deleted, and returns their number. Tokens are timestamps, so the clock must have
@@ -60,7 +66,7 @@ impl Kube {
 #[async_trait]
 impl Harness for Kube {
     async fn client(&self) -> Result<Arc<dyn LockBackend>> {
-        connect(&self.url).await
+        connect(&self.url()).await
     }
 
     fn faults(&self) -> &'static [Fault] {
@@ -125,9 +131,17 @@ impl Harness for Kube {
     }
 
     async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
-        let url = proxy.map_or_else(|| self.url.clone(), |proxy| KubeServer::url_at(&proxy.address().to_string()));
+        let url = proxy.map_or_else(|| self.url(), |proxy| KubeServer::url_at(&proxy.address().to_string()));
         let url = format!("{url}&op_timeout={}ms", op_timeout.as_millis());
         Ok(Some(AnyPurge::new(KubeStore::connect(&url.parse()?).await?)))
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        let is_write = |request: &HttpRequest| !request.first_line().starts_with("GET ");
+        let body =
+            r#"{"kind":"Status","status":"Failure","message":"refused by the test","reason":"Forbidden","code":403}"#;
+        self.gateway.refuse(self.with(|server| server.port()), is_on, is_write, body);
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

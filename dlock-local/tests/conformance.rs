@@ -79,6 +79,21 @@ impl Harness for Local {
         Ok(usize::try_from(count).unwrap())
     }
 
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        for table in ["locks", "notes"] {
+            for event in ["INSERT", "UPDATE", "DELETE"] {
+                let name = format!("refuse_{table}_{event}");
+                let refuse = format!(
+                    "CREATE TRIGGER {name} BEFORE {event} ON {table} BEGIN SELECT RAISE(ABORT, 'refused'); END"
+                );
+                self.sql()
+                    .execute_batch(&if is_on { refuse } else { format!("DROP TRIGGER IF EXISTS {name}") })
+                    .unwrap();
+            }
+        }
+        Ok(())
+    }
+
     fn worker_environment(&self) -> Vec<(String, String)> {
         vec![(FILE.into(), self.file.display().to_string())]
     }

@@ -127,6 +127,16 @@ impl Harness for Nats {
         Ok(Some(AnyPurge::new(connect(&url, &format!("&op_timeout={}ms", op_timeout.as_millis())).await?)))
     }
 
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        let client = raw_client(&self.url).await;
+        let mut stream: serde_json::Value =
+            serde_json::from_str(&api(&client, "STREAM.INFO.KV_locks", "").await).unwrap();
+        stream["config"]["max_msg_size"] = if is_on { 1 } else { -1 }.into();
+        let reply = api(&client, "STREAM.UPDATE.KV_locks", &stream["config"].to_string()).await;
+        assert!(!reply.contains("\"error\""), "{reply}");
+        Ok(())
+    }
+
     async fn proxy(&self) -> Result<Proxy> {
         Ok(Proxy::tcp(Framing::Nats, self.url.trim_start_matches("nats://")).await.unwrap())
     }

@@ -15,7 +15,7 @@ use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store, run};
 use dlock_core::record::{Record, RecordStore};
 use dlock_core::{ErrorKind, LockBackend, LockKey, Result, StoreUrl};
-use dlock_fixtures::{ObjectServer, ObjectServerKind, url_from_env};
+use dlock_fixtures::{Gateway, HttpRequest, ObjectServer, ObjectServerKind, url_from_env};
 use dlock_object::{ObjectBackend, ObjectRecordStore};
 use futures_util::StreamExt;
 use object_store::ObjectStoreExt;
@@ -71,21 +71,27 @@ struct Bucket {
     url: String,
     /// `None` in worker processes and when testing a real service.
     server: Mutex<Option<ObjectServer>>,
+    gateway: Gateway,
 }
 
 impl Bucket {
     fn new(kind: ObjectServerKind, service: Option<&str>) -> std::result::Result<Self, String> {
         let url = std::env::var(URL).ok().or_else(|| url_from_env(service?));
         if let Some(url) = url {
-            return Ok(Self { kind, url, server: Mutex::new(None) });
+            return Ok(Self { kind, url, server: Mutex::new(None), gateway: Gateway::default() });
         }
         kind.program()?;
         let server = ObjectServer::start(kind);
-        Ok(Self { kind, url: format!("{}&poll={}", server.url(), poll(kind)), server: Mutex::new(Some(server)) })
+        Ok(Self {
+            kind,
+            url: format!("{}&poll={}", server.url(), poll(kind)),
+            server: Mutex::new(Some(server)),
+            gateway: Gateway::default(),
+        })
     }
 
     fn store_url(&self) -> StoreUrl {
-        self.url.parse().unwrap()
+        self.gateway.route(&self.url).parse().unwrap()
     }
 
     async fn records(&self, prefix: &str) -> Result<Vec<(LockKey, Record)>> {
@@ -128,7 +134,7 @@ async fn connect(url: &str) -> Result<Arc<dyn LockBackend>> {
 #[async_trait]
 impl Harness for Bucket {
     async fn client(&self) -> Result<Arc<dyn LockBackend>> {
-        connect(&self.url).await
+        connect(&self.gateway.route(&self.url)).await
     }
 
     fn faults(&self) -> &'static [Fault] {
@@ -179,10 +185,22 @@ impl Harness for Bucket {
 
     async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
         let through = |proxy: &Proxy| ObjectServer::url_at(self.kind, &proxy.address().to_string());
-        let url = proxy.map_or_else(|| self.url.clone(), through);
+        let url = proxy.map_or_else(|| self.gateway.route(&self.url), through);
         let separator = if url.contains('?') { '&' } else { '?' };
         let url = format!("{url}{separator}op_timeout={}ms", op_timeout.as_millis());
         Ok(Some(AnyPurge::new(ObjectRecordStore::connect(&url.parse()?).await?)))
+    }
+
+    fn refusals(&self) -> &'static [&'static str] {
+        if self.server.lock().unwrap().is_some() { &[""] } else { &[] }
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        let is_write =
+            |request: &HttpRequest| !["GET ", "HEAD "].iter().any(|method| request.first_line().starts_with(method));
+        let body = "<Error><Code>AccessDenied</Code><Message>refused by the test</Message></Error>";
+        self.gateway.refuse(self.server.lock().unwrap().as_ref().unwrap().port(), is_on, is_write, body);
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

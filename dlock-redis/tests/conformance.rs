@@ -8,6 +8,7 @@ use dlock_core::{LockBackend, LockKey, Result};
 use dlock_fixtures::{RedisCluster, RedisOptions, RedisSentinels, RedisServer, is_full, program};
 use dlock_redis::RedisBackend;
 use redis::Commands;
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
@@ -25,6 +26,8 @@ struct Redis {
     primaries: Vec<String>,
     faults: &'static [Fault],
     servers: Mutex<Vec<RedisServer>>,
+    /// A primary that never answers, so that its replica keeps its data.
+    silent: TcpListener,
 }
 
 /// What the harness can do through direct access to the primaries.
@@ -43,7 +46,8 @@ impl Redis {
     /// The first `primaries` servers are the primaries.
     fn new(url: String, servers: Vec<RedisServer>, primaries: usize, faults: &[&[Fault]]) -> Self {
         let primaries = servers[..primaries].iter().map(RedisServer::url).collect();
-        Self { url, primaries, faults: faults.concat().leak(), servers: Mutex::new(servers) }
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        Self { url, primaries, faults: faults.concat().leak(), servers: Mutex::new(servers), silent }
     }
 
     fn single(program: Option<PathBuf>) -> Self {
@@ -133,6 +137,26 @@ impl Harness for Redis {
             count.unwrap().parse::<u64>().unwrap()
         };
         Ok(self.raws().map(count).sum())
+    }
+
+    fn refusals(&self) -> &'static [&'static str] {
+        match self.faults.contains(&Fault::Restart) {
+            true => &["OOM", "NOREPLICAS", "READONLY"],
+            false if self.primaries.is_empty() => &[],
+            false => &["OOM"],
+        }
+    }
+
+    async fn refuse_writes(&self, refusal: &str, is_on: bool) -> Result<()> {
+        let command = match refusal {
+            "OOM" => format!("CONFIG SET maxmemory {}", u8::from(is_on)),
+            "NOREPLICAS" => format!("CONFIG SET min-replicas-to-write {}", u8::from(is_on)),
+            _ if is_on => format!("REPLICAOF 127.0.0.1 {}", self.silent.local_addr().unwrap().port()),
+            _ => "REPLICAOF NO ONE".to_owned(),
+        };
+        let words: Vec<_> = command.split(' ').collect();
+        self.raws().for_each(|mut raw| redis::Cmd::new().arg(&words).exec(&mut raw).unwrap());
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

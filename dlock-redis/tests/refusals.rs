@@ -1,4 +1,5 @@
 //! If the server rejects a request, the client must report an error. It must not report that another client holds the lock.
+//! The conformance suite has the refusals that affect only writes.
 #![allow(clippy::unwrap_used)]
 
 use dlock_core::{ErrorKind, Locks};
@@ -81,22 +82,6 @@ async fn a_refusal_is_never_reported_as_contention() {
     let other = RedisServer::start();
     let clients = clients(&server.url()).await;
     let mut raw = connection(&server.url());
-
-    config(&mut raw, "maxmemory", 1);
-    check_refusals(&clients, "oom").await;
-    config(&mut raw, "maxmemory", 0);
-    check_recovery(&clients).await;
-
-    config(&mut raw, "min-replicas-to-write", 1);
-    check_refusals(&clients, "noreplicas").await;
-    config(&mut raw, "min-replicas-to-write", 0);
-    check_recovery(&clients).await;
-
-    replica_of(&mut raw, "127.0.0.1", other.port());
-    wait_until("the server is a replica", Duration::from_secs(20), || {
-        refusal(&mut raw).is_some_and(|error| error.contains("read only"))
-    });
-    check_refusals(&clients, "readonly").await;
 
     config(&mut raw, "replica-serve-stale-data", "no");
     replica_of(&mut raw, "127.0.0.1", free_port());

@@ -41,9 +41,6 @@ async fn refusals_of_postgres_are_not_reported_as_contention() {
     }
     server.sql("GRANT SELECT, INSERT, UPDATE ON dlock_locks TO guarded");
     let cut = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'guarded'";
-    let refuse = ["ALTER ROLE guarded SET default_transaction_read_only = on", cut];
-    let allow = "ALTER ROLE guarded RESET default_transaction_read_only";
-    refusals_are_reported(&server, "read-only", refuse, allow, ErrorKind::Unavailable).await;
     let refuse = ["ALTER ROLE guarded PASSWORD 'other'", cut];
     let allow = "ALTER ROLE guarded PASSWORD 'right'";
     refusals_are_reported(&server, "another password", refuse, allow, ErrorKind::Unauthorized).await;
@@ -60,9 +57,6 @@ async fn refusals_of_mariadb_are_not_reported_as_contention() {
     drop(connect(&format!("{}?create=true", server.url())).await.unwrap());
     server.sql("CREATE USER guarded IDENTIFIED BY 'right'; GRANT SELECT, INSERT, UPDATE ON dlock_locks TO guarded");
     let cut = "KILL USER guarded";
-    let refuse = ["SET GLOBAL read_only = 1", cut];
-    let allow = "SET GLOBAL read_only = 0";
-    refusals_are_reported(&server, "read-only", refuse, allow, ErrorKind::Unavailable).await;
     let refuse = ["ALTER USER guarded IDENTIFIED BY 'other'", cut];
     let allow = "ALTER USER guarded IDENTIFIED BY 'right'";
     refusals_are_reported(&server, "another password", refuse, allow, ErrorKind::Unauthorized).await;

@@ -12,7 +12,7 @@ use dlock_zk::ZkBackend;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
-use zookeeper_client::{Acls, Client, CreateMode, Error};
+use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Error, Permission};
 
 /// The environment variable that passes the server's URL to worker processes.
 const URL: &str = "DLOCK_ZK_TEST_SERVER";
@@ -137,6 +137,30 @@ impl Harness for Zk {
     async fn requests(&self) -> Result<u64> {
         let server = self.server.as_ref().unwrap().lock().unwrap();
         Ok(server.metric("zk_packets_received"))
+    }
+
+    fn refusals(&self) -> &'static [&'static str] {
+        &["ACL"]
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        let rights = if is_on { Permission::READ | Permission::ADMIN } else { Permission::ALL };
+        let acl = [Acl::new(rights, AuthId::anyone())];
+        let client = Zk::raw(self).await;
+        // Each node has its own ACL. The server removes empty folders at any time.
+        let mut paths = vec!["/dlock".to_owned()];
+        while !paths.is_empty() {
+            let changes = paths.iter().map(async |path| match client.set_acl(path, &acl, None).await {
+                Ok(stat) if stat.num_children > 0 => {
+                    let names = client.list_children(path).await.unwrap_or_default();
+                    names.iter().map(|name| format!("{path}/{name}")).collect()
+                }
+                Ok(_) | Err(Error::NoNode) => Vec::new(),
+                Err(error) => panic!("{error}"),
+            });
+            paths = futures_util::future::join_all(changes).await.concat();
+        }
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

@@ -3,7 +3,7 @@
 use super::other_writes::front;
 use super::purging::{Purging, idle};
 use crate::case::declare;
-use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, now, release};
+use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, sleep};
 use crate::unchecked::not_checked;
 use dlock_core::LockKey;
 use dlock_core::record::{ClockReading, HandOver, Record};
@@ -14,6 +14,7 @@ declare! {
     purge:
     scan_returns_unused_records_with_a_clock_reading [Records];
     scan_leaves_out_records_that_are_too_new [Records];
+    scan_takes_its_time_in_the_right_unit [Records];
     every_write_counts_as_a_use [Records];
     scan_takes_its_prefix_literally [Records];
     scan_leaves_out_corrupt_records [Records, Can(Garbage)];
@@ -66,6 +67,28 @@ async fn scan_leaves_out_records_that_are_too_new(context: CaseContext) {
         let found = purging.scan(context.prefix(), unused_for).await;
         assert!(found.is_empty(), "{key} is new, but Purge::scan_unused returned it as unused for {unused_for:?}");
     }
+}
+
+async fn scan_takes_its_time_in_the_right_unit(context: CaseContext) {
+    /// In any smaller unit, this time has passed after [`ROUNDING`].
+    const UNUSED_FOR: Duration = Duration::from_secs(100);
+    let purging = Purging::connect(&context).await;
+    let key = context.key("a");
+    let began = now();
+    purging.write(&key, &idle()).await;
+    purging.scanned(&key).await;
+    sleep(ROUNDING + 2 * NOTICED).await;
+    let found = purging.scan(context.prefix(), UNUSED_FOR).await;
+    let age = now().since(began);
+    if age + ROUNDING + purging.store.clock_margin() >= UNUSED_FOR {
+        return not_checked(
+            "the unit of Purge::scan_unused, because the calls or RecordStore::clock_margin took over 99 s",
+        );
+    }
+    assert!(
+        found.is_empty(),
+        "Purge::scan_unused takes its time in the wrong unit: {key} is {age:.1?} old, but was returned as unused for {UNUSED_FOR:?}"
+    );
 }
 
 /// A call that writes a record.

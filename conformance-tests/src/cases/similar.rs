@@ -2,7 +2,8 @@
 
 use super::row::{read, store};
 use crate::case::declare;
-use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, now, release};
+use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, expect_held, expect_holders, inspect, now, release};
+use crate::unchecked::blame;
 use dlock_core::record::{Change, Record, SwapOutcome};
 use dlock_core::{HolderId, Request};
 use std::collections::HashMap;
@@ -39,6 +40,10 @@ async fn holder_ids_are_compared_exactly(context: CaseContext) {
         expect_held(&two, &second).await;
         two.withdraw(&second).or_fail("withdraw").await;
         let id = lease.holder();
+        if !inspect(&two, key).await.is_held() {
+            blame("`withdraw`");
+            panic!("withdraw of {} freed the lock of {id}, so it compares no holder id, or a part", second.holder());
+        }
         let id = id.as_str();
         for other in [second.holder().as_str(), &id[..id.len() - 1], &id[1..], &format!("{id}0")] {
             let other = HolderId::from_store(other);

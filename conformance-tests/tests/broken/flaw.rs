@@ -49,7 +49,7 @@ flaws! {
     DeleteIgnoresTheVersion, DeleteRemovesTheNote, DeleteChecksThenRemoves, DeleteAlwaysReportsSuccess, DeleteNeedsAnOldRecord,
     DeleteRemovesNestedKeys, DeleteNeedsAnIdleRecord, UnusedScanReturnsNotes, UnusedScanHasNoClock, UnusedScanOnlyIdle,
     UnusedScanIgnoresItsTime, UnusedTimeOverflows, SameRecordKeepsItsTime, UnusedScanIgnoresPrefix, UnusedScanFailsAtGarbage,
-    UnusedScanTakesGarbageForIdle, UnusedScanPagesByOffset,
+    UnusedScanTakesGarbageForIdle, UnusedScanPagesByOffset, UnusedScanTakesSecondsForMilliseconds,
     // Fencing tokens.
     TokenConstant, TokenResetByExpiry, TokenResetByBreak, TokensOnlyCount, TokensInMilliseconds, TokenOfEachClient,
     TokenOfEachMode, TokenOfEachCall, TokenShared, TokenRenewed, TokenInSecondTrip, RangeNotReserved, RangeOfAnySize, FloorIsOwnToken,
@@ -77,6 +77,8 @@ flaws! {
     RenewalUnansweredIsLoss, WithdrawnTwiceFails, RefusedIsHeld, WaitsForever, BreakWaitsForever, DeadForGood,
     DeadAfterRestart, AcquireHidesOutages, SleepsAfterAnOutage, OutageIsPermanent, TtlInSecondRequest,
     BrokenConnectionNotInDoubt, SleepsAfterARestart, RenewalIgnoresItsLimit, FailedTryLeavesAWaiter, RetryMovesToTheEnd,
+    // Refused writes.
+    RefusedNoteIsWritten, RefusedBreakFindsNobody, RefusedProlongSucceeds, RefusedWriteLeavesATrace, HarnessRefusesNothing,
     // A check in one request, and an action without a condition in the next.
     CreateReadsThenWrites, IdleRecordReadsThenWrites, TakesIdleLockInTwoSteps, TakesExpiredLockInTwoSteps, JoinsReadersInTwoSteps,
     BatchReadsThenWrites, HandOverReadsThenWrites, ProlongChecksThenWrites,
@@ -84,13 +86,13 @@ flaws! {
     VersionComparedByOrder, VersionCutTo16Bits, VersionComparedBySuffix, BreakComparesIdsByPrefix, KeysWithoutPunctuation,
     // Basic mistakes.
     StaleReads, TryWaits, TryHangs, WaitBlocksBriefly, CallsBlockBriefly, WakesOneWaiter, WakesThreeWaiters, TryWaitsBriefly,
-    WithdrawalBlocksBriefly, SwapReturnsTheOldVersion,
+    WithdrawalBlocksBriefly, SwapReturnsTheOldVersion, WithdrawalFreesAnyHolder, QueueSortedAsText,
     // Passwords and certificates.
     PasswordTold, PasswordInDebug, AnyCertificateWillDo,
     // Sessions.
     NewSessionValidFromReply, KeepAliveValidFromReply, NewLeaseOutlivesItsSession, SessionEndNotNoticed, HeldEntryNotWatched, CancelledWaitEndsTheWatch,
     GrantDetachesTheEntry, EndedWaiterHolds, EndedWaiterFails, SessionTtlCapped, ErrorEndsTheWatch, RestartEndsWatches,
-    NoCleanUp, CleanUpOfOtherSessions, EndedSessionIsUnexpected,
+    NoCleanUp, CleanUpOfOtherSessions, EndedSessionIsUnexpected, RevisionsSortedAsText,
     // The store on a TCP server. These come last.
     NoTimeLimits, NeverInDoubt, ConnectionKeptAfterATimeout, SwapIsResent, BrokenConnectionKept, ClosedConnectionIsNoRecord,
     WaitForTheConnectionHasNoLimit, BrokenConnectionIsAConflict, FailedReadUsesTheLastCopy, FailedScanIsEmpty, ValuesCutAt16K,
@@ -98,6 +100,7 @@ flaws! {
     BatchWithoutCondition, BatchOverwritesInsteadOfCreating, BatchAnsweredInKeyOrder, BulkReadMovesMissingRecordsToTheEnd, BulkReadsFromAReplica,
     ScanUsedNeedsOneHolder, HandOverKeepsTheVersion, HandOverNeverInDoubt, HandOverKeepsTheTime, BatchKeepsTheTime,
     DeleteInTwoRequests, FailedDeleteIsAConflict, FailedUnusedScanIsEmpty, DeleteHasNoTimeLimit, UnusedScanHasNoTimeLimit,
+    RefusalIsASuccess, RefusalIsAConflict, RefusedBatchIsASuccess, RefusedDeleteIsAConflict, DatabaseSelectedOnlyOnce,
 }
 
 impl Flaw {
@@ -135,6 +138,7 @@ impl Flaw {
                 | NoCleanUp
                 | CleanUpOfOtherSessions
                 | EndedSessionIsUnexpected
+                | RevisionsSortedAsText
         )
     }
 }

@@ -8,7 +8,7 @@ mod remote;
 mod session;
 mod store;
 
-pub(crate) use caught::CAUGHT;
+pub(crate) use caught::{CAUGHT, NAMED};
 pub(crate) use flaw::Flaw;
 pub(crate) use remote::{Remote, WithoutProxy};
 use store::Store;
@@ -136,6 +136,14 @@ impl Suite for Harness {
             clients.iter().filter_map(Weak::upgrade).for_each(|client| client.end_watches());
         }
         self.tokens.lock().unwrap().clear();
+        Ok(())
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        if self.sessions.is_some() {
+            return Err(Error::new(ErrorKind::Unsupported, "the server of the sessions needs a healthy store"));
+        }
+        self.store.refuse_writes(is_on && self.flaw != Some(Flaw::HarnessRefusesNothing));
         Ok(())
     }
 

@@ -23,6 +23,8 @@ pub(crate) struct Server {
     records: Arc<dyn LockBackend>,
     sessions: Mutex<HashMap<u64, Entries>>,
     last_id: AtomicU64,
+    /// The last revision, and the revision of each lock's holder. With [`Flaw::RevisionsSortedAsText`], they decide who holds a lock.
+    revisions: Mutex<(u64, HashMap<LockKey, u64>)>,
     /// The entries that a clean-up has deleted. The server's thread removes them from the records.
     deleted: Mutex<Vec<(LockKey, HolderId)>>,
 }
@@ -43,6 +45,7 @@ impl Server {
             records,
             sessions: Mutex::default(),
             last_id: AtomicU64::new(0),
+            revisions: Mutex::new((20, HashMap::new())),
             deleted: Mutex::default(),
         });
         let weak = Arc::downgrade(&server);
@@ -74,6 +77,13 @@ impl Server {
 
     fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::SeqCst) + 1
+    }
+
+    /// Gives an entry the next revision. Returns it, and the revision of the lock's first entry.
+    fn next_revision(&self, key: &LockKey) -> [u64; 2] {
+        let (last, first) = &mut *self.revisions.lock().unwrap();
+        *last += 1;
+        [*last, *first.entry(key.clone()).or_insert(*last)]
     }
 
     fn open(&self, client: u64, ttl: Duration) -> u64 {
@@ -269,7 +279,10 @@ impl SessionBackend {
         }
         self.watches.lock().unwrap().insert(request.key().clone(), watch.clone());
         let ttl = request.ttl().get();
+        let revision =
+            self.link.has(Flaw::RevisionsSortedAsText).then(|| self.link.server.next_revision(request.key())[0]);
         Ok(Some(Attempt::Acquired(Arc::new(SessionLease {
+            revision,
             inner,
             ttl,
             deadline,
@@ -326,6 +339,10 @@ impl LockBackend for SessionBackend {
     }
 
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
+        let [own, first] = self.link.server.next_revision(request.key());
+        if self.link.has(Flaw::RevisionsSortedAsText) && own.to_string() < first.to_string() {
+            return Memory::new().try_acquire(request).await;
+        }
         loop {
             let session = self.session(request.ttl()).await?;
             self.link.server.add(session.id, request.key(), request.holder());
@@ -381,6 +398,7 @@ impl LockBackend for SessionBackend {
 #[derive(Debug)]
 struct SessionLease {
     inner: Arc<dyn Lease>,
+    revision: Option<u64>,
     ttl: Duration,
     deadline: Deadline,
     watch: AbortHandle,
@@ -402,7 +420,7 @@ impl Lease for SessionLease {
     }
 
     fn token(&self) -> FencingToken {
-        self.inner.token()
+        self.revision.map_or_else(|| self.inner.token(), FencingToken::from_revision)
     }
 
     fn last_token(&self) -> FencingToken {

@@ -124,6 +124,20 @@ impl Harness for Mongo {
         Ok(Some(AnyPurge::new(connect(&with_limit(&url, op_timeout)).await?)))
     }
 
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        // A validator that no document passes. The server reports its refusal within a reply that says `ok`.
+        let validator = if is_on {
+            doc! { "never": { "$exists": true } }
+        } else {
+            doc! {}
+        };
+        let database = raw_client(&self.url).await.database("test");
+        for name in database.list_collection_names().await.unwrap() {
+            database.run_command(doc! { "collMod": name, "validator": &validator }).await.unwrap();
+        }
+        Ok(())
+    }
+
     async fn proxy(&self) -> Result<Proxy> {
         let address = self.servers.lock().unwrap()[0].address();
         Ok(Proxy::any_protocol(address).await.unwrap())

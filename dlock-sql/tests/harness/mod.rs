@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store};
 use dlock_core::{LockBackend, LockKey, Result};
-use dlock_fixtures::{Certificate, MariaDbServer, PgBouncer, PostgresServer};
+use dlock_fixtures::{Certificate, MariaDbServer, PgBouncer, PostgresServer, wait_until};
 use dlock_sql::{MySqlStore, PostgresStore};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -143,6 +143,24 @@ impl Harness for Database {
         } else {
             AnyPurge::new(PostgresStore::connect(&url).await?)
         }))
+    }
+
+    fn refusals(&self) -> &'static [&'static str] {
+        &["read-only"]
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        if self.url.starts_with("mysql") {
+            self.sql(&format!("SET GLOBAL read_only = {}", u8::from(is_on)));
+            return Ok(());
+        }
+        let value = if is_on { "on" } else { "off" };
+        self.sql(&format!("ALTER SYSTEM SET default_transaction_read_only = {value}"));
+        self.sql("SELECT pg_reload_conf()");
+        // The server has signalled the open connections before it gives the setting to a new one.
+        let is_set = || self.sql("SHOW default_transaction_read_only") == value;
+        wait_until("the server has read its settings", Duration::from_secs(30), is_set);
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

@@ -126,6 +126,9 @@ impl LockBackend for Backend {
         if self.has(Flaw::AcquireInDoubtLeft) {
             return Ok(());
         }
+        if self.has(Flaw::WithdrawalFreesAnyHolder) {
+            self.store.remove(request.key());
+        }
         if self.has(Flaw::WithdrawnTwiceFails) {
             let info = self.inner.inspect(&self.key(request.key())).await?;
             if !info.holders.iter().any(|holder| holder.id == request.holder()) {
@@ -186,6 +189,7 @@ impl LockBackend for Backend {
                 }
                 Ok(holders.contains(holder))
             }
+            Some(Flaw::RefusedBreakFindsNobody) => self.inner.break_lock(&key, holder).await.or(Ok(false)),
             Some(Flaw::BreakIgnoresWaiters) if !holders.contains(holder) => Ok(false),
             Some(Flaw::BreakWakesNobody) => {
                 self.store.be_quiet(true);
@@ -238,6 +242,9 @@ impl LockBackend for Backend {
             for other in holders().await?.into_iter().filter(|holder| holder.id != parked.holder) {
                 self.inner.break_lock(request.key(), &other.id).await?;
             }
+        }
+        if self.has(Flaw::RefusedProlongSucceeds) {
+            return self.inner.prolong(request, parked).await.or(Ok(true));
         }
         Ok(self.has(Flaw::ProlongNotStored)
             || self.inner.prolong(request, parked).await?

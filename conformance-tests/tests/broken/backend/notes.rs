@@ -41,6 +41,9 @@ impl NoteStore for Backend {
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        if let Err(refusal) = self.store.check_refusal() {
+            return if self.has(Flaw::RefusedNoteIsWritten) { Ok(true) } else { Err(refusal) };
+        }
         let notes = self.sound_notes();
         let name = &self.key(name);
         let mut expected = expected.cloned();

@@ -1,6 +1,7 @@
 //! The record store, with a pool of connections to the server.
 
 use super::Flaw;
+use super::server::REFUSAL;
 use async_trait::async_trait;
 use dlock_core::backend::random_id;
 use dlock_core::record::{Change, ClockReading, HandOver, Polling, RecordStore, Snapshot, StoreTime, SwapOutcome};
@@ -142,7 +143,17 @@ impl Client {
             sent,
             received: Clock::system().now(),
         });
-        Ok(Reply { fields: fields.map(str::to_owned).collect(), reading })
+        let fields: Vec<_> = fields.map(str::to_owned).collect();
+        let ignores_refusal = match self.flaw {
+            Some(Flaw::RefusalIsASuccess | Flaw::RefusalIsAConflict) => line.starts_with("swap\t"),
+            Some(Flaw::RefusedBatchIsASuccess) => line.starts_with("swap-many\t"),
+            Some(Flaw::RefusedDeleteIsAConflict) => line.starts_with("delete\t"),
+            _ => false,
+        };
+        if fields == [REFUSAL] && !ignores_refusal {
+            return Err(Error::new(ErrorKind::Unavailable, format!("the server answered {REFUSAL}")));
+        }
+        Ok(Reply { fields, reading })
     }
 
     pub(super) async fn query(&self, request: &[impl AsRef<str> + Sync], answer_by: Moment) -> Result<Reply> {
@@ -180,8 +191,10 @@ impl Client {
         }
         let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap_or(Moment::MIN);
         let Reply { fields, reading } = self.write(&request, answer_by).await?;
+        let looks_for_conflicts = self.has(Flaw::RefusalIsASuccess) || self.has(Flaw::RefusedBatchIsASuccess);
+        let is_written = |field: &str| if looks_for_conflicts { field != "false" } else { field == "true" };
         let outcomes = request[1..].chunks(4).enumerate().map(|(index, change)| match fields.get(index) {
-            Some(field) if field == "true" => SwapOutcome::Written { version: Some(change[2].clone()), reading },
+            Some(field) if is_written(field) => SwapOutcome::Written { version: Some(change[2].clone()), reading },
             _ => SwapOutcome::Conflict(None),
         });
         Ok(outcomes.collect())

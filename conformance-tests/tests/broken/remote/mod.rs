@@ -10,8 +10,9 @@ use client::Client;
 use dlock_conformance::{AnyPurge, AnyRecordStore, Fault, Harness, Proxy, any_store};
 use dlock_core::record::RecordBackend;
 use dlock_core::{LockBackend, LocksBuilder, Result};
-use server::Server;
+use server::{REFUSAL, Server};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[derive(Debug)]
@@ -53,6 +54,15 @@ impl Harness for Remote {
     async fn purging_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnyPurge>> {
         let address = proxy.map_or_else(|| self.server.address.clone(), |proxy| proxy.address().to_string());
         Ok(Some(AnyPurge::new(self.connect(&address, op_timeout).await?)))
+    }
+
+    fn refusals(&self) -> &'static [&'static str] {
+        &[REFUSAL]
+    }
+
+    async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {
+        self.server.refuses_writes.store(is_on, Ordering::SeqCst);
+        Ok(())
     }
 
     async fn proxy(&self) -> Result<Proxy> {

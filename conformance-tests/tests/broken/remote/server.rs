@@ -2,6 +2,7 @@
 
 use super::Flaw;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -9,12 +10,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::task::{AbortHandle, JoinSet};
 
+/// The only field of the reply to a refused write.
+pub(super) const REFUSAL: &str = "OOM";
+
 /// The runtime of a case ends with the case.
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) address: String,
+    pub(super) refuses_writes: Arc<AtomicBool>,
     task: AbortHandle,
 }
 
@@ -25,7 +30,9 @@ impl Server {
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let listener = socket.listen(1024).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        Self { address, task: RUNTIME.spawn(accept(listener, flaw)).abort_handle() }
+        let refuses_writes = Arc::<AtomicBool>::default();
+        let task = RUNTIME.spawn(accept(listener, flaw, refuses_writes.clone())).abort_handle();
+        Self { address, refuses_writes, task }
     }
 }
 
@@ -35,9 +42,8 @@ impl Drop for Server {
     }
 }
 
-async fn accept(listener: TcpListener, flaw: Option<Flaw>) {
-    let table =
-        Arc::new(Mutex::new(Table { flaw, rows: BTreeMap::new(), replica: BTreeMap::new(), written: BTreeMap::new() }));
+async fn accept(listener: TcpListener, flaw: Option<Flaw>, refuses_writes: Arc<AtomicBool>) {
+    let table = Arc::new(Mutex::new(Table { flaw, refuses_writes, ..Table::default() }));
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         while connections.try_join_next().is_some() {}
@@ -48,11 +54,19 @@ async fn accept(listener: TcpListener, flaw: Option<Flaw>) {
 async fn serve(stream: TcpStream, table: Arc<Mutex<Table>>) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     let mut stream = BufReader::new(stream);
+    // A client's first request is `ping`. With the bug, that request selects the database.
+    let mut database = table.clone();
+    if table.lock().unwrap().has(Flaw::DatabaseSelectedOnlyOnce) {
+        database = Arc::default();
+    }
     loop {
         let mut line = String::new();
         stream.read_line(&mut line).await?;
         let Some(line) = line.strip_suffix('\n') else { return Ok(()) };
-        let reply = table.lock().unwrap().answer(&line.split('\t').collect::<Vec<_>>());
+        if line == "ping" {
+            database = table.clone();
+        }
+        let reply = database.lock().unwrap().answer(&line.split('\t').collect::<Vec<_>>());
         stream.write_all(format!("{}\n", reply.join("\t")).as_bytes()).await?;
     }
 }
@@ -60,8 +74,10 @@ async fn serve(stream: TcpStream, table: Arc<Mutex<Table>>) -> std::io::Result<(
 /// A version and a record. Both are empty if the key has no record.
 type Row = [String; 2];
 
+#[derive(Default)]
 struct Table {
     flaw: Option<Flaw>,
+    refuses_writes: Arc<AtomicBool>,
     rows: BTreeMap<String, Row>,
     /// The rows before their last writes.
     replica: BTreeMap<String, Row>,
@@ -115,6 +131,9 @@ impl Table {
             || self.has(Flaw::BatchKeepsTheTime) && request[0] == "swap-many";
         let old_times = if keeps_times { self.written.clone() } else { BTreeMap::new() };
         let fields: Vec<String> = match *request {
+            ["swap" | "swap-many" | "front" | "delete", ..] if self.refuses_writes.load(Ordering::SeqCst) => {
+                vec![REFUSAL.to_owned()]
+            }
             ["get-many", ref keys @ ..] if self.has(Flaw::BulkReadsFromAReplica) => {
                 keys.iter().flat_map(|key| self.replica.get(*key).cloned().unwrap_or_default()).collect()
             }

@@ -45,6 +45,7 @@ struct StoreState {
     listening: Mutex<HashSet<HolderId>>,
     /// Whether notifications are currently suppressed.
     is_quiet: AtomicBool,
+    refuses_writes: AtomicBool,
     requests: AtomicU64,
     /// For each waiter, the lock's most recent exclusive token at the time it joined the queue.
     waited: Mutex<HashMap<HolderId, u64>>,
@@ -102,6 +103,7 @@ impl Store {
             clients: Mutex::default(),
             listening: Mutex::default(),
             is_quiet: AtomicBool::new(false),
+            refuses_writes: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             waited: Mutex::default(),
             removed_label: Mutex::default(),
@@ -149,6 +151,17 @@ impl Store {
     /// Suppresses all notifications while `is_quiet` is `true`.
     pub(crate) fn be_quiet(&self, is_quiet: bool) {
         self.shared.is_quiet.store(is_quiet, Ordering::SeqCst);
+    }
+
+    pub(crate) fn refuse_writes(&self, is_on: bool) {
+        self.shared.refuses_writes.store(is_on, Ordering::SeqCst);
+    }
+
+    pub(crate) fn check_refusal(&self) -> Result<()> {
+        match self.shared.refuses_writes.load(Ordering::SeqCst) {
+            true => Err(Error::new(ErrorKind::Unavailable, "the store's memory is full")),
+            false => Ok(()),
+        }
     }
 
     pub(crate) fn requests(&self) -> u64 {
@@ -282,6 +295,9 @@ impl Store {
     }
 
     fn write(&self, table: &mut Table, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
+        if !self.has(Flaw::RefusedWriteLeavesATrace) {
+            self.check_refusal()?;
+        }
         let key = &change.key;
         let now = micros(self.clock().now());
         if self.has(Flaw::IdleRecordsRemovedSoon) {
@@ -329,6 +345,9 @@ impl Store {
         let same = present.as_ref().filter(|row| self.has(Flaw::SameRecordKeepsItsTime) && row.record == text);
         let row = Row { version, written: same.map_or(now, |row| row.written), record: text, last_swap: swap };
         table.rows.insert(key.to_string(), row);
+        if self.has(Flaw::RefusedWriteLeavesATrace) {
+            self.check_refusal()?;
+        }
         // If the injected bug has changed the record, the client's cached copy is wrong. So return an incorrect version number on
         // purpose: the client's next write then fails, and the client reads the record again.
         let told = if next == change.next { version } else { version.wrapping_sub(1) };

@@ -22,6 +22,7 @@ impl Store {
     fn unused(&self, prefix: &str, unused_for: Duration) -> Vec<Found> {
         let unused_for = match self.flaw {
             Some(Flaw::UnusedScanIgnoresItsTime) => Duration::ZERO,
+            Some(Flaw::UnusedScanTakesSecondsForMilliseconds) => Duration::from_millis(unused_for.as_secs()),
             Some(Flaw::UnusedTimeOverflows) => {
                 Duration::from_millis(u64::try_from(unused_for.as_millis() % (1 << 32)).unwrap())
             }

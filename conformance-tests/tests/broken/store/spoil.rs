@@ -52,6 +52,8 @@ impl Store {
                 }
             }
             Flaw::Lifo if has_new_waiter => next.queue.rotate_right(1),
+            // The holder has the number 1, so the ninth waiter has 10.
+            Flaw::QueueSortedAsText if has_new_waiter && next.queue.len() == 9 => next.queue.rotate_right(1),
             Flaw::WritersFirst if has_new_waiter => {
                 next.queue.sort_by_key(|waiter| waiter.entry.mode == Mode::Shared);
             }
