@@ -60,7 +60,7 @@ const NO_FURTHER_STORE: [&str; 2] = ["dlock-cli/two_stores", "dlock-sql/pgbounce
 const QUICK_GROUPS: &str =
     "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,any,batches,outages";
 /// The groups that every store runs at the short level, with their slow cases.
-const WHOLE_GROUPS: &str = "waiting,expiry,inspect,lost_replies,late_requests";
+const WHOLE_GROUPS: &str = "waiting,expiry,inspect,lost_replies,late_requests,refusals";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
 /// The stores whose own Go clients run next to dlock at the full level.
