@@ -6,7 +6,7 @@ use std::path::Path;
 
 /// What a newcomer reads for one task: the README, the concepts and a guide.
 const FIRST_READING: usize = 3_500;
-const ALL_PAGES: usize = 25_000;
+const ALL_PAGES: usize = 27_000;
 
 /// Whether a page, relative to the repository, is in the manual or is the README of the library, the command or a store.
 pub(super) fn is_for_users(page: &Path) -> bool {
