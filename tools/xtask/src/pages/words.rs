@@ -54,7 +54,7 @@ mod tests {
 
     #[test]
     fn one_word_above_a_limit_is_reported() {
-        for (page, limit) in [("docs/guides/a.md", 3_500), ("dlock-redis/README.md", 25_000)] {
+        for (page, limit) in [("docs/guides/a.md", 3_500), ("dlock-redis/README.md", 27_000)] {
             assert_eq!((excess(page, limit - 2).len(), excess(page, limit - 1).len()), (0, 1), "{page}");
         }
     }
