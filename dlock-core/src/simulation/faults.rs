@@ -127,8 +127,15 @@ fn some_stores(world: &World) -> Range<usize> {
 
 /// Now and then, disturbs the links of a process just as it begins a call or ends its work. Faults at random times rarely hit these moments.
 pub(super) fn aim_at(world: &World, process: &Process) {
+    if one_in(world.settings.aim) {
+        hit(world, process);
+    }
+}
+
+/// Disturbs the links of a process now, if the run has such a fault left.
+pub(super) fn hit(world: &World, process: &Process) {
     let now = world.clock.now();
-    if world.settings.faults.is_empty() || !one_in(world.settings.aim) {
+    if world.settings.faults.is_empty() {
         return;
     }
     let Fault::Link(condition) = pick(&world.settings.faults) else { return };

@@ -55,7 +55,7 @@ impl World {
         let mut holds = std::mem::take(&mut model.holds);
         for hold in holds.iter_mut().filter(|hold| !hold.has_max_hold) {
             let host = &hold.process.host;
-            let due = hold.lease.start + hold.lease.end.since(hold.lease.start) / 3;
+            let due = hold.lease.start + (hold.lease.end.since(hold.lease.start) + hold.margin) / 3;
             let valid_until = hold.held.valid_until();
             // Only a lease that has inherited the time of its queue entry is this short without a fault (rule E6).
             let is_inherited = self.settings.stores == Stores::Records
@@ -145,8 +145,9 @@ impl World {
         let ttl = self.settings.ttl;
         let op_timeout = self.settings.op_timeout;
         // A fault of the last holder may have cost the notification, or have left a gate closed (rules E5 and G3).
-        let may_be_unaware =
-            !self.is_calm_since(since) && now < since + queue_ttl(ttl) / 3 + op_timeout + LONGEST_IDLE_LOCK;
+        let may_be_unaware = self.settings.stores != Stores::Sessions
+            && !self.is_calm_since(since)
+            && now < since + queue_ttl(ttl) / 3 + op_timeout + LONGEST_IDLE_LOCK;
         let follows_job =
             (model.promises.iter()).any(|promise| promise.held.key() == key && now < promise.until + AFTER_A_SHORT_JOB);
         // After a step of the store's clock, a client does not trust the expiry times (rule C2).

@@ -2,6 +2,7 @@
 
 use super::call::{Call, dropped};
 use super::chance::{one_in, pick, up_to};
+use super::faults;
 use super::model::Rule;
 use super::world::World;
 use crate::{AllHeld, Held, Lock, LockGuard, LostCause, Mode, Result, locked};
@@ -23,6 +24,8 @@ pub(super) enum Kind {
     Permit,
     Crowd,
     Rush,
+    Share,
+    Long,
     All,
     Scope,
     Election,
@@ -42,11 +45,14 @@ pub(super) const KINDS: &[Kind] = &[
     Kind::Permit,
     Kind::Crowd,
     Kind::Rush,
+    Kind::Share,
+    Kind::Long,
     Kind::All,
     Kind::Scope,
     Kind::Election,
     Kind::Once,
     Kind::Once,
+    Kind::Spawn,
     Kind::Spawn,
     Kind::Deploy,
     Kind::Any,
@@ -77,6 +83,8 @@ impl Call {
             Kind::Permit => self.guard(self.lock("permits").permits(2)).await,
             Kind::Crowd => self.crowd().await,
             Kind::Rush => self.rush().await,
+            Kind::Share => self.share().await,
+            Kind::Long => self.hold_long().await,
             Kind::Job if one_in(2) => self.guard(self.job(pick(KEYS))).await,
             Kind::Job => self.run(self.job(pick(KEYS))).await,
             Kind::Run => self.run(self.lock(pick(KEYS))).await,
@@ -159,6 +167,38 @@ impl Call {
         }
         self.clock().sleep(up_to(6_000)).await;
         Ok(())
+    }
+
+    /// More callers want a lock than it has room for, and they leave it in any order.
+    async fn share(&self) -> Result<()> {
+        let key = format!("share/{}", self.number);
+        let has_permits = !one_in(3);
+        let processes = locked(&self.world.processes).clone();
+        for process in processes.into_iter().chain([self.process.clone()]) {
+            let key = key.clone();
+            self.start_rival(process, move |rival| async move {
+                let lock = rival.lock(&key);
+                let lock = if has_permits { lock.permits(2) } else { pick(&[lock.clone(), lock.shared()]) };
+                let guard = rival.waiting([&lock], Duration::ZERO, lock.acquire()).await?;
+                rival.acquired(&lock, &guard);
+                rival.clock().sleep(up_to(pick(&[100, 6_000]))).await;
+                rival.end(guard.held(), guard.release()).await
+            });
+        }
+        self.clock().sleep(up_to(8_000)).await;
+        Ok(())
+    }
+
+    /// Holds a lock for its whole TTL. A fault may begin just before the first renewal.
+    async fn hold_long(&self) -> Result<()> {
+        let ttl = self.world.settings.ttl;
+        let guard = self.acquire(&self.lock(&format!("long/{}", self.number))).await?;
+        self.clock().sleep(ttl / 3 - up_to(400)).await;
+        if one_in(2) {
+            faults::hit(&self.world, &self.process);
+        }
+        self.clock().sleep(ttl * 2 / 3).await;
+        self.end(guard.held(), guard.release()).await
     }
 
     /// Awaits a release, or leaves it to the background.
