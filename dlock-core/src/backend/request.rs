@@ -320,7 +320,7 @@ impl Request {
     /// [`Mode::agrees_with`]. The request fails instead of waiting, because the clients' settings contradict each other.
     pub fn mode_conflict(&self, in_use: Mode) -> Error {
         let message = format!(
-            "other clients use this lock as {in_use}, not as {}; use the same mode and limit in all clients, or a new key for a new limit",
+            "other clients use this lock as {in_use}, not as {}; use the same mode and limit in all clients, because another key would not exclude them",
             self.mode
         );
         Error::invalid_config(message)

@@ -143,7 +143,9 @@ impl Turn {
             return Some(Skip::Paused(self.paused(&pause)));
         }
         let tried = self.tried(ledger, orders);
-        if let Some(due) = self.due_from(ledger, orders).filter(|due| self.now() < *due) {
+        // A period that is never due stays so after its end, which may have come since this call began.
+        let is_never_due = |due: Millis| self.bounds().is_some_and(|[_, end]| due >= end);
+        if let Some(due) = self.due_from(ledger, orders).filter(|due| self.now() < *due || is_never_due(*due)) {
             return Some(Skip::NotBefore(due));
         }
         if self.spawned.is_some() && self.was_paused(tried.first().copied(), orders) {
