@@ -193,13 +193,15 @@ impl Collection {
         Ok(Some((self.decode(found)?, reply.reading(found, "now")?)))
     }
 
-    /// Deletes a document if it has this version.
-    pub(crate) async fn delete(&self, key: &LockKey, version: &str) -> Result<bool> {
-        let deletion = doc! { "q": { "_id": key.as_str(), "v": version }, "limit": 1 };
-        let command = doc! { "delete": &self.name, "deletes": [deletion] };
+    /// Deletes each document that still has its version, in one request. Returns their number.
+    pub(crate) async fn delete(&self, documents: &[(LockKey, String)]) -> Result<u64> {
+        let deletion =
+            |(key, version): &(LockKey, String)| doc! { "q": { "_id": key.as_str(), "v": version }, "limit": 1 };
+        let deletions: Vec<_> = documents.iter().map(deletion).collect();
+        let command = doc! { "delete": &self.name, "deletes": deletions, "ordered": false };
         let reply = self.deployment.write(&self.database, command, self.deployment.answer_by()).await;
         let reply = reply.map_err(|failure| self.needs("the right remove", failure))?;
-        Ok(reply.body.get_i32("n").map_err(|_| strange_reply())? > 0)
+        Ok(reply.body.get_i32("n").map_err(|_| strange_reply())?.unsigned_abs().into())
     }
 
     /// Reads the documents under `prefix` that match `filter`. Each page is a request of its own, so no cursor stays on the server.

@@ -19,6 +19,9 @@ use std::time::Duration;
 /// Each client in a queue has a change stream, and the server reads every write once for each stream.
 const MAX_QUEUE: usize = 32;
 
+/// A purge waits for one confirmation per this many documents.
+const DELETIONS_AT_ONCE: usize = 250;
+
 /// Locks in MongoDB.
 pub type MongoBackend = RecordBackend<MongoStore>;
 
@@ -176,6 +179,16 @@ impl Purge for MongoStore {
     }
 
     async fn delete(&self, key: &LockKey, version: &String) -> Result<bool> {
-        self.0.locks.delete(key, version).await
+        Ok(self.0.locks.delete(&[(key.clone(), version.clone())]).await? > 0)
+    }
+
+    async fn delete_all(&self, records: BoxStream<'_, Result<(LockKey, String)>>) -> Result<u64> {
+        let mut batches = records.ready_chunks(DELETIONS_AT_ONCE);
+        let mut deleted = 0;
+        while let Some(batch) = batches.next().await {
+            let batch = batch.into_iter().collect::<Result<Vec<_>>>()?;
+            deleted += self.0.locks.delete(&batch).await?;
+        }
+        Ok(deleted)
     }
 }
