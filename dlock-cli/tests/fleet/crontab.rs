@@ -78,7 +78,10 @@ fn play(mut store: TestStore, seconds: u64, periods: usize) -> [Vec<String>; 2] 
     fleet.replicas[stopped] = Replica::start(&fleet.store, &stopped.to_string(), &before);
 
     for number in 0..3 {
-        fleet.replicas[number].edit(&after);
+        let replica = &fleet.replicas[number];
+        fs::write(&replica.crontab, &after).unwrap();
+        replica.signal(Signal::USR2);
+        replica.wait_for("dlock: reloaded");
         fleet.next_period();
     }
     if fleet.store.server.is_some() {

@@ -60,7 +60,7 @@ fn short_help_fits_a_screen_and_names_every_subcommand() {
         "{text}"
     );
     let (_, completions) = printed(&store, &["completions", "fish"]);
-    let top = completions.lines().filter(|line| line.contains("needs_subcommand\" -f -a "));
+    let top = completions.lines().filter(|line| line.contains("needs_command\" -f -a "));
     let names: Vec<_> = top.filter_map(|line| line.split(" -a \"").nth(1)?.split('"').next()).collect();
     assert!(names.contains(&"cron"), "{names:?}");
     let (_, commands) = text.split_once("Commands:").unwrap();
