@@ -44,8 +44,8 @@ pub(super) struct Table {
 
 impl Table {
     /// The lock `ahead` was last used before the store's clock was set back by a day, so its tokens are ahead of that clock.
-    pub(super) fn new(ahead: Option<&str>) -> Self {
-        let mut table = Self { has_gates: super::chance::one_in(2), ..Self::default() };
+    pub(super) fn new(ahead: Option<&str>, has_gates: bool) -> Self {
+        let mut table = Self { has_gates, ..Self::default() };
         table.now = table.time_at(Moment::MIN);
         if let Some(key) = ahead {
             let last_token = (table.now + Ttl::MAX_DURATION).0;

@@ -24,6 +24,7 @@ pub(super) struct Settings {
     pub(super) ttl: Duration,
     pub(super) op_timeout: Duration,
     pub(super) delays: Delays,
+    pub(super) has_gates: bool,
     pub(super) calls: Vec<Kind>,
     pub(super) faults: Vec<Fault>,
     /// The run has one short fault, so no other fault can excuse what that one causes.
@@ -54,16 +55,22 @@ impl Settings {
         } else {
             some_of(FAULTS, pick(&[2, 4]))
         };
+        let has_gates = one_in(2);
+        let mut calls = [some_of(KINDS, pick(&[2, 8])), vec![pick(KINDS)]].concat();
+        // Other calls rarely meet at a gate, and rarely hold a lock during the only fault.
+        calls.extend((has_gates && stores == Stores::Records).then_some(Kind::Rush));
+        calls.extend((has_one_fault && one_in(2)).then_some(Kind::Long));
         Self {
             stores,
             ttl: Duration::from_secs(pick(&[3, 3, 5, 5, 10, 10, 30])),
             op_timeout: Duration::from_secs(pick(&[1, 1, 4])),
             delays: Delays { latency_millis: pick(&[1, 5, 20]), latest_millis: pick(&[4_000, 4_000, 15_000]) },
-            calls: [some_of(KINDS, pick(&[2, 8])), vec![pick(KINDS)]].concat(),
+            has_gates,
+            calls,
             faults,
             has_one_fault,
             busy: Duration::from_secs(if has_one_fault { 8 } else { 20 }),
-            aim: if has_one_fault { 8 } else { pick(&[4, 16, 1_000]) },
+            aim: if has_one_fault { pick(&[8, 1_000]) } else { pick(&[4, 16, 1_000]) },
             night: (stores != Stores::Sessions && !has_one_fault && one_in(4)).then_some(night),
         }
     }

@@ -53,7 +53,7 @@ impl Call {
         };
         let Some((index, ticket)) = chosen.filter(|_| !one_in(8)) else {
             let lock = if one_in(8) { self.job(pick(KEYS)) } else { self.lock(pick(KEYS)) };
-            return self.hand_over(self.acquire(&lock).await?).await;
+            return self.send_a_ticket(self.acquire(&lock).await?).await;
         };
         if one_in(2) {
             let process = pick(&locked(&self.world.processes));
@@ -64,6 +64,22 @@ impl Call {
             });
         }
         self.use_ticket(index, &ticket).await
+    }
+
+    /// Makes a ticket. Sometimes another process adopts it soon, as the receiver of a message does.
+    async fn send_a_ticket(&self, guard: LockGuard) -> Result<()> {
+        self.hand_over(guard).await?;
+        if one_in(3) {
+            let index = self.world.model().tickets.len() - 1;
+            let ticket = self.world.model().tickets[index].ticket.clone();
+            let process = pick(&locked(&self.world.processes));
+            self.start_rival(process, move |rival| async move {
+                rival.clock().sleep(up_to(2_000)).await;
+                rival.name(ticket.key().as_str());
+                rival.adopt(index, &ticket).await
+            });
+        }
+        Ok(())
     }
 
     async fn use_ticket(&self, index: usize, ticket: &Ticket) -> Result<()> {

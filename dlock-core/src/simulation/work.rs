@@ -156,12 +156,13 @@ impl Call {
             let key = key.clone();
             self.start_rival(process, move |rival| async move {
                 let clock = rival.clock();
+                clock.sleep(up_to(100)).await;
                 let lock = rival.lock(&key);
                 let acquire = rival.waiting([&lock], Duration::ZERO, lock.acquire());
-                let guard = clock.timeout_at(clock.now() + up_to(pick(&[150, 1_000])), acquire).await;
+                let guard = clock.timeout_at(clock.now() + up_to(pick(&[60, 120, 1_000])), acquire).await;
                 let guard = guard.ok_or_else(dropped)??;
                 rival.acquired(&lock, &guard);
-                clock.sleep(up_to(150)).await;
+                clock.sleep(up_to(200)).await;
                 rival.end(guard.held(), guard.release()).await
             });
         }

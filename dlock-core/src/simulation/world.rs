@@ -119,7 +119,7 @@ impl World {
             busy_until,
             calls_until: Mutex::new(busy_until),
             is_fault_spent: AtomicBool::new(false),
-            table: Arc::new(Mutex::new(Table::new(one_in(4).then(|| pick(work::KEYS))))),
+            table: Arc::new(Mutex::new(Table::new(one_in(4).then(|| pick(work::KEYS)), settings.has_gates))),
             server: Arc::new(Mutex::new(Server::new(one_in(2)))),
             notes: Default::default(),
             processes: Mutex::default(),
