@@ -87,14 +87,19 @@ impl Call {
     /// From now until the end of this call, its process may have entries for this key.
     pub(super) fn name(&self, key: &str) {
         let key = LockKey::new(key).unwrap();
-        let interest = Interest { call: self.number, process: self.process.clone(), key, until: Moment::MAX };
+        let interest =
+            Interest { call: self.number, process: self.process.clone(), key, until: Moment::MAX, was_served: false };
         self.world.model().interests.push(interest);
     }
 
     fn lose_interest(&self) {
         let now = self.clock().now();
         let mut model = self.world.model();
-        model.interests.iter_mut().filter(|one| one.call == self.number).for_each(|one| one.until = now);
+        let was_served = model.served.contains(&self.process.id);
+        for interest in model.interests.iter_mut().filter(|one| one.call == self.number) {
+            interest.until = now;
+            interest.was_served = was_served;
+        }
     }
 
     pub(super) fn label(&self) -> String {

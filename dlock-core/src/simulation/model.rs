@@ -34,6 +34,8 @@ pub(super) struct Hold {
     pub(super) lease: Range<Moment>,
     pub(super) margin: Duration,
     pub(super) has_max_hold: bool,
+    /// Whether the call was paused or not polled. Its lease may then have arrived with little time left.
+    pub(super) was_delayed: bool,
     /// When the operator has removed the lease from the stores.
     pub(super) broken_at: Option<Moment>,
     /// Whether both stores of a move must have the lease.
@@ -67,6 +69,8 @@ pub(super) struct Model {
     pub(super) interests: Vec<Interest>,
     /// The process of each call.
     pub(super) callers: BTreeMap<usize, usize>,
+    /// The processes that have received a guard.
+    pub(super) served: BTreeSet<usize>,
     pub(super) promises: Vec<Promise>,
     pub(super) successes: Vec<Success>,
     /// How many runs of each spawned job have begun for each period.
@@ -92,6 +96,7 @@ impl Model {
             waits: BTreeMap::new(),
             interests: Vec::new(),
             callers: BTreeMap::new(),
+            served: BTreeSet::new(),
             promises: Vec::new(),
             successes: Vec::new(),
             attempts: BTreeMap::new(),
@@ -151,6 +156,7 @@ impl Model {
         let now = self.clock.now();
         self.note(format_args!("call {number} holds {key} as {mode}: {} with token {}", held.holder(), held.token()));
         self.check_new_guard(call, held);
+        self.served.insert(process.id);
         if !self.is_intact(process.id, held) {
             return;
         }
@@ -191,6 +197,7 @@ impl Model {
             lease: now..held.valid_until(),
             margin: lock.0.margin,
             has_max_hold: lock.0.max_hold.is_some(),
+            was_delayed: !call.has_run_since(call.began),
             broken_at: None,
             is_in_both: process.url == Url::Both,
         });

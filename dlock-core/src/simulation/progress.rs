@@ -1,6 +1,8 @@
 //! Checks that the clients do in time what they must do. A fault excuses only the process that it has hit, and only for a while.
 
+use super::faults::Fault;
 use super::model::{Hold, Model, Rule};
+use super::network::Condition;
 use super::settings::Stores;
 use super::work::number_of;
 use super::world::{Process, World};
@@ -43,6 +45,8 @@ pub(super) struct Interest {
     pub(super) key: LockKey,
     /// When the call has ended. A call whose future is kept never ends.
     pub(super) until: Moment,
+    /// Whether the store had served the client by then. Otherwise, a refusal is final, as after a wrong password.
+    pub(super) was_served: bool,
 }
 
 impl World {
@@ -59,6 +63,7 @@ impl World {
             let valid_until = hold.held.valid_until();
             // Only a lease that has inherited the time of its queue entry is this short without a fault (rule E6).
             let is_inherited = self.settings.stores == Stores::Records
+                && !hold.was_delayed
                 && hold.lease.end.since(hold.lease.start) + hold.margin < ttl * 3 / 5
                 && host.trouble_within(hold.since - ttl..now, Duration::ZERO).is_zero();
             if is_inherited && now > hold.lease.start + A_MOMENT * 2 && model.is_intact(hold.process.id, &hold.held) {
@@ -107,9 +112,11 @@ impl World {
         }
         model.meet(Rule::LeaseOutlastsShortOutages);
         let trouble = hold.process.host.trouble_within(now - ttl * 2..now, ttl / 6);
+        let length = hold.lease.end.since(hold.lease.start);
         let is_excused = model.broken.contains(&hold.held.holder())
             || hold.process.crashed.is_fired()
-            || trouble > hold.lease.end.since(hold.lease.start) / 3;
+            || (hold.was_delayed && length < A_MOMENT)
+            || trouble > length / 3;
         if !is_excused {
             let what = format!("call {} has lost its lock after {trouble:?} of trouble: {cause:?}", hold.call);
             model.violation(Rule::LeaseOutlastsShortOutages, what);
@@ -165,9 +172,10 @@ impl World {
         let is_over =
             |interest: &mut Interest| now > interest.until + A_MOMENT * 2 && self.has_caught_up(&interest.process);
         let over: Vec<_> = model.interests.extract_if(.., is_over).collect();
-        for Interest { process, key, until, .. } in over {
+        for Interest { process, key, until, was_served, .. } in over {
             let is_same = |other: &Interest| other.process.id == process.id && other.key == key;
-            if process.crashed.is_fired() || model.interests.iter().any(is_same) {
+            let may_be_refused = !was_served && self.settings.faults.contains(&Fault::Link(Condition::Denying));
+            if may_be_refused || process.crashed.is_fired() || model.interests.iter().any(is_same) {
                 continue;
             }
             let trouble = process.host.trouble_within(until - A_MOMENT..now, Duration::ZERO);

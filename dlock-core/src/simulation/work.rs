@@ -137,10 +137,12 @@ impl Call {
     async fn crowd(&self) -> Result<()> {
         let key = pick(KEYS);
         let mode = pick(&[Mode::Shared, Mode::Exclusive]);
+        let at_least = (mode == Mode::Exclusive && one_in(2)).then_some(LONGEST_JOB / 10);
         for _ in 0..4 {
             self.start_rival(self.process.clone(), move |rival| async move {
                 let mut lock = rival.process.locks.lock(key).wait_at_most(up_to(10_000));
                 lock.0.mode = Some(mode);
+                lock.0.at_least = at_least;
                 lock.0.max_hold = one_in(3).then(|| Duration::from_millis(pick(&[10, 500])));
                 rival.guard(lock).await
             });
@@ -194,11 +196,11 @@ impl Call {
     async fn hold_long(&self) -> Result<()> {
         let ttl = self.world.settings.ttl;
         let guard = self.acquire(&self.lock(&format!("long/{}", self.number))).await?;
-        self.clock().sleep(ttl / 3 - up_to(400)).await;
+        self.clock().sleep(ttl * 29 / 100).await;
         if one_in(2) {
             faults::hit(&self.world, &self.process);
         }
-        self.clock().sleep(ttl * 2 / 3).await;
+        self.clock().sleep(ttl * 71 / 100).await;
         self.end(guard.held(), guard.release()).await
     }
 
