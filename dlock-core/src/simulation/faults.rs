@@ -127,15 +127,8 @@ fn some_stores(world: &World) -> Range<usize> {
 
 /// Now and then, disturbs the links of a process just as it begins a call or ends its work. Faults at random times rarely hit these moments.
 pub(super) fn aim_at(world: &World, process: &Process) {
-    if one_in(world.settings.aim) {
-        hit(world, process);
-    }
-}
-
-/// Disturbs the links of a process now, if the run has such a fault left.
-pub(super) fn hit(world: &World, process: &Process) {
     let now = world.clock.now();
-    if world.settings.faults.is_empty() {
+    if world.settings.faults.is_empty() || !one_in(world.settings.aim) {
         return;
     }
     let Fault::Link(condition) = pick(&world.settings.faults) else { return };
@@ -148,6 +141,19 @@ pub(super) fn hit(world: &World, process: &Process) {
     ));
     world.add_fault_until(until);
     process.links[stores].iter().for_each(|link| link.set(condition, until));
+}
+
+/// Lets the requests of a process fail for a tenth of the TTL, if the run may have a further fault.
+pub(super) fn spoil_renewal(world: &World, process: &Process) {
+    if world.settings.faults.is_empty() || end_of_fault(world, 1).is_none() {
+        return;
+    }
+    let condition = pick(&[Condition::LosesOne, Condition::Refusing, Condition::Silent]);
+    let time = world.settings.ttl / 10;
+    world.model().note(format_args!("{condition:?} of process {}, for {time:?}", process.id));
+    let until = world.clock.now() + time;
+    world.add_fault_until(until);
+    process.links.iter().for_each(|link| link.set(condition, until));
 }
 
 /// Now and then, pauses a process at one of its next writes, until its leases have ended.

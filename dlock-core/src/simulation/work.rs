@@ -195,11 +195,12 @@ impl Call {
     /// Holds a lock for its whole TTL. A fault may begin just before the first renewal.
     async fn hold_long(&self) -> Result<()> {
         let ttl = self.world.settings.ttl;
-        let guard = self.acquire(&self.lock(&format!("long/{}", self.number))).await?;
+        let mut lock = self.lock(&format!("long/{}", self.number));
+        lock.0.max_hold = None;
+        let guard = self.waiting([&lock], Duration::ZERO, lock.acquire()).await?;
+        self.acquired(&lock, &guard);
         self.clock().sleep(ttl * 29 / 100).await;
-        if one_in(2) {
-            faults::hit(&self.world, &self.process);
-        }
+        faults::spoil_renewal(&self.world, &self.process);
         self.clock().sleep(ttl * 71 / 100).await;
         self.end(guard.held(), guard.release()).await
     }
