@@ -195,6 +195,10 @@ impl Call {
         let locks = &self.process.locks;
         let guard = self.take(index, locks.adopt(ticket)).await?;
         self.acquired(&locks.lock(guard.name()), &guard);
+        // The steps have sent the ticket's token to their fences.
+        if guard.token() <= ticket.token() {
+            self.violation(Rule::TokensGrow, format_args!("has token {} after {ticket}", guard.token()));
+        }
         // An adopter holds its lock in one store only (rule M4).
         self.world
             .model()
