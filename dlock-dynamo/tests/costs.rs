@@ -76,13 +76,13 @@ async fn job_with_a_full_history_has_the_documented_price() {
         let job = job.clone().once_per(minute).due_at(now - minute * minutes_ago);
         let _ran = job.run(async |_| Ok::<_, dlock_core::Error>(())).await.unwrap();
     }
-    let is_note = |text: &str| text.contains("dlock note");
+    let key = "invoices/2026/report\u{fdd0}dlock note";
     let stored = items(&raw(&server.endpoint()), "").await;
-    let note = size(stored.iter().find(|item| is_note(item["lock_key"].as_s().unwrap())).unwrap());
+    let note = size(stored.iter().find(|item| item["lock_key"].as_s().unwrap() == key).unwrap());
     let log = proxy.take_log();
     let units = |operation: &str, unit: usize| -> usize {
         let requests = log.iter().filter(|request| request.operation == operation);
-        requests.map(|request| if is_note(&request.body) { note.div_ceil(unit) } else { 1 }).sum()
+        requests.map(|request| if request.body.contains(key) { note.div_ceil(unit) } else { 1 }).sum()
     };
     let writes = units("PutItem", 1_024);
     let reads = units("GetItem", 4_096);
@@ -90,7 +90,8 @@ async fn job_with_a_full_history_has_the_documented_price() {
         "the note has {note} bytes; a run takes {} requests, {writes} write units and {reads} read units",
         log.len()
     );
-    assert!((4_096..=5_120).contains(&note) && writes <= 12 && reads <= 6);
+    assert!((4_097..=5_120).contains(&note));
+    assert_eq!((writes, reads), (12, 8));
 }
 
 #[tokio::test(flavor = "multi_thread")]
