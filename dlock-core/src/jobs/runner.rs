@@ -94,7 +94,7 @@ impl Runner {
                 Ok(Some(begun)) => {
                     retry.answered();
                     match begun {
-                        Ok(guard) => self.run(guard, &turn).await,
+                        Ok(guard) => Box::pin(self.run(guard, &turn)).await,
                         Err(skip) => self.after_skip(skip, &turn),
                     }
                 }
