@@ -37,6 +37,14 @@ struct Reply<S: RecordStore> {
     ttl: Duration,
 }
 
+impl<S: RecordStore> Reply<S> {
+    /// Whether a take has failed outside an open gate although the record allows it, so another client has just used the lock (rule G2).
+    fn has_met_recent_write(&self) -> bool {
+        let Entered { gate, is_closed, snapshot: Snapshot { record, .. } } = &self.entered;
+        gate.is_none() && !is_closed && record.is_idle() && record.last_exclusive == record.last_token
+    }
+}
+
 impl<S: RecordStore> RecordUpdater<S> {
     /// First asks without waiting, so that a free lock gets its whole TTL, and a caller learns at once who holds a busy one.
     /// That request takes the gate only if the lock was busy at this client's last request (rule G5).
@@ -60,6 +68,11 @@ impl<S: RecordStore> RecordUpdater<S> {
         let Some(mut reply) = self.take(first_gate, request, &visit, request.tokens(), ttl).await? else {
             return Ok(Entrance::Record(None));
         };
+        if reply.has_met_recent_write() {
+            // Without the gate, a compare-and-swap would keep losing against a client that takes the lock in a loop.
+            let again = self.take(Some(gates), request, &visit, request.tokens(), ttl).await?;
+            reply = again.unwrap_or(reply);
+        }
         drop(turn);
         self.record_round_trip(reply.sent);
         let record = &reply.entered.snapshot.record;
