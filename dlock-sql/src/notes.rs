@@ -33,7 +33,12 @@ impl<DB: Dialect> NoteStore for Notes<DB> {
         let mut args = columns.args(random_id().cast_signed(), text, &key);
         args.extend([Arg::Int(expected.and_then(|note| note.version.parse().ok())), Arg::Text("[]")]);
         let statement = if expected.is_some() { &self.0.sql.update } else { &self.0.sql.insert };
-        Ok(self.0.write(statement, &args, Moment::MAX).await?.affected > 0)
+        let reply = self.0.write(statement, &args, Moment::MAX).await?;
+        if reply.affected == 0 && reply.rows.is_empty() {
+            // On a read-only MySQL server, the update matches no row. Only a read reports that.
+            self.read_note(name).await?;
+        }
+        Ok(reply.affected > 0)
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -110,7 +110,8 @@ async fn init_adds_the_index_and_listings_then_read_only_what_is_in_use() {
         let refused = init(&server.url_as("worker")).await;
         assert!(refused.contains("is missing") && refused.contains("in_use"), "{refused}");
         assert!(init(&url).await.ends_with("added its index for listings"));
-        assert!(init(&url).await.ends_with("is up to date (schema 2)"));
+        let again = init(&url).await;
+        assert!(again.contains("is up to date") && !again.contains("index"), "{again}");
         assert!(!warnings_about_rows(&locks).await.contains(&"index"));
         locks.close().await.unwrap();
 
