@@ -31,6 +31,8 @@ impl Columns {
             holders.extend(Self::label(&holder.entry.label));
         }
         let expires = record.holders.iter().map(|holder| holder.expires.0).max();
+        // On MySQL, a listing takes a row without this time for idle.
+        let expires = expires.or_else(|| record.queue.iter().map(|waiter| waiter.alive_until.0).max());
         Self {
             holders,
             expires: expires.map(|micros| i64::try_from(micros).unwrap_or(LATEST).min(LATEST)),

@@ -130,7 +130,9 @@ async fn writes_that_hang_leave_a_connection_to_renewals() {
         let _writes: JoinSet<_> = (0..8).map(|_| withdraw(backend.clone())).collect();
         let waiting = match server {
             Server::Postgres(_) => "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'",
-            Server::MariaDb(_) => "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'UPDATE%'",
+            Server::MariaDb(_) => {
+                "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'UPDATE%' OR info LIKE 'INSERT%'"
+            }
         };
         let all_hang = || server.sql(waiting).parse::<u32>().unwrap() >= 4;
         tokio::task::block_in_place(|| dlock_fixtures::wait_until("the writes hang", TTL, all_hang));
