@@ -1,14 +1,14 @@
 //! `dlock pause`, `dlock resume` and `dlock retry`, and a run that nobody has started.
 
 use crate::Steps;
-use crate::common::TestStore;
+use crate::common::{TestStore, on_every};
 use crate::shell::expect;
 
 const YEARLY: &str = "dlock run --once-per year k";
 
-#[test]
-fn paused_job_runs_only_by_force_until_it_is_resumed() {
-    let store = TestStore::local();
+on_every!(store, pause_holds, paused_job_runs_only_by_force_until_it_is_resumed);
+
+fn paused_job_runs_only_by_force_until_it_is_resumed(store: TestStore) {
     expect(&store, &format!("{YEARLY} -- false"), 1, "");
     expect(&store, "dlock pause k --reason 'disk full'", 0, "until `dlock resume`");
     expect(&store, "dlock jobs", 0, "PAUSED (");
