@@ -18,13 +18,20 @@ async fn connect(url: &str) -> Locks {
 }
 
 /// Hands an exclusive lock over to a waiter, and then takes a shared lock and a permit. Returns the first token.
-async fn use_locks(url: &str) -> FencingToken {
+///
+/// The hand-over waits for `is_ready`, for up to 30 seconds.
+#[allow(clippy::future_not_send, reason = "a test runs it on its own thread")]
+async fn use_locks(url: &str, is_ready: impl Fn() -> bool) -> FencingToken {
     let one = connect(url).await;
     let other = connect(url).await;
     let guard = one.lock(KEY).acquire().await.unwrap();
     let token = guard.token();
     let waiter = tokio::spawn(other.lock(KEY).acquire());
     while one.inspect(KEY).await.unwrap().waiters.is_none_or(|waiters| waiters.is_empty()) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    let began = std::time::Instant::now();
+    while !is_ready() && began.elapsed() < Duration::from_secs(30) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     guard.release().await.unwrap();
@@ -61,7 +68,9 @@ async fn expect_traffic(name: &str, patterns: &[&[&str]]) -> FencingToken {
     let store = Store::named(name).unwrap();
     let (server, _) = store.start();
     let relay = Relay::recording(server.port());
-    let token = use_locks(&store.url_at(&[relay.port()])).await;
+    // A waiter on PostgreSQL starts to listen only after it has joined the queue.
+    let is_listening = || name != "postgres" || String::from_utf8_lossy(&relay.sent()).contains("LISTEN");
+    let token = use_locks(&store.url_at(&[relay.port()]), is_listening).await;
     expect_patterns(name, &relay.sent(), &patterns.concat());
     token
 }
