@@ -38,10 +38,16 @@ struct Reply<S: RecordStore> {
 }
 
 impl<S: RecordStore> Reply<S> {
-    /// Whether a take has failed outside an open gate although the record allows it, so another client has just used the lock (rule G2).
-    fn has_met_recent_write(&self) -> bool {
+    /// Whether a take has failed outside an open gate, and the lock changes hands quickly. If the record allowed the take, another client
+    /// has just used the lock (rule G2).
+    fn shows_contention(&self, request: &Request) -> bool {
         let Entered { gate, is_closed, snapshot: Snapshot { record, .. } } = &self.entered;
-        gate.is_none() && !is_closed && record.is_idle() && record.last_exclusive == record.last_token
+        let was_just_used = if record.is_idle() {
+            record.last_exclusive == record.last_token
+        } else {
+            record.holder(&request.holder()).is_none() && !time_to_keep(record, &self.view).is_zero()
+        };
+        gate.is_none() && !is_closed && was_just_used
     }
 }
 
@@ -68,7 +74,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         let Some(mut reply) = self.take(first_gate, request, &visit, request.tokens(), ttl).await? else {
             return Ok(Entrance::Record(None));
         };
-        if reply.has_met_recent_write() {
+        if reply.shows_contention(request) {
             // Without the gate, a compare-and-swap would keep losing against a client that takes the lock in a loop.
             let again = self.take(Some(gates), request, &visit, request.tokens(), ttl).await?;
             reply = again.unwrap_or(reply);
@@ -80,9 +86,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         let is_closed = reply.entered.is_closed;
         let is_contended = record.holder(&request.holder()).is_none() && (is_closed || !record.is_idle());
         self.set_contended(key, is_contended);
-        // Behind a long hold, a waiter would open the gate at once (rule G3).
-        let needs_gate = reply.entered.gate.is_none() && (is_closed || !time_to_keep(record, &reply.view).is_zero());
-        if is_contended && needs_gate && !wait.is_zero() {
+        if is_contended && is_closed && !wait.is_zero() {
             request.report_waiting(lock_info(key, &reply.entered.snapshot, &reply.view));
             if request.cancel().is_fired() {
                 return Ok(Entrance::Cancelled);
