@@ -18,7 +18,9 @@ use tokio::sync::watch;
 /// A job that waits for its time reads the wall clock this often, because an operator may set it.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);
 /// A job that is due but does not run reads its orders this often, so that it notices a retry or the end of a pause within a minute.
+/// In a short period, it reads them six times, or a retry would come too late.
 const LOOK_INTERVAL: Duration = Duration::from_secs(45);
+const SHORTEST_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// A job with an id has no period whose end limits the wait for its lock.
 const WAIT_FOR_ID: Duration = Duration::from_secs(3_600);
 /// The longest pause after an error of the store that is no outage, such as a wrong password.
@@ -177,6 +179,8 @@ impl Runner {
 
     fn after_skip(&mut self, skip: Skip, turn: &Turn) -> Next {
         let now = self.book.store.clock.now();
+        let sixth = turn.bounds().map_or(LOOK_INTERVAL, |[start, end]| Duration::from_millis((end - start) / 6));
+        let next_look = now + sixth.clamp(SHORTEST_LOOK_INTERVAL, LOOK_INTERVAL);
         let lets_others_try = std::mem::take(&mut self.has_just_failed);
         let kind = Some((turn.occasion.clone(), discriminant(&skip)));
         let is_same_pause =
@@ -194,13 +198,13 @@ impl Runner {
                 let time = if lets_others_try { time + HEAD_START.min(time / 10) } else { time };
                 let until = self.pausing.filter(|_| is_same_pause).map_or(now + time, |(_, until)| until);
                 self.pausing = Some((after, until));
-                Next::LookAt(until.min(now + LOOK_INTERVAL))
+                Next::LookAt(until.min(next_look))
             }
             Skip::OutOfAttempts(error) => {
                 self.given_up = turn.bounds().is_none().then_some(error);
-                Next::LookAt(now + LOOK_INTERVAL)
+                Next::LookAt(next_look)
             }
-            Skip::Paused(_) | Skip::Covered | Skip::Elsewhere(_) => Next::LookAt(now + LOOK_INTERVAL),
+            Skip::Paused(_) | Skip::Covered | Skip::Elsewhere(_) => Next::LookAt(next_look),
         }
     }
 

@@ -100,6 +100,16 @@ async fn retry_gives_a_running_service_new_attempts_within_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn retry_comes_in_time_for_a_short_period() {
+    let fleet = Fleet::at("03-01 03:00");
+    fleet.spawn_failing(&fleet.job().schedule(SECOND * 20).attempts(1), 1);
+    pass(&fleet.clock, 5).await;
+    assert!(fleet.job().retry().await.unwrap());
+    pass(&fleet.clock, 10).await;
+    assert_eq!(states(&fleet.job()).await, [RunState::Failed, RunState::Succeeded]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn forget_wakes_a_spawned_job_of_the_same_client() {
     let fleet = Fleet::at("03-01 03:00");
     let job = fleet.schedule(NIGHTLY);
