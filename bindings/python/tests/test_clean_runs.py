@@ -71,8 +71,9 @@ def test_timeout_of_gevent_is_a_failure_and_the_schedule_goes_on(python: Python)
         import gevent
         limits = [0.01]
         def work(held):
-            with gevent.Timeout(limits.pop() if limits else None):
-                time.sleep(0.1)
+            if limits:
+                with gevent.Timeout(limits.pop()):
+                    time.sleep(3600)
         job = locks.job("k", once_per=1)
         job.spawn(work)
         eventually(lambda: job.history().last_success)

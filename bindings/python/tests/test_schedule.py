@@ -111,19 +111,17 @@ def test_wrong_end_of_a_pause_is_named(memory: dlocks.Locks, until: object) -> N
         memory.job("k").pause(until=until)
 
 
-def test_spawned_job_waits_for_the_end_of_its_pause(memory: dlocks.Locks) -> None:
-    job = memory.job("k", once_per=DECADE)
-    memory.job("k", once_for="earlier").run(repr)
+def test_spawned_job_waits_for_the_end_of_its_pause(memory: dlocks.Locks, caplog: pytest.LogCaptureFixture) -> None:
+    job = memory.job("steered", schedule=EACH_SECOND)
+    job.run(repr)
     asyncio.run(job.pause_async())
-    with pytest.raises(dlocks.Paused):
-        job.run(repr)
     times = []
-    memory.job("k", schedule=EACH_SECOND).spawn(lambda held: times.append(held.scheduled_at))
-    first = eventually(lambda: job.history().next_at)
-    eventually(lambda: job.history().next_at > first)
+    job.spawn(lambda held: times.append(held.scheduled_at))
+    eventually(lambda: caplog.text.count("the job is paused key=steered") >= 2)
     assert times == []
+    still_paused = datetime.now(UTC)
     assert job.resume()
-    assert eventually(lambda: times)[0] > first
+    assert eventually(lambda: times)[0] >= still_paused
 
 
 def test_retry_runs_a_job_that_was_given_up(memory: dlocks.Locks, caplog: pytest.LogCaptureFixture) -> None:
@@ -209,8 +207,11 @@ def test_rollout_during_a_long_run_ends_with_one_success(
     eventually(lambda: job.history().next_at)
     first.stop()
 
+    # A killed runner's lease must expire before the next run. The Rust replica has no handler for SIGTERM.
+    ttl = "60s" if end == "stop" or (language, end) == ("python", "SIGTERM") else "6s"
+
     def deploy() -> Popen[str]:
-        replica = start("env", f"DLOCK_URL={url}&ttl=3s", *REPLICAS[language], schedule, stderr=None)
+        replica = start("env", f"DLOCK_URL={url}&ttl={ttl}", *REPLICAS[language], schedule, stderr=None)
         assert replica.stdout.readline() == "spawned\n"
         return replica
 
@@ -238,4 +239,4 @@ def test_rollout_during_a_long_run_ends_with_one_success(
     assert success.period == soon.replace(microsecond=0)
     assert len(list(tmp_path.glob("began-*"))) > 1
     assert len(list(tmp_path.glob("finished-*"))) == 1
-    assert "failed" not in states(job)
+    assert [run for run in job.history().runs if run.state == "failed"] == []

@@ -73,7 +73,8 @@ class JobPause:
 class JobHistory:
     """The last runs of a job, newest first.
 
-    `next_at` is its next scheduled time, and `missed_at` a scheduled time at which nobody has started it.
+    `next_at` is its next scheduled time, and `missed_at` a scheduled time at which nobody has started it. A pause
+    hides the times that it covers.
     """
 
     key: str
