@@ -89,8 +89,8 @@
 //! feature `full` enables these and all stores except `mongo`. `etcd` and `full` need `protoc`. The stores use ring for TLS, unless you
 //! choose [another crypto provider](manual::stores#crypto-providers).
 //!
-//! To use your own pool, client or credentials, see [`registry`]. To add a store, implement [`LockBackend`](backend::LockBackend) and
-//! [`Lease`](backend::Lease) from the module [`backend`], and prove it with the conformance suite, `dlock-conformance`.
+//! To use your own pool, client or credentials, see [`registry`]. To add a store, implement [`backend::LockBackend`] and
+//! [`backend::Lease`], and prove it with the conformance suite, `dlock-conformance`.
 
 pub mod blocking;
 pub mod manual;
