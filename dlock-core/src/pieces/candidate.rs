@@ -79,10 +79,11 @@ impl Election {
         self.spawn_work(address.into(), Work::new(work), OnFailure::Campaign)
     }
 
-    fn spawn_work(&self, address: String, work: Work, on_failure: OnFailure) -> Candidate {
+    fn spawn_work(&self, address: String, mut work: Work, on_failure: OnFailure) -> Candidate {
         let this = self.clone();
         let task = Task::spawn(&self.locks, false, |control| async move {
-            let ended = this.serve(&address, work, on_failure, &control).await;
+            // The work must outlive the log line, because Python stops the candidate as soon as the work is dropped.
+            let ended = this.serve(&address, &mut work, on_failure, &control).await;
             let key = &this.lock.0.key;
             match &ended {
                 Err(error) if error.kind() != ErrorKind::Closed => {
@@ -99,14 +100,14 @@ impl Election {
         Candidate { task, seen: None, clock: self.locks.clock().clone(), _last }
     }
 
-    async fn serve(&self, address: &str, mut work: Work, on_failure: OnFailure, control: &Control) -> Result<()> {
+    async fn serve(&self, address: &str, work: &mut Work, on_failure: OnFailure, control: &Control) -> Result<()> {
         let clock = self.locks.clock();
         let mut pause = FIRST_PAUSE;
         while let Some(term) = control.unless_stopped(self.campaign(address.to_owned())).await {
             let term = term?;
             let began = clock.now();
             term.set_resigning(control.stop.clone());
-            let error = match control.work(&mut work, term.held()).await {
+            let error = match control.work(work, term.held()).await {
                 Ended::Failed { log: error, .. } => error,
                 Ended::Panicked if on_failure == OnFailure::Campaign => "the work panicked".to_owned(),
                 Ended::Panicked => {
