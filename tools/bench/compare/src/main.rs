@@ -1,6 +1,7 @@
 //! Compares dlock with the stores' own client libraries and with other lock libraries. `cargo xtask bench` runs this program.
 
 mod closures;
+mod many_keys;
 mod network;
 mod setup;
 mod stores;
@@ -25,6 +26,8 @@ struct Arguments {
 enum Command {
     /// Let separate clients compete for one key behind a network, with dlock and with the store's usual lock
     Network(network::Network),
+    /// Let the tasks of a few clients lock many keys behind a network, with dlock and with the store's other locks
+    ManyKeys(many_keys::ManyKeys),
     /// Measure dlock, the raw client and other lock libraries on a store
     Compare {
         /// redis, postgres, mariadb, mongodb, etcd, zookeeper, consul, dynamodb, nats, kubernetes, local or memory
@@ -74,6 +77,7 @@ enum Command {
 async fn main() -> Result<(), BoxError> {
     match Arguments::parse().command {
         Command::Network(network) => network.compare_all().await,
+        Command::ManyKeys(many_keys) => many_keys.compare_all().await,
         Command::Serve { store, url, subject } => {
             let setup = Setup::new(&store, &url, None)?;
             dlock_bench::protocol::serve(&*setup.subject(&subject)?).await

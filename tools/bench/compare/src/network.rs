@@ -12,7 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// What the relay adds to a round trip. Its threads wake up a little late, so [`Probe`] measures the result.
-const DELAY: Duration = Duration::from_micros(1_250);
+pub(crate) const DELAY: Duration = Duration::from_micros(1_250);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, clap::Args)]
@@ -45,7 +45,7 @@ pub(crate) struct UsualLock {
     pub(crate) subject: AtUrl,
 }
 
-type AtUrl = fn(&str) -> Box<dyn Subject>;
+pub(crate) type AtUrl = fn(&str) -> Box<dyn Subject>;
 
 impl Network {
     /// Writes the results of all comparisons that succeed, and fails if any other one is left.
@@ -90,7 +90,7 @@ impl Network {
     /// Each run has its own key and its own relay, so nothing that an earlier run left behind is counted.
     async fn run(&self, subject: AtUrl, contention: Contention) -> Result<Outcome> {
         let relay = Relay::slow(self.port, DELAY);
-        let probe = Probe::start()?;
+        let probe = Probe::start(DELAY)?;
         let key = format!("bench-{}", uuid::Uuid::new_v4().simple());
         let outcome = contention.run(&*subject(&relay.url(&self.url)), &key).await?;
         Ok(Outcome { connections: relay.peak_connections(), round_trip: probe.median()?, ..outcome })
@@ -108,15 +108,15 @@ fn progress(outcome: &Outcome) -> String {
 }
 
 /// Measures round trips to an echo server through another relay. They show whether a busy machine made the relays late.
-struct Probe {
+pub(crate) struct Probe {
     stop: mpsc::Sender<()>,
     times: JoinHandle<io::Result<Vec<Duration>>>,
 }
 
 impl Probe {
-    fn start() -> io::Result<Self> {
+    pub(crate) fn start(delay: Duration) -> io::Result<Self> {
         let echo = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let relay = Relay::slow(echo.local_addr()?.port(), DELAY);
+        let relay = Relay::slow(echo.local_addr()?.port(), delay);
         thread::spawn(move || echo.accept().and_then(|(stream, _)| io::copy(&mut &stream, &mut &stream)));
         let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port()))?;
         let (stop, stopped) = mpsc::channel();
@@ -134,7 +134,7 @@ impl Probe {
     }
 
     /// Stops the probe, and returns the median round trip in nanoseconds.
-    fn median(self) -> Result<u64> {
+    pub(crate) fn median(self) -> Result<u64> {
         drop(self.stop);
         let mut times = self.times.join().map_err(|_| "the probe of the relay panicked")??;
         times.sort_unstable();

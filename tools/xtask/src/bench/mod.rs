@@ -1,6 +1,7 @@
 //! `cargo xtask bench`: compares dlock with the stores' own client libraries and with other lock libraries.
 
 mod loopback;
+mod many_keys;
 mod network;
 mod peers;
 
@@ -28,7 +29,7 @@ const STORES: &[(&str, &str)] = &[
 ];
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("on_loopback").multiple(true).conflicts_with_all(["holds", "clients"]))]
+#[command(group = clap::ArgGroup::new("on_loopback").multiple(true).conflicts_with_all(["holds", "clients", "many_keys"]))]
 pub(crate) struct Bench {
     /// The stores to measure [default: postgres, mariadb, redis and mongodb; on loopback, all]
     #[arg(value_parser = STORES.iter().map(|(store, _)| *store).collect::<Vec<_>>())]
@@ -39,6 +40,9 @@ pub(crate) struct Bench {
     /// The numbers of clients that compete for one key
     #[arg(long, value_delimiter = ',', default_value = "2,16,160", value_parser = clap::value_parser!(u32).range(2..))]
     clients: Vec<u32>,
+    /// Measure a key per order instead of one key
+    #[arg(long, conflicts_with_all = ["holds", "clients"])]
+    many_keys: bool,
     /// The number of rounds for each lock [default: 1; on loopback, 7, or 3 with --quick]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,

@@ -1,6 +1,6 @@
-//! The first table: separate clients compete for one key, on a durable server behind a network.
+//! Runs the benchmarks that have a durable server behind a network, and reports on separate clients that compete for one key.
 
-use super::{Bench, build, machine};
+use super::{Bench, build, machine, many_keys};
 use crate::install::provide_all;
 use crate::shell::{TaskResult, at, interrupted, root, run};
 use dlock_bench::contention::{self, Comparison};
@@ -10,6 +10,7 @@ use dlock_fixtures::{
     with_parameters,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
@@ -31,7 +32,7 @@ pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
         .map_err(|error| format!("the limit of open files can't be raised: {error}"))?;
-    let mut comparisons: Vec<Comparison> = Vec::new();
+    let mut rows: Vec<Value> = Vec::new();
     let mut result = Ok(());
     for store in stores.iter().take_while(|_| !interrupted()) {
         // The limit must not decide the result.
@@ -42,19 +43,34 @@ pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
         let results = tempfile::tempdir().map_err(|error| error.to_string())?;
         let json = results.path().join("comparisons.json");
         let mut compare = Command::new(&program);
-        compare.args(["network", store, &url, "--port", &server.port().to_string()]).arg("--json").arg(&json);
-        compare.args(options.holds.iter().map(|hold| format!("--holds={hold}")));
-        compare.args(options.clients.iter().map(|clients| format!("--clients={clients}")));
+        compare.arg(if options.many_keys { "many-keys" } else { "network" });
+        compare.args([store, url.as_str(), "--port", &server.port().to_string()]).arg("--json").arg(&json);
+        if !options.many_keys {
+            compare.args(options.holds.iter().map(|hold| format!("--holds={hold}")));
+            compare.args(options.clients.iter().map(|clients| format!("--clients={clients}")));
+        }
         compare.arg(format!("--rounds={}", options.rounds.unwrap_or(1)));
         // The other results are still useful after a failure.
         result = result.and(run(&mut compare));
         if let Ok(text) = std::fs::read_to_string(&json) {
-            comparisons.extend(serde_json::from_str::<Vec<Comparison>>(&text).map_err(at(&json))?);
+            rows.extend(serde_json::from_str::<Vec<Value>>(&text).map_err(at(&json))?);
         }
     }
-    if !comparisons.is_empty() {
-        write_report(&comparisons, folder)?;
+    if rows.is_empty() {
+        return result;
     }
+    let (name, table) = match options.many_keys {
+        true => ("many-keys", many_keys::report(&rows, &folder.join("many-keys.svg"))?),
+        false => ("network", report(&rows, &folder.join("network.svg"))?),
+    };
+    let flush = time_text(flush_time().map_err(|error| format!("the disk can't be timed: {error}"))?);
+    let markdown = format!("{table}A flush of the disk took {flush}.\n");
+    for (ending, text) in [("md", &markdown), ("json", &format!("{:#}", Value::from(rows)))] {
+        let path = folder.join(name).with_extension(ending);
+        std::fs::write(&path, text).map_err(at(&path))?;
+    }
+    println!("\n{}\n\n{markdown}", machine().join("\n"));
+    println!("{name}.md, {name}.json and {name}.svg are in {}", folder.display());
     result
 }
 
@@ -76,25 +92,17 @@ fn start(store: &str, connections: u32) -> Box<dyn TestServer> {
     }
 }
 
-fn write_report(comparisons: &[Comparison], folder: &Path) -> TaskResult {
+/// Draws the plot, and returns the table.
+fn report(rows: &[Value], plot: &Path) -> TaskResult<String> {
+    let comparisons: Vec<Comparison> = serde_json::from_value(rows.into()).map_err(|error| error.to_string())?;
+    contention::plot(&comparisons, plot).map_err(at(plot))?;
     let round_trips = || comparisons.iter().flat_map(|both| [both.dlock.round_trip, both.usual.round_trip]);
-    let markdown = format!(
-        "{}\nThe median round trip of a run was between {} and {}, and a flush of the disk took {}.\n",
-        contention::markdown(comparisons),
+    Ok(format!(
+        "{}\nThe median round trip of a run was between {} and {}.\n",
+        contention::markdown(&comparisons),
         time_text(round_trips().min().unwrap_or_default()),
         time_text(round_trips().max().unwrap_or_default()),
-        time_text(flush_time().map_err(|error| format!("the disk can't be timed: {error}"))?),
-    );
-    let json = serde_json::to_string_pretty(comparisons).map_err(|error| error.to_string())?;
-    for (name, text) in [("network.md", &markdown), ("network.json", &json)] {
-        let path = folder.join(name);
-        std::fs::write(&path, text).map_err(at(&path))?;
-    }
-    let plot = folder.join("network.svg");
-    contention::plot(comparisons, &plot).map_err(at(&plot))?;
-    println!("\n{}\n\n{markdown}", machine().join("\n"));
-    println!("network.md, network.json and network.svg are in {}", folder.display());
-    Ok(())
+    ))
 }
 
 /// Returns the median time of a small durable write on the servers' disk, in nanoseconds.

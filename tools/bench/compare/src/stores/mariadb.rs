@@ -1,6 +1,8 @@
 //! On MariaDB and MySQL, the benchmark compares dlock with raw statements and with `GET_LOCK`.
 
+use super::sql_pool::{self, Pool};
 use crate::closures::subject;
+use crate::many_keys::Rivals;
 use crate::network::UsualLock;
 use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
@@ -113,6 +115,76 @@ fn lock_on_one_connection(url: String) -> impl Subject {
                     wait_for_lock(&mut connection, &key).await?;
                     Ok(async move {
                         sqlx::query("DO RELEASE_LOCK(?)").bind(&key).execute(&mut *connection).await?;
+                        Ok(())
+                    })
+                }
+            })
+        }
+    })
+}
+
+pub(crate) const RIVALS: Rivals = Rivals {
+    store: USUAL_LOCK.store,
+    locks: &[
+        ("bare row lock", |url| Box::new(bare_row_lock(plain_url(url).to_owned()))),
+        (USUAL_LOCK.name, |url| Box::new(lock_in_a_pool(plain_url(url).to_owned()))),
+    ],
+};
+
+const ROWS: &str =
+    "CREATE TABLE IF NOT EXISTS bench_rows (name varbinary(255) PRIMARY KEY, until datetime(6) NOT NULL)";
+const INSERT: &str = "INSERT IGNORE INTO bench_rows VALUES (?, UTC_TIMESTAMP(6) + INTERVAL 30 SECOND)";
+const DELETE: &str = "DELETE FROM bench_rows WHERE name = ?";
+
+/// Inserts a row to acquire a lock, and deletes it to release the lock.
+fn bare_row_lock(url: String) -> impl Subject {
+    subject(move || {
+        let url = url.clone();
+        async move {
+            sqlx::query(ROWS).execute(&mut MySqlConnection::connect(&url).await?).await?;
+            let pool = Pool::<MySqlConnection>::connect(&url, sql_pool::SMALL).await?;
+            Ok(move |key: String| {
+                let pool = pool.clone();
+                async move {
+                    loop {
+                        let mut connection = pool.take().await?;
+                        let inserted = sqlx::query(INSERT).bind(&key).execute(&mut connection).await;
+                        pool.put(connection);
+                        if !is_deadlock(&inserted) && inserted?.rows_affected() == 1 {
+                            break;
+                        }
+                        tokio::time::sleep(sql_pool::PAUSE).await;
+                    }
+                    Ok(async move {
+                        let mut connection = pool.take().await?;
+                        sqlx::query(DELETE).bind(&key).execute(&mut connection).await?;
+                        pool.put(connection);
+                        Ok(())
+                    })
+                }
+            })
+        }
+    })
+}
+
+/// Insertions that wait for the same deleted row can deadlock.
+fn is_deadlock<T>(result: &sqlx::Result<T>) -> bool {
+    matches!(result, Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("40001"))
+}
+
+fn lock_in_a_pool(url: String) -> impl Subject {
+    subject(move || {
+        let url = url.clone();
+        async move {
+            let pool = Pool::<MySqlConnection>::connect(&url, sql_pool::LARGE).await?;
+            Ok(move |key: String| {
+                let pool = pool.clone();
+                async move {
+                    let mut connection = pool.take().await?;
+                    wait_for_lock(&mut connection, &key).await?;
+                    Ok(async move {
+                        sqlx::query("DO RELEASE_LOCK(?)").bind(&key).execute(&mut connection).await?;
+                        pool.put(connection);
                         Ok(())
                     })
                 }

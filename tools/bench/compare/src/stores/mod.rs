@@ -20,9 +20,12 @@ pub(crate) mod nats;
 pub(crate) mod postgres;
 #[cfg(feature = "redis")]
 pub(crate) mod redis;
+#[cfg(feature = "sql")]
+mod sql_pool;
 #[cfg(feature = "zk")]
 pub(crate) mod zookeeper;
 
+use crate::many_keys::Rivals;
 use crate::network::UsualLock;
 
 pub(crate) fn usual_lock(store: &str) -> Result<UsualLock, String> {
@@ -36,5 +39,19 @@ pub(crate) fn usual_lock(store: &str) -> Result<UsualLock, String> {
         #[cfg(feature = "mongo")]
         "mongodb" => Ok(mongodb::USUAL_LOCK),
         _ => Err(format!("{store:?} has no usual lock, or this program was built without its feature")),
+    }
+}
+
+pub(crate) fn rivals(store: &str) -> Result<Rivals, String> {
+    match store {
+        #[cfg(feature = "sql")]
+        "postgres" => Ok(postgres::RIVALS),
+        #[cfg(feature = "sql")]
+        "mariadb" => Ok(mariadb::RIVALS),
+        #[cfg(feature = "redis")]
+        "redis" => Ok(redis::RIVALS),
+        #[cfg(feature = "mongo")]
+        "mongodb" => Ok(mongodb::RIVALS),
+        _ => Err(format!("{store:?} has no locks to compare with, or this program was built without its feature")),
     }
 }

@@ -1,6 +1,7 @@
 //! On MongoDB, the benchmark compares dlock with distributed-lock. Both wait until a majority has each write in its journal.
 
 use crate::closures::subject;
+use crate::many_keys::Rivals;
 use crate::network::UsualLock;
 use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
@@ -20,6 +21,8 @@ pub(crate) fn add_subjects(setup: &mut Setup) {
     setup.add("distributed-lock", Role::Baseline, note, distributed_lock(url.clone()));
     setup.request_counter = Some(Arc::new(Commands(url)));
 }
+
+pub(crate) const RIVALS: Rivals = Rivals { store: USUAL_LOCK.store, locks: &[(USUAL_LOCK.name, USUAL_LOCK.subject)] };
 
 pub(crate) const USUAL_LOCK: UsualLock = UsualLock {
     store: "MongoDB",

@@ -1,6 +1,8 @@
 //! On PostgreSQL, the benchmark compares dlock with raw statements and with the advisory lock of sqlx.
 
+use super::sql_pool::{self, Pool};
 use crate::closures::subject;
+use crate::many_keys::Rivals;
 use crate::network::UsualLock;
 use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
@@ -105,6 +107,76 @@ fn lock_on_one_connection(url: String) -> impl Subject {
                             .bind(&key)
                             .execute(&mut *connection)
                             .await?;
+                        Ok(())
+                    })
+                }
+            })
+        }
+    })
+}
+
+pub(crate) const RIVALS: Rivals = Rivals {
+    store: USUAL_LOCK.store,
+    locks: &[
+        ("bare row lock", |url| Box::new(bare_row_lock(plain_url(url).to_owned()))),
+        (USUAL_LOCK.name, |url| Box::new(lock_in_a_pool(plain_url(url).to_owned()))),
+    ],
+};
+
+const ROWS: &str = "CREATE TABLE IF NOT EXISTS bench_rows (key text PRIMARY KEY, until timestamptz NOT NULL)";
+const INSERT: &str = "INSERT INTO bench_rows VALUES ($1, now() + interval '30 s') ON CONFLICT DO NOTHING";
+const DELETE: &str = "DELETE FROM bench_rows WHERE key = $1";
+
+/// Inserts a row to acquire a lock, and deletes it to release the lock.
+fn bare_row_lock(url: String) -> impl Subject {
+    subject(move || {
+        let url = url.clone();
+        async move {
+            sqlx::query(ROWS).execute(&mut PgConnection::connect(&url).await?).await?;
+            let pool = Pool::<PgConnection>::connect(&url, sql_pool::SMALL).await?;
+            Ok(move |key: String| {
+                let pool = pool.clone();
+                async move {
+                    loop {
+                        let mut connection = pool.take().await?;
+                        let inserted = sqlx::query(INSERT).bind(&key).execute(&mut connection).await;
+                        pool.put(connection);
+                        if inserted?.rows_affected() == 1 {
+                            break;
+                        }
+                        tokio::time::sleep(sql_pool::PAUSE).await;
+                    }
+                    Ok(async move {
+                        let mut connection = pool.take().await?;
+                        sqlx::query(DELETE).bind(&key).execute(&mut connection).await?;
+                        pool.put(connection);
+                        Ok(())
+                    })
+                }
+            })
+        }
+    })
+}
+
+fn lock_in_a_pool(url: String) -> impl Subject {
+    subject(move || {
+        let url = url.clone();
+        async move {
+            let pool = Pool::<PgConnection>::connect(&url, sql_pool::LARGE).await?;
+            Ok(move |key: String| {
+                let pool = pool.clone();
+                async move {
+                    let mut connection = pool.take().await?;
+                    sqlx::query("SELECT pg_advisory_lock(hashtextextended($1, 0))")
+                        .bind(&key)
+                        .execute(&mut connection)
+                        .await?;
+                    Ok(async move {
+                        sqlx::query("SELECT pg_advisory_unlock(hashtextextended($1, 0))")
+                            .bind(&key)
+                            .execute(&mut connection)
+                            .await?;
+                        pool.put(connection);
                         Ok(())
                     })
                 }

@@ -1,6 +1,7 @@
 //! On Redis, the benchmark compares dlock with the raw client, rslock and distributed-lock.
 
 use crate::closures::subject;
+use crate::many_keys::Rivals;
 use crate::network::UsualLock;
 use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
@@ -111,6 +112,8 @@ async fn connect_and_create_baton(client: &Client, key: &str) -> Result<Multiple
     }
     Ok(connection)
 }
+
+pub(crate) const RIVALS: Rivals = Rivals { store: USUAL_LOCK.store, locks: &[(USUAL_LOCK.name, USUAL_LOCK.subject)] };
 
 pub(crate) const USUAL_LOCK: UsualLock =
     UsualLock { store: "Redis", name: "rslock", subject: |url| Box::new(rslock(plain_url(url).to_owned())) };
