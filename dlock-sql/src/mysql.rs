@@ -96,8 +96,8 @@ fn taken_record(token: &str, first_text: &str, second_text: &str, expires: &str,
     )
 }
 
-/// Whether a take may write the row (rules G1 and G2). The arguments are expressions.
-fn is_free(token: &str, sent: &str) -> String {
+/// The condition under which a take may write the row (rules G1 and G2). The arguments are expressions.
+fn may_take(token: &str, sent: &str) -> String {
     format!(
         "CAST(record AS BINARY) = CAST(CONCAT(_utf8mb4'{{\"v\":1,\"last_token\":', last_token, _utf8mb4',\"last_exclusive\":', \
          last_token, _utf8mb4'}}') AS BINARY) AND last_token < {token} AND changed < TIMESTAMPADD(MICROSECOND, {sent}, '1970-01-01')"
@@ -110,21 +110,22 @@ fn gate_name(full_name: &str, key: &str) -> String {
 }
 
 /// An insertion would wait for a row that another transaction has locked. So a read first sorts the keys, with one bit for each.
+/// If a write has no bit, the server skips it without reading the argument.
 fn take_many(table: &str, full_name: &str) -> String {
     let gate = gate_name(full_name, NAME);
     let record = taken_record(MICROS, "first_text", "second_text", "ends", "further");
-    let is_free = format!("{} AND {MICROS} < ends", is_free(MICROS, "sent"));
+    let may_take = format!("{} AND {MICROS} < ends", may_take(MICROS, "sent"));
     let bit = "(1 << (n - 1))";
     let expires = "TIMESTAMPADD(MICROSECOND, ends, '1970-01-01')";
     let rows = format!("{TAKES} LEFT JOIN {table} l FORCE INDEX (PRIMARY) ON l.`key` = {NAME}");
-    let idle = unlocked_rows(table, TAKES, &format!("@dlock_idle & {bit} AND {is_free}"));
+    let idle = unlocked_rows(table, TAKES, &format!("@dlock_idle > 0 AND @dlock_idle & {bit} AND {may_take}"));
     format!(
         "SET @dlock_takes = $1; \
-         SELECT BIT_OR({bit}), BIT_OR(IF(version IS NULL, {bit}, 0)), BIT_OR(IF({is_free}, {bit}, 0)) \
+         SELECT BIT_OR({bit}), BIT_OR(IF(version IS NULL, {bit}, 0)), BIT_OR(IF({may_take}, {bit}, 0)) \
          INTO @dlock_open, @dlock_new, @dlock_idle FROM {rows} WHERE IS_FREE_LOCK({gate}); \
          INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
          SELECT next, {record}, labels, {expires}, {MICROS} + further, {NAME}, UTC_TIMESTAMP(6) FROM {TAKES} \
-         WHERE @dlock_new & {bit} AND {MICROS} < ends AND NOT {READ_ONLY} ORDER BY 6 ON DUPLICATE KEY UPDATE version = version; \
+         WHERE @dlock_new > 0 AND @dlock_new & {bit} AND {MICROS} < ends AND NOT {READ_ONLY} ORDER BY 6 ON DUPLICATE KEY UPDATE version = version; \
          UPDATE {idle} SET version = next, record = {record}, holders = labels, expires = {expires}, \
          last_token = {MICROS} + further, changed = {SELDOM_CHANGED} WHERE NOT {READ_ONLY}; \
          SELECT {MICROS} AS number, {NAME} AS `key`, version, record, CAST(IF(@dlock_open & {bit}, 1, NULL) AS SIGNED) AS token, \
@@ -136,12 +137,12 @@ fn take_many(table: &str, full_name: &str) -> String {
 fn gate_statements(table: &str, full_name: &str, update: impl Fn(&str) -> String) -> GateStatements {
     let gate = gate_name(full_name, "$6");
     let record = taken_record("@dlock_token", "$2", "$7", "$4", "$5");
-    let is_free = is_free("@dlock_token", "$8");
+    let may_take = may_take("@dlock_token", "$8");
     // The server assigns the columns in order, so only the first has the condition.
     let take = format!(
         "INSERT INTO {table} (version, record, holders, expires, last_token, `key`, changed) \
          SELECT $1, {record}, $3, {EXPIRES}, @dlock_token + $5, $6, UTC_TIMESTAMP(6) FROM DUAL \
-         WHERE @dlock_passed AND @dlock_token < $4 AND NOT {READ_ONLY} ON DUPLICATE KEY UPDATE version = IF({is_free}, $1, version), \
+         WHERE @dlock_passed AND @dlock_token < $4 AND NOT {READ_ONLY} ON DUPLICATE KEY UPDATE version = IF({may_take}, $1, version), \
          record = IF(version = $1, {record}, record), holders = IF(version = $1, $3, holders), \
          expires = IF(version = $1, {EXPIRES}, expires), last_token = IF(version = $1, @dlock_token + $5, last_token), \
          changed = IF(version = $1, {SELDOM_CHANGED}, changed); \

@@ -108,37 +108,56 @@ fn taken_record(first_text: &str, second_text: &str, expires: &str, further: &st
     )
 }
 
-/// Whether a take may write the row `l` (rules G1 and G2). The arguments are expressions.
-fn is_free(token: &str, sent: &str) -> String {
+/// The condition under which a take may write the row `l` (rules G1 and G2). The arguments are expressions.
+fn may_take(token: &str, sent: &str) -> String {
     format!(
         "l.record = concat('{{\"v\":1,\"last_token\":', l.last_token, ',\"last_exclusive\":', l.last_token, '}}') \
          AND l.last_token < {token} AND l.changed < timestamptz 'epoch' + {sent} * interval '1 microsecond'"
     )
 }
 
-/// Only the insertions can wait, and they come first.
+/// Begins a write of the rows `c`, which the statement has locked. Each of them meets its row in the primary key. With an `UPDATE`, the
+/// server would choose a join, and the plan for a small table would read all of it for ever.
+fn overwrite(table: &str, values: &str, rows: &str, changed: &str) -> String {
+    format!(
+        "INSERT INTO {table} AS l (key, version, record, holders, expires, last_token, changed) \
+         SELECT DISTINCT ON (1) c.name COLLATE \"C\", {values}, clock_timestamp() FROM {rows} \
+         ON CONFLICT (key) DO UPDATE SET version = excluded.version, record = excluded.record, holders = excluded.holders, \
+         expires = excluded.expires, last_token = excluded.last_token, changed = {changed}"
+    )
+}
+
+/// Keeps those rows `c` whose row `l` in the table meets a condition, unless another transaction has locked it.
+fn unlocked(table: &str, condition: &str) -> String {
+    format!(
+        "CROSS JOIN LATERAL (SELECT FROM {table} l WHERE l.key = c.name COLLATE \"C\" AND {condition} FOR UPDATE SKIP LOCKED) locked"
+    )
+}
+
+/// Only the insertions of new rows can wait, and they come first.
 fn take_many(table: &str, gate: &str) -> String {
     let record = taken_record("first_text", "second_text", "expires", "further");
-    let is_free = is_free("c.number", "c.sent");
+    let values = "c.next, c.record, c.holders, c.expires, c.last_token";
+    let idle =
+        format!("(SELECT * FROM wanted WHERE NOT is_new) c {}", unlocked(table, &may_take("c.number", "c.sent")));
+    let update = overwrite(table, values, &idle, SELDOM_CHANGED);
     format!(
-        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
-         WITH asked AS MATERIALIZED (SELECT c.*, {MICROS}, pg_try_advisory_xact_lock({gate}) AS is_open \
+        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {FREQUENT}\
+         WITH asked AS MATERIALIZED (SELECT c.*, l.version, l.record, {MICROS}, pg_try_advisory_xact_lock({gate}) AS is_open \
          FROM unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) take CROSS JOIN jsonb_to_record(take) c (name text, next bigint, \
-         first_text text, second_text text, holders text, expires bigint, further bigint, sent bigint)), \
+         first_text text, second_text text, holders text, expires bigint, further bigint, sent bigint) \
+         LEFT JOIN LATERAL (SELECT version, record FROM {table} WHERE key = c.name COLLATE \"C\" LIMIT 1) l ON true), \
          wanted AS (SELECT name COLLATE \"C\" AS name, next, {record} AS record, holders, number, number + further AS last_token, sent, \
-         timestamptz 'epoch' + expires * interval '1 microsecond' AS expires FROM asked WHERE is_open AND number < expires), \
-         inserted AS (INSERT INTO {table} (version, record, holders, expires, last_token, key, changed) \
-         SELECT next, record, holders, expires, last_token, name, clock_timestamp() FROM wanted c \
-         WHERE NOT EXISTS (SELECT FROM {table} WHERE key = c.name) ORDER BY name \
+         timestamptz 'epoch' + expires * interval '1 microsecond' AS expires, version IS NULL AS is_new \
+         FROM asked WHERE is_open AND number < expires), \
+         inserted AS (INSERT INTO {table} (key, version, record, holders, expires, last_token, changed) \
+         SELECT name, {values}, clock_timestamp() FROM wanted c WHERE is_new ORDER BY name \
          ON CONFLICT (key) DO NOTHING RETURNING key, version, record, {COMMIT}), \
-         updated AS (UPDATE {table} l SET version = c.next, record = c.record, holders = c.holders, expires = c.expires, \
-         last_token = c.last_token, changed = {SELDOM_CHANGED} \
-         FROM (SELECT c.* FROM wanted c JOIN {table} l ON l.key = c.name AND {is_free} FOR UPDATE OF l SKIP LOCKED) c \
-         WHERE l.key = c.name AND {is_free} RETURNING l.key, l.version, l.record, {COMMIT}) \
-         SELECT {MICROS}, convert_to(name, 'UTF8') AS key, coalesce(taken.version, l.version) AS version, \
-         coalesce(taken.record, l.record) AS record, CASE WHEN is_open THEN 1::bigint END AS token FROM asked \
+         updated AS ({update} RETURNING l.key, l.version, l.record, {COMMIT}) \
+         SELECT {MICROS}, convert_to(name, 'UTF8') AS key, coalesce(taken.version, asked.version) AS version, \
+         coalesce(taken.record, asked.record) AS record, CASE WHEN is_open THEN 1::bigint END AS token FROM asked \
          LEFT JOIN (SELECT key, version, record FROM inserted UNION ALL SELECT key, version, record FROM updated) taken \
-         ON taken.key = name COLLATE \"C\" LEFT JOIN {table} l ON l.key = name COLLATE \"C\""
+         ON taken.key = name COLLATE \"C\""
     )
 }
 
@@ -150,7 +169,7 @@ fn gate_statements(table: &str) -> GateStatements {
         format!("CASE WHEN pg_advisory_unlock({gate}) THEN set_config('idle_session_timeout', NULL, false) END")
     };
     let record = taken_record("$2", "$7", "$4", "$5");
-    let is_free = is_free("excluded.last_token - $5", "$8");
+    let may_take = may_take("excluded.last_token - $5", "$8");
     // The statement sees the table as it was at its start, except where it locks a row.
     let take = |before: &str, passing: &str| {
         format!(
@@ -160,7 +179,7 @@ fn gate_statements(table: &str) -> GateStatements {
              SELECT $1, {record}, $3, {EXPIRES}, number + $5, $6, clock_timestamp() FROM gate WHERE number < $4 \
              ON CONFLICT (key) DO UPDATE SET version = excluded.version, record = excluded.record, holders = excluded.holders, \
              expires = excluded.expires, last_token = excluded.last_token, changed = {SELDOM_CHANGED} \
-             WHERE {is_free} RETURNING version, record, {COMMIT}) \
+             WHERE {may_take} RETURNING version, record, {COMMIT}) \
              SELECT {MICROS}, version, record, (SELECT pg_backend_pid()::bigint FROM gate) AS token FROM (VALUES (1)) one LEFT JOIN \
              (SELECT version, record FROM taken UNION ALL SELECT * FROM (SELECT version, record FROM {table} WHERE key = $6 \
              AND EXISTS (SELECT FROM gate) AND NOT EXISTS (SELECT FROM taken) FOR SHARE) latest \
@@ -265,6 +284,12 @@ impl Dialect for Postgres {
             "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} \
              FROM (VALUES (1)) one LEFT JOIN {table} l ON starts_with(l.key, $1)"
         );
+        let update_many = overwrite(
+            table,
+            "c.next, c.record, c.holders, timestamptz 'epoch' + c.expires * interval '1 microsecond', c.last_token",
+            &format!("{CHANGES} {}", unlocked(table, "l.version = c.expected")),
+            "excluded.changed",
+        );
         Statements {
             migrate: format!("{alone}; {create}"),
             create_only_table: format!(
@@ -302,13 +327,7 @@ impl Dialect for Postgres {
             ),
             update: update(table, "clock_timestamp()", "NULL::text"),
             gate: gate_statements(table),
-            update_many: format!(
-                "UPDATE {table} l SET version = c.next, record = c.record, holders = c.holders, \
-                 expires = timestamptz 'epoch' + c.expires * interval '1 microsecond', last_token = c.last_token, \
-                 changed = clock_timestamp() FROM (SELECT c.* FROM {CHANGES} JOIN {table} l \
-                 ON l.key = c.name COLLATE \"C\" AND l.version = c.expected FOR UPDATE OF l SKIP LOCKED) c \
-                 WHERE l.key = c.name COLLATE \"C\" RETURNING {MICROS}, {COMMIT}"
-            ),
+            update_many: format!("{FREQUENT}{update_many} RETURNING {MICROS}, {COMMIT}"),
             // With the same order of keys, two such statements can't wait for each other.
             insert_many: format!(
                 "INSERT INTO {table} (key, version, record, holders, expires, last_token, changed) \

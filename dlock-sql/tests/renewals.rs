@@ -9,7 +9,6 @@ use dlock_fixtures::{PostgresServer, Relay};
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -138,35 +137,6 @@ async fn writes_that_hang_leave_a_connection_to_renewals() {
         tokio::task::block_in_place(|| dlock_fixtures::wait_until("the writes hang", TTL, all_hang));
         lease.renew(backend.clock().now() + Duration::from_secs(3)).await.expect("[delay] the renewal");
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "full: takes a minute"]
-async fn standbys_cost_their_own_replica_no_lock() {
-    const KEYS: usize = 1_000;
-    let replicas = async |server: Server| {
-        let relay = Relay::slow(server.port(), Duration::from_millis(30));
-        let url = format!("{}?create=true&tls=disable", relay.url(&server.url()));
-        let replicas = [connect(&url).await.unwrap(), connect(&url).await.unwrap(), connect(&url).await.unwrap()];
-        let (finished, lost) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-        let mut jobs = JoinSet::new();
-        for (number, locks) in (0..KEYS).flat_map(|number| replicas.iter().map(move |locks| (number, locks))) {
-            let lock = locks.lock(format!("job/{number}"));
-            let (finished, lost) = (finished.clone(), lost.clone());
-            jobs.spawn(async move {
-                let guard = lock.acquire().await.unwrap();
-                let is_lost = tokio::time::timeout(Duration::from_secs(45), guard.lost()).await.is_ok();
-                if is_lost { lost } else { finished }.fetch_add(1, Ordering::SeqCst);
-                std::future::pending::<()>().await;
-            });
-        }
-        while finished.load(Ordering::SeqCst) < KEYS {
-            replicas[0].lock("plain").acquire().await.unwrap().release().await.unwrap();
-            assert_eq!(lost.load(Ordering::SeqCst), 0, "runs were cut short");
-            assert!(jobs.try_join_next().is_none(), "a job has failed");
-        }
-    };
-    join_all(Server::both().map(replicas)).await;
 }
 
 /// Waits until every guard's lease has been renewed one more time.

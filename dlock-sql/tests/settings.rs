@@ -137,7 +137,9 @@ async fn refused_listener_pauses_between_its_attempts() {
 async fn table_that_has_grown_since_its_analysis_is_not_scanned() {
     let server = PostgresServer::start_with(&["autovacuum=off"], None);
     let locks = connect(&format!("{}?create=true", server.url())).await.unwrap();
-    let pair = async || locks.lock("k").acquire().await.unwrap().release().await.unwrap();
+    // Most of these requests share a statement.
+    let keys = || (0..8).map(|key| locks.lock(format!("k{key}")).run(async |_| {}));
+    let pair = async || drop(futures_util::future::try_join_all(keys()).await.unwrap());
     pair().await;
     server.sql("ANALYZE dlock_locks");
     pair().await;
@@ -150,8 +152,9 @@ async fn table_that_has_grown_since_its_analysis_is_not_scanned() {
         let sql = format!("SELECT {name} FROM pg_stat_user_tables WHERE relname = 'dlock_locks'");
         server.sql(&sql).parse::<u32>().unwrap()
     };
-    dlock_fixtures::wait_until("the server has counted", Duration::from_secs(30), || counter("n_tup_upd") >= 9);
-    assert!(counter("seq_tup_read") < 3_000, "{} rows were scanned", counter("seq_tup_read"));
+    dlock_fixtures::wait_until("the server has counted", Duration::from_secs(30), || counter("n_tup_upd") >= 72);
+    let read = counter("seq_tup_read + idx_tup_fetch");
+    assert!(read < 3_000, "{read} rows were read");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -246,6 +246,35 @@ async fn a_waiter_at_the_gate_holds_no_lock_on_the_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn vacuum_full_beside_a_crowd_fails_no_acquisition() {
+    let server = Server::postgres();
+    let clients = clients(&format!("{}?create=true", server.url()), 16).await;
+    let is_done = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(false));
+    let take_turns = |locks: &Locks| {
+        let (lock, is_done) = (locks.lock("k"), is_done.clone());
+        async move {
+            while !is_done.load(std::sync::atomic::Ordering::SeqCst) {
+                lock.run(async |_| tokio::time::sleep(Duration::from_millis(5)).await).await?;
+            }
+            Ok(())
+        }
+    };
+    let crowd: tokio::task::JoinSet<Result<()>> = clients.iter().map(take_turns).collect();
+    for _ in 0..5 {
+        wait_for(&server, &format!("SELECT ({}) > 3", at_gate(&server)), "t");
+        block_in_place(|| server.sql("VACUUM FULL dlock_locks"));
+    }
+    is_done.store(true, std::sync::atomic::Ordering::SeqCst);
+    crowd.join_all().await.into_iter().for_each(Result::unwrap);
+    for locks in clients {
+        locks.close().await.unwrap();
+    }
+    // A session reports its counts when it ends.
+    wait_for(&server, "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'dlock'", "0");
+    assert_eq!(server.sql("SELECT sum(deadlocks) FROM pg_stat_database"), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_wait_at_the_gate_ends_before_the_servers_time_limit() {
     let server = Server::postgres();
     let url = limited_user(&server, 100).await;

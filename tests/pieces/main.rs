@@ -4,6 +4,7 @@
 
 mod round_trips;
 mod shards;
+mod standbys;
 mod worker;
 
 use dlock_fixtures::{PATIENT, Store, is_full, with_parameters};
