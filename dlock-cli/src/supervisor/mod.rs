@@ -19,6 +19,7 @@ mod child;
 mod handoff;
 mod job;
 mod launcher;
+mod leash;
 mod message;
 mod parent;
 mod process;
@@ -27,6 +28,7 @@ mod start_error;
 mod terminal;
 mod witness;
 
+pub(crate) use leash::Leash;
 pub(crate) use parent::{Event, SupervisedCommand};
 pub(crate) use process::is_in_job_of;
 pub(crate) use reaper::reap_orphans;

@@ -4,7 +4,7 @@ use crate::cli::StoreArgs;
 use crate::crontab::CronJob;
 use crate::environment::{self, Holding};
 use crate::exit::{Failure, LOST, SIGNAL};
-use crate::supervisor::{Event, Settings, SupervisedCommand};
+use crate::supervisor::{Event, Leash, Settings, SupervisedCommand};
 use crate::{messages, text};
 use dlocks::internal::{End, next_time};
 use dlocks::{Held, Locks, LostCause, Moment};
@@ -12,9 +12,6 @@ use std::ffi::{OsStr, OsString};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
-
-/// The pause before `dlock` kills the job again. A process may have forked during the last attempt.
-const KILL_PAUSE: Duration = Duration::from_millis(10);
 
 /// The present runs. Each holds a receiver of the last signal that they must get.
 #[derive(Clone, Default)]
@@ -97,9 +94,7 @@ impl Line {
             SupervisedCommand::start_unattended(&words, &self.variables(), valid_until, settings, lock_keeper)?;
 
         let mut interruption = None;
-        let mut is_lost = false;
-        // The supervisor may be suspended, so `dlock` also kills the job directly at this time.
-        let mut kill_at = valid_until - settings.margin;
+        let mut leash = Leash::new(settings, valid_until);
         let mut overrun_at = self.next_time();
         let ended = loop {
             tokio::select! {
@@ -109,22 +104,14 @@ impl Line {
                     Event::Exited(_) => {}
                     ended => break ended,
                 },
-                cause = held.lost(), if !is_lost => {
-                    is_lost = true;
+                cause = held.lost(), if leash.is_intact() => {
                     interruption = Some(lost(cause));
-                    kill_at = kill_at.min(clock.now() + settings.grace);
-                    command.end().await;
+                    leash.end(&mut command, cause, clock.now()).await;
                 }
-                renewed = held.renewed(valid_until), if !is_lost => {
-                    valid_until = renewed;
-                    kill_at = valid_until - settings.margin;
-                    command.set_deadline(valid_until).await;
-                }
-                () = clock.sleep_until(kill_at) => {
-                    is_lost = true;
+                renewed = held.renewed(leash.valid_until), if leash.is_intact() => leash.extend(&mut command, renewed).await,
+                () = clock.sleep_until(leash.kill_at) => {
                     interruption.get_or_insert_with(|| lost(LostCause::Expired));
-                    command.kill();
-                    kill_at = clock.now() + KILL_PAUSE;
+                    leash.kill(&mut command, clock.now());
                 }
                 Ok(()) = signals.changed() => {
                     interruption.get_or_insert_with(shut_down);

@@ -4,7 +4,7 @@ use crate::cli::{RunArgs, StoreArgs};
 use crate::environment::Holding;
 use crate::exit::{self, Failure, LOST};
 use crate::signals::Signals;
-use crate::supervisor::{Event, Settings, SupervisedCommand};
+use crate::supervisor::{Event, Leash, Settings, SupervisedCommand};
 use crate::{environment, messages, text};
 use dlocks::{JobGuard, LockGuard, Locks, LostCause, Moment};
 use futures_util::StreamExt;
@@ -13,8 +13,6 @@ use std::time::Duration;
 
 /// How long `dlock` holds back a signal, to see whether the sender also signals the whole process group.
 const SIGNAL_DELAY: Duration = Duration::from_millis(50);
-/// The pause before `dlock` kills the job again. A process may have forked during the last attempt.
-const KILL_PAUSE: Duration = Duration::from_millis(10);
 
 /// The locks under which a command may run.
 pub(super) struct Taken {
@@ -134,16 +132,13 @@ impl Hold<'_> {
     async fn watch(
         &self,
         mut command: SupervisedCommand,
-        mut valid_until: Moment,
+        valid_until: Moment,
         signals: &mut Signals,
     ) -> Result<Outcome, Failure> {
         let clock = self.taken.locks.clock();
         let held = self.taken;
-        let mut lost_cause = None;
+        let mut leash = Leash::new(held.settings, valid_until);
         let mut held_back: Vec<HeldBack> = Vec::new();
-        // The supervisor may be suspended, so `dlock` also kills the job directly at this time.
-        let mut kill_at = valid_until - self.taken.settings.margin;
-        let mut has_killed = false;
         let ended = loop {
             tokio::select! {
                 biased;
@@ -158,21 +153,9 @@ impl Hold<'_> {
                     }
                     ended => break ended,
                 },
-                (_, cause) = held.lost(), if lost_cause.is_none() => {
-                    lost_cause = Some(cause);
-                    kill_at = kill_at.min(clock.now() + self.taken.settings.grace);
-                    command.end().await;
-                }
-                renewed = held.renewed(valid_until), if lost_cause.is_none() && !has_killed => {
-                    valid_until = renewed;
-                    kill_at = valid_until - self.taken.settings.margin;
-                    command.set_deadline(valid_until).await;
-                }
-                () = clock.sleep_until(kill_at) => {
-                    has_killed = true;
-                    command.kill();
-                    kill_at = clock.now() + KILL_PAUSE;
-                }
+                (_, cause) = held.lost(), if leash.lost_cause.is_none() => leash.end(&mut command, cause, clock.now()).await,
+                renewed = held.renewed(leash.valid_until), if leash.is_intact() => leash.extend(&mut command, renewed).await,
+                () = clock.sleep_until(leash.kill_at) => leash.kill(&mut command, clock.now()),
                 () = clock.sleep_until(held_back.first().map_or(Moment::MAX, |first| first.until)) => {
                     let HeldBack { number, count, .. } = held_back.remove(0);
                     if command.signal(number, count).await {
@@ -189,14 +172,14 @@ impl Hold<'_> {
         };
         let was_told_to_end = signals.was_told_to_end();
         let has_ended_leftovers = command.has_ended_leftovers;
-        match (ended, lost_cause.or_else(|| held.guards.iter().find_map(|guard| guard.lost_cause()))) {
-            (Event::Ended(status), None) if !has_killed => {
+        match (ended, leash.lost_cause.or_else(|| held.guards.iter().find_map(|guard| guard.lost_cause()))) {
+            (Event::Ended(status), None) if !leash.has_killed => {
                 Ok(Outcome { status, has_started: true, was_told_to_end, has_ended_leftovers })
             }
             (Event::NotExecuted(status), None) => {
                 Ok(Outcome { status, has_started: false, was_told_to_end, has_ended_leftovers })
             }
-            (_, cause) => Err(self.failure(cause, valid_until)),
+            (_, cause) => Err(self.failure(cause, leash.valid_until)),
         }
     }
 
