@@ -16,8 +16,7 @@ async fn slow_service() {
 #[tokio::main]
 async fn main() -> dlocks::Result<()> {
     let locks = dlocks::connect("memory:").await?;
-    // The limit is part of the key, because a new limit needs a new key: see `Locks::all`.
-    let permit = locks.lock("slow-service/3").permits(3);
+    let permit = locks.lock("slow-service").permits(3);
     futures_util::future::try_join_all((0..10).map(|_| permit.run(|_| slow_service()))).await?;
     locks.close().await
 }

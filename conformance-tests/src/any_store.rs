@@ -205,16 +205,22 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.swap(&typed(change)).await.map(erase_outcome)
     }
 
+    #[expect(deprecated)]
     fn can_hand_over(&self) -> bool {
         self.0.can_hand_over()
     }
 
+    #[expect(deprecated)]
     async fn hand_over(&self, change: &Change<AnyVersion>, front: &HandOver) -> Result<Option<Snapshot<AnyVersion>>> {
         Ok(self.0.hand_over(&typed(change), front).await?.map(erase))
     }
 
     fn max_batch_size(&self) -> usize {
         self.0.max_batch_size()
+    }
+
+    fn can_combine_reads(&self) -> bool {
+        self.0.can_combine_reads()
     }
 
     fn max_bulk_size(&self) -> usize {

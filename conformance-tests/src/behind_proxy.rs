@@ -135,16 +135,24 @@ impl RecordStore for BehindProxy {
         self.store.poll_interval()
     }
 
-    fn can_hand_over(&self) -> bool {
-        self.store.can_hand_over()
-    }
-
     fn max_batch_size(&self) -> usize {
         self.store.max_batch_size()
     }
 
+    fn can_combine_reads(&self) -> bool {
+        self.store.can_combine_reads()
+    }
+
     fn max_bulk_size(&self) -> usize {
         self.store.max_bulk_size()
+    }
+
+    fn can_hand_over(&self) -> bool {
+        false
+    }
+
+    async fn hand_over(&self, _: &Change<AnyVersion>, _: &HandOver) -> Result<Option<Snapshot<AnyVersion>>> {
+        Ok(None)
     }
 
     fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<AnyVersion>> {
@@ -192,15 +200,6 @@ impl RecordStore for BehindProxy {
         };
         let keys = joined(changes.iter().map(|change| &change.key));
         self.send(&keys, self.time_until(answer_by), call).await
-    }
-
-    async fn hand_over(&self, change: &Change<AnyVersion>, front: &HandOver) -> Result<Option<Snapshot<AnyVersion>>> {
-        let sent = (change.clone(), front.clone());
-        let call = move |store: AnyRecordStore, answer_by| {
-            let (change, front) = sent.clone();
-            async move { store.hand_over(&Change { answer_by, ..change }, &front).await }.boxed()
-        };
-        self.send(change.key.as_str(), self.time_until(change.answer_by), call).await
     }
 
     async fn wait_for_change(

@@ -133,6 +133,33 @@ fn shared_and_permits(store: &TestStore) {
     }
 }
 
+on_every!(store, number_of_permits_changes_while_the_key_is_busy, |store: TestStore| change_permits(&store.patient()));
+
+fn change_permits(store: &TestStore) {
+    let start = |permits| {
+        let waits = ["run", "--permits", permits, "k", "--", "sh", "-c", "echo in >> $J; read line"];
+        store.dlock(&waits).stdin(Stdio::piped()).spawn().unwrap()
+    };
+    let shows = |part: &str| {
+        wait_until(part, SOON, || String::from_utf8_lossy(&store.output(&["show", "k"]).stdout).contains(part));
+    };
+    let end = |mut run: std::process::Child| {
+        drop(run.stdin.take());
+        run.wait().unwrap();
+    };
+    let try_with = |permits| store.output(&["run", "--try", "--permits", permits, "k", "--", "true"]).status.code();
+    let old = start("2");
+    shows("permits in force 2, in use 1");
+    assert_eq!((try_with("1"), try_with("3")), (Some(75), Some(0)));
+    let new = [start("3"), start("3"), start("3")];
+    shows("permits in force 2, in use 2");
+    assert_eq!(try_with("3"), Some(75));
+    end(old);
+    shows("permits in force 3, in use 3");
+    wait_until("all commands have run", SOON, || store.journal().matches("in\n").count() == 4);
+    new.into_iter().for_each(end);
+}
+
 #[test]
 fn signals_reach_the_command() {
     let store = TestStore::local();

@@ -192,7 +192,8 @@ impl World {
                 assert!(one.mode.is_compatible_with(other.mode), "two clients hold the lock: {self:#?}");
             }
         }
-        if let Some(Mode::Permit { limit }) = holders.first().map(|client| client.mode) {
+        for client in &holders {
+            let Mode::Permit { limit } = client.mode else { continue };
             assert!(holders.len() <= limit.get() as usize, "too many clients have a permit: {self:#?}");
         }
         // If the lock is free, any write to the record also grants the lock to the first waiter. Simulate such a write.
@@ -225,11 +226,12 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 fn modes() -> impl Strategy<Value = Vec<Mode>> {
-    let permit = Mode::Permit { limit: NonZeroU32::new(2).unwrap() };
+    let permit = |limit| Mode::Permit { limit: NonZeroU32::new(limit).unwrap() };
     prop_oneof![
         Just(vec![Mode::Exclusive; 3]),
         Just(vec![Mode::Exclusive, Mode::Shared, Mode::Shared]),
-        Just(vec![permit; 3]),
+        Just(vec![permit(2); 3]),
+        Just(vec![permit(1), permit(2), permit(3)]),
     ]
 }
 

@@ -2,8 +2,8 @@
 
 use crate::error::{JobError, JobResult};
 use dlock_core::LockKey;
-use dlock_core::record::{Change, HandOver, Record, SwapOutcome};
-use rusqlite::{Connection, OptionalExtension, Params, TransactionBehavior, params};
+use dlock_core::record::{Change, Record, SwapOutcome};
+use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
 
 pub(crate) fn read_row(connection: &Connection, key: &LockKey) -> rusqlite::Result<Option<(i64, String)>> {
     connection
@@ -78,21 +78,10 @@ pub(crate) fn write_queue(connection: &Connection, change: &Change<i64>) -> JobR
     let holders = record.split(r#","queue":["#).next();
     let version = dlock_core::backend::random_id().cast_signed();
     let sql = "UPDATE locks SET version = ?3, record = ?4 WHERE key = ?1 AND version = ?2 AND substr(record, 1, length(?5)) = ?5";
-    Ok(update(connection, sql, params![change.key.as_str(), expected, version, record, holders])?.then_some(version))
-}
-
-/// Returns whether the record began as expected, and was written.
-pub(crate) fn write_front(connection: &Connection, key: &LockKey, front: &HandOver) -> JobResult<bool> {
-    let version = dlock_core::backend::random_id().cast_signed();
-    let sql = "UPDATE locks SET version = ?2, record = ?4 || substr(record, length(?3) + 1)
-               WHERE key = ?1 AND substr(record, 1, length(?3)) = ?3";
-    update(connection, sql, params![key.as_str(), version, front.before, front.after])
-}
-
-/// On a full disk, this writes nothing, and leaves the change to [`write()`].
-fn update(connection: &Connection, sql: &str, params: impl Params) -> JobResult<bool> {
+    let params = params![change.key.as_str(), expected, version, record, holders];
     match connection.prepare_cached(sql)?.execute(params).map_err(JobError::from) {
-        Err(error) if error.is_disk_full() => Ok(false),
-        rows => Ok(rows? > 0),
+        // On a full disk, the change is left to `write`.
+        Err(error) if error.is_disk_full() => Ok(None),
+        rows => Ok((rows? > 0).then_some(version)),
     }
 }

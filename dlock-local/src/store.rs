@@ -5,12 +5,12 @@ use crate::doorbell::Hearing;
 use crate::error::JobResult;
 use crate::lock_file::{Access, LockFile};
 use crate::notes::Notes;
-use crate::rows::{read_row, try_write, write, write_front, write_queue};
+use crate::rows::{read_row, try_write, write, write_queue};
 use crate::table::TABLE;
 use async_trait::async_trait;
 use dlock_core::backend::NoteStore;
 use dlock_core::record::{
-    Change, ClockReading, Connect, HandOver, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Connect, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
 use dlock_core::{
     Capabilities, Clock, Driver, Error, ErrorKind, HolderId, InspectFields, LockBackend, LockKey, Moment, Result,
@@ -223,23 +223,6 @@ impl RecordStore for LocalStore {
             Ok(SwapOutcome::Conflict(Some(shared.read(connection, key)?)))
         };
         self.file.run(answer_by, swap).await
-    }
-
-    fn can_hand_over(&self) -> bool {
-        true
-    }
-
-    async fn hand_over(&self, change: &Change<i64>, front: &HandOver) -> Result<Option<Snapshot<i64>>> {
-        let answer_by = change.answer_by;
-        let (change, front) = (change.clone(), front.clone());
-        let hand_over = move |shared: &LockFile, connection: &mut Connection| {
-            if !write_front(connection, &change.key, &front)? {
-                return Ok(None);
-            }
-            shared.wake_granted(&change);
-            shared.read(connection, &change.key).map(Some)
-        };
-        self.file.run(answer_by, hand_over).await
     }
 
     fn notifier(&self) -> WaiterNotifier {

@@ -135,7 +135,18 @@ impl Deployment {
     pub(crate) async fn write(
         self: &Arc<Self>,
         database: &str,
+        command: Document,
+        answer_by: Moment,
+    ) -> Result<Reply, Failure> {
+        self.write_each(database, command, &[], answer_by).await
+    }
+
+    /// Like [`write`](Self::write), but single statements may fail with the `expected` codes.
+    pub(crate) async fn write_each(
+        self: &Arc<Self>,
+        database: &str,
         mut command: Document,
+        expected: &[i32],
         answer_by: Moment,
     ) -> Result<Reply, Failure> {
         let is_standalone = self.is_standalone();
@@ -149,7 +160,7 @@ impl Deployment {
         command.insert("writeConcern", concern);
         command.insert("maxTimeMS", limit);
         let reply = self.send(database, command, ReadPreference::Primary, answer_by).await?;
-        check_write(&reply.body)?;
+        check_write(&reply.body, expected)?;
         self.check_kind(is_standalone, &reply)?;
         Ok(reply)
     }

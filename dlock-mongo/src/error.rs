@@ -7,6 +7,7 @@ use mongodb::bson::Document;
 use mongodb::error::ErrorKind as Cause;
 
 pub(crate) const DUPLICATE_KEY: i32 = 11_000;
+pub(crate) const FAILED_CONVERSION: i32 = 241;
 pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;
 pub(crate) const NOT_AUTHORIZED: i32 = 13;
 /// The server has `requireApiVersion`.
@@ -137,12 +138,17 @@ pub(crate) fn refused(code: i32, reason: &str) -> Error {
     Error::new(kind, message).with_effect(effect).with_source(format!("error {code}: {reason}"))
 }
 
-/// Fails if a reply with `ok: 1` says that a write has failed, or that a failover may still undo it.
-pub(crate) fn check_write(reply: &Document) -> Result<(), Failure> {
-    let of_statement = reply.get_array("writeErrors").ok().and_then(|errors| errors.first()?.as_document());
+/// Fails if a reply with `ok: 1` says that a write has failed with a code that is not `expected`, or that a failover may still undo it.
+pub(crate) fn check_write(reply: &Document, expected: &[i32]) -> Result<(), Failure> {
+    let of_statement =
+        failed_statements(reply).find(|failed| !failed.get_i32("code").is_ok_and(|code| expected.contains(&code)));
     let Some(failed) = reply.get_document("writeConcernError").ok().or(of_statement) else { return Ok(()) };
     let error = refused(failed.get_i32("code").unwrap_or_default(), failed.get_str("errmsg").unwrap_or_default());
     Err(error.with_effect(Effect::Unknown).into())
+}
+
+pub(crate) fn failed_statements(reply: &Document) -> impl Iterator<Item = &Document> {
+    reply.get_array("writeErrors").into_iter().flatten().filter_map(|failed| failed.as_document())
 }
 
 pub(crate) fn no_answer() -> Error {

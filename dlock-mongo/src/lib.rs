@@ -1,6 +1,7 @@
 // The example names `dlocks`, so `testing/manual` compiles it.
 #![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
 
+mod batch;
 mod client;
 mod collection;
 mod connect;

@@ -10,6 +10,7 @@ use dlock_core::record::{
 };
 use dlock_core::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Wake};
 use futures_core::stream::BoxStream;
+use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use mongodb::bson::{Document, doc};
 use std::future::ready;
@@ -18,6 +19,9 @@ use std::time::Duration;
 
 /// Each client in a queue has a change stream, and the server reads every write once for each stream.
 const MAX_QUEUE: usize = 32;
+
+/// Renewals are not combined, so no other key can delay them.
+const WRITES_AT_ONCE: usize = 64;
 
 /// A purge waits for one confirmation per this many documents.
 const DELETIONS_AT_ONCE: usize = 250;
@@ -51,6 +55,15 @@ impl MongoStore {
             decoded.map_err(|error| error.during("list", Some(&key))).map(|snapshot| (key, snapshot))
         });
         records.boxed()
+    }
+
+    /// The fields that a document has besides its record.
+    fn fields_of(&self, change: &Change<String>) -> Document {
+        let mut fields = doc! { "idle": change.next.is_idle() };
+        if let Some(granted) = granted(change, self.0.watcher.as_ref().map(Watcher::origin)) {
+            fields.insert("granted", granted);
+        }
+        fields
     }
 
     fn is_notified(&self) -> bool {
@@ -98,10 +111,7 @@ impl RecordStore for MongoStore {
     }
 
     async fn swap(&self, change: &Change<String>) -> Result<SwapOutcome<String>> {
-        let mut more = doc! { "idle": change.next.is_idle() };
-        if let Some(granted) = granted(change, self.0.watcher.as_ref().map(Watcher::origin)) {
-            more.insert("granted", granted);
-        }
+        let more = self.fields_of(change);
         let Change { key, expected, next, answer_by, .. } = change;
         Ok(match self.0.locks.swap(key, expected.as_deref(), &next.encode(), more, *answer_by).await? {
             Swapped::Written(version, reading) => {
@@ -112,6 +122,28 @@ impl RecordStore for MongoStore {
                 SwapOutcome::Conflict(present.and_then(|(stored, reading)| snapshot(Some(stored), reading).ok()))
             }
         })
+    }
+
+    fn max_bulk_size(&self) -> usize {
+        WRITES_AT_ONCE
+    }
+
+    /// A query for a missing document can take 100 ms, and would delay the other reads.
+    fn can_combine_reads(&self) -> bool {
+        false
+    }
+
+    async fn swap_many(&self, changes: &[Change<String>]) -> Result<Vec<SwapOutcome<String>>> {
+        let Some(answer_by) = changes.iter().map(|change| change.answer_by).max() else { return Ok(Vec::new()) };
+        let versions = crate::batch::swap(&self.0.locks, changes, |change| self.fields_of(change), answer_by).await?;
+        let outcome = |(change, version)| async move {
+            match version {
+                Some(version) => SwapOutcome::Written { version: Some(version), reading: None },
+                // Alone, the change gets the present record. After an error, the caller reads it.
+                None => self.swap(change).await.unwrap_or(SwapOutcome::Conflict(None)),
+            }
+        };
+        Ok(join_all(changes.iter().zip(versions).map(outcome)).await)
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&String>, at_most: Duration) -> Result<()> {

@@ -14,16 +14,17 @@ pub(crate) enum Answer {
     },
     /// The lock is held, and the request was not added to the queue.
     Held(LockInfo),
-    /// The request has been queued. The duration is the time until a queue entry in front of this waiter expires.
+    /// The request has been queued. The waiter must ask again after the duration, for example because a queue entry in front of it
+    /// expires.
     Waiting(LockInfo, Option<Duration>),
     /// This id is no longer a holder or a waiter, because it was removed.
     Gone,
-    /// The lock is in use with a different mode or permit limit.
+    /// The lock is in use with a mode that can't be mixed with the requested one.
     Disagrees(Mode),
 }
 
-/// A holder's id, remaining time, token and label. A non-dlock client has no token and no label.
-type Holder = (String, Option<u64>, Option<u64>, Option<String>);
+/// A holder's mode, id, remaining time, token and label. A non-dlock client has an unknown mode, no token and no label.
+type Holder = (String, String, Option<u64>, Option<u64>, Option<String>);
 /// A waiter's id, mode, arrival time and label.
 type Waiter = (String, String, u64, String);
 
@@ -86,21 +87,19 @@ pub(crate) fn parse_mode(text: &str) -> Option<Mode> {
 }
 
 fn parse_lock(key: &LockKey, parts: &[Value]) -> Option<LockInfo> {
-    let [last_token, mode, holders] = parts else { return None };
-    // If a non-dlock client holds the lock, the lock's mode is unknown.
-    let mode = parse::<Option<String>>(mode)?.and_then(|mode| parse_mode(&mode));
+    let [last_token, holders] = parts else { return None };
     let mut info = LockInfo::free(key.clone());
     info.waiters = None;
     info.last_token = Some(FencingToken(parse(last_token)?)).filter(|token| token.0 > 0);
-    info.holders = parse::<Vec<Holder>>(holders)?.into_iter().map(|holder| holder_info(mode, holder)).collect();
+    info.holders = parse::<Vec<Holder>>(holders)?.into_iter().map(holder_info).collect();
     info.holders.sort_by_key(|holder| holder.token);
     Some(info)
 }
 
-pub(crate) fn holder_info(mode: Option<Mode>, (id, left, token, label): Holder) -> HolderInfo {
+pub(crate) fn holder_info((mode, id, left, token, label): Holder) -> HolderInfo {
     let mut holder = HolderInfo::new(HolderId::from_store(id));
     holder.is_foreign_data = token.is_none() && left.is_none();
-    holder.mode = mode;
+    holder.mode = parse_mode(&mode);
     holder.remaining = left.map(Duration::from_millis);
     holder.token = token.map(FencingToken);
     // A token is the time at which the lock was granted, unless the server's clock was set back.

@@ -4,8 +4,8 @@
 use crate::call::Form;
 use crate::error::{CORRUPT, NEWER, from_redis};
 use crate::keys;
-use crate::reply::{holder_info, parse, parse_mode, waiter_info};
-use dlock_core::{Error, FencingToken, LockInfo, LockKey, Mode, Result};
+use crate::reply::{holder_info, parse, waiter_info};
+use dlock_core::{Error, FencingToken, LockInfo, LockKey, Result};
 use redis::{Pipeline, Value};
 use serde::Deserialize;
 use std::collections::HashMap;
@@ -18,6 +18,8 @@ struct Lease {
     token: String,
     last: String,
     label: String,
+    /// Only a permit has it, if its limit is above the one in force.
+    mode: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -77,23 +79,36 @@ pub(crate) fn read(key: &LockKey, replies: &Value) -> Result<LockInfo> {
 
 fn add_holders(info: &mut LockInfo, value: &[u8], left: Option<u64>, now: f64) {
     let text = String::from_utf8_lossy(value);
-    let mut add = |mode, id: &str, left, token: &str, last: &str, label: &str| {
+    let mut add = |mode: &str, id: &str, left, token: &str, last: &str, label: &str| {
         info.last_token = info.last_token.max(last.parse().ok().map(FencingToken));
         if left != Some(0) {
-            info.holders.push(holder_info(mode, (id.to_owned(), left, token.parse().ok(), Some(label.to_owned()))));
+            info.holders.push(holder_info((
+                mode.to_owned(),
+                id.to_owned(),
+                left,
+                token.parse().ok(),
+                Some(label.to_owned()),
+            )));
         }
     };
     if let Some([id, token, last, label]) = split_exclusive(&text).filter(|[id, ..]| left.is_some() || id.len() == 32) {
-        add(Some(Mode::Exclusive), id, left, token, last, label);
+        add("exclusive", id, left, token, last, label);
     } else if let Some((mode, json)) = split_shared(&text)
         && let Ok(leases) = serde_json::from_str::<HashMap<String, Lease>>(json)
     {
         for (id, lease) in leases {
-            add(parse_mode(mode), &id, Some(whole(lease.expiry - now)), &lease.token, &lease.last, &lease.label);
+            add(
+                lease.mode.as_deref().unwrap_or(mode),
+                &id,
+                Some(whole(lease.expiry - now)),
+                &lease.token,
+                &lease.last,
+                &lease.label,
+            );
         }
     } else {
         let id = format!("other-{}", &sha1_smol::Sha1::from(value).digest().to_string()[..16]);
-        info.holders.push(holder_info(None, (id, left, None, None)));
+        info.holders.push(holder_info((String::new(), id, left, None, None)));
     }
     info.holders.sort_by_key(|holder| holder.token);
 }

@@ -123,6 +123,13 @@ impl Target {
         }
     }
 
+    pub(crate) fn permits(&self, key: &str) -> Option<u32> {
+        match &*self.0 {
+            Choice::One(lock) => lock.permits,
+            Choice::All(parts) | Choice::Any(parts) => parts.iter().find(|part| part.key == key)?.permits,
+        }
+    }
+
     pub(crate) async fn acquire(&self, locks: &Locks) -> Result<Guard> {
         match &*self.0 {
             Choice::One(lock) => lock.lock(locks).acquire().await.map(Guard::One),

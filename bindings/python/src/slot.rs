@@ -127,12 +127,14 @@ impl Slot {
         self.0.in_any_process().was_abandoned.load(Ordering::Relaxed)
     }
 
-    /// Whether the slot has a valid lock with this name that an exclusive or a `shared` request would wait for.
-    fn blocks(&self, name: &str, shared: bool) -> bool {
-        let Ok(place) = self.0.get() else { return false };
+    /// How many holders the slot's valid lock with this name allows. `None` if an exclusive or a `shared` request would not wait for it.
+    fn limit_for(&self, name: &str, shared: bool) -> Option<u32> {
+        let place = self.0.get().ok()?;
         let locks = locked(&place.guard).as_ref().map(Guard::locks).unwrap_or_default();
-        let are_both_readers = shared && place.target.get().is_some_and(|target| target.shares(name));
-        !are_both_readers && locks.iter().any(|held| held.name() == name && held.is_valid())
+        let target = place.target.get();
+        let are_both_readers = shared && target.is_some_and(|target| target.shares(name));
+        let is_in_the_way = !are_both_readers && locks.iter().any(|held| held.name() == name && held.is_valid());
+        is_in_the_way.then(|| target.and_then(|target| target.permits(name)).unwrap_or(1))
     }
 
     fn held(&self) -> Raises<Held> {

@@ -68,6 +68,13 @@ def test_modes_that_fit_and_waits_with_a_limit_are_not_refused(memory):
         assert memory.lock("k").try_acquire() is None
 
 
+def test_smallest_number_of_permits_counts(memory):
+    with memory.lock("p", permits=2), memory.lock("p", permits=5):
+        assert memory.lock("p", permits=5).try_acquire() is None
+        with pytest.raises(dlocks.Deadlock):
+            memory.lock("p", permits=5).acquire()
+
+
 def test_job_that_calls_itself_is_refused_unless_it_is_done(memory):
     job = memory.job("k", once_for="1", wait=True)
     with pytest.raises(dlocks.Deadlock):

@@ -1,7 +1,6 @@
 //! [`Writes`]: one call of each writing method, for the cases of the group `refusals`.
 
 use super::notes::{text_of, write};
-use super::other_writes::front;
 use super::purging::{Purging, idle};
 use super::row::{Row, read};
 use super::variants::{expect_stored, key_of, modes};
@@ -12,7 +11,7 @@ use crate::context::{
 };
 use crate::unchecked::testing;
 use dlock_core::backend::Parked;
-use dlock_core::record::{Change, HandOver, SwapOutcome};
+use dlock_core::record::{Change, SwapOutcome};
 use dlock_core::{Attempt, Effect, Error, ErrorKind, Lifetime, LockKey, Release, Request, Result, Ttl, drift};
 use futures_util::FutureExt;
 use futures_util::future::{LocalBoxFuture, join_all};
@@ -140,7 +139,7 @@ impl Writes {
     }
 
     async fn add_records(&mut self) {
-        for part in ["swap", "swap-new", "swap_many", "hand_over"] {
+        for part in ["swap", "swap-new", "swap_many"] {
             let row = Row::new(&self.context, part).await;
             let store = row.store.clone();
             let is_new = part == "swap-new";
@@ -152,11 +151,8 @@ impl Writes {
                 // A store may pass a batch of one change on to `swap`.
                 let second = Row::new(&self.context, "second").await;
                 changes.push(second.next_change(Some(&second.version)));
-            } else if part == "hand_over" && !store.can_hand_over() {
-                continue;
             }
             let Change { key, expected, .. } = change.clone();
-            let fronts = HandOver::new(front(&row.record), front(&change.next));
             let is_stored = async move { Some(read(&row.store, &key).await.map(|(_, version)| version) != expected) };
             changes.insert(0, change);
             self.add(if is_new { "swap" } else { part }, is_stored.boxed_local(), async move {
@@ -166,10 +162,6 @@ impl Writes {
                         let first = store.swap_many(&changes).await?.into_iter().next();
                         Answer::of_swap(first.expect("swap_many returns an outcome"), Answer::NotDone(Effect::Unknown))
                     }
-                    "hand_over" => Ok(match store.hand_over(&changes[0], &fronts).await? {
-                        Some(_) => Answer::Done(Box::new(())),
-                        None => Answer::NotDone(Effect::NotApplied),
-                    }),
                     _ => {
                         let outcome = store.swap(&changes[0]).await?;
                         // dlock reads the record after a conflict, so that read may report the refusal.

@@ -179,7 +179,6 @@ async fn renew_together(context: &CaseContext, round: &Round<'_>, [client, direc
     release(&next).await;
 }
 
-/// With two waiters, a record store may get `hand_over` instead of `swap`.
 async fn unanswered_release_hands_the_lock_over_once(context: CaseContext) {
     let direct = context.client().await;
     let proxy = context.proxy().await;

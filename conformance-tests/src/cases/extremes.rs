@@ -1,7 +1,7 @@
 //! Cases with many locks or holders, and with unusual keys, labels and limits.
 
 use super::inject::retry;
-use super::variants::{CROWDED, modes, permit, rival};
+use super::variants::{CROWDED, mixes_limits, modes, permit, rival};
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
@@ -183,6 +183,7 @@ async fn holders_are_shown_oldest_first(context: CaseContext) {
 
 async fn any_limit_of_permits_is_kept(context: CaseContext) {
     let [one, two] = context.clients().await;
+    let mixes_limits = mixes_limits(&context, &one).await;
     // Some of these limits become zero or negative if the backend stores them in an integer type that is too small.
     for limit in [1, 11, 1 << 16, (1 << 16) + 300, u32::MAX] {
         let part = format!("{limit}-");
@@ -207,6 +208,14 @@ async fn any_limit_of_permits_is_kept(context: CaseContext) {
         let limits = [if limit == 1 { 11 } else { 1 }, limit - 1, limit % (1 << 8), limit % (1 << 16)];
         let limits = limits.into_iter().filter(|other| ![0, limit].contains(other));
         for other in limits.map(permit).chain([Mode::Exclusive]) {
+            if let (Mode::Permit { limit: other_limit }, true) = (other, mixes_limits) {
+                if count < limit.min(other_limit.get()) {
+                    release(&acquire_now(&two, &request(other)).await).await;
+                } else {
+                    expect_held(&two, &request(other)).await;
+                }
+                continue;
+            }
             let tried = two.try_acquire(&request(other)).await.map_err(|error| error.kind());
             assert!(
                 matches!(tried, Err(ErrorKind::InvalidConfig)),

@@ -86,7 +86,9 @@ async fn queue_keeps_its_order_when_a_number_gets_another_digit(context: CaseCon
     assert!(positions.is_sorted(), "the waiters stand in the order {positions:?}; {SORTED_AS_TEXT}");
     release(&lease).await;
     join_all(
-        calls.into_iter().map(async |waiting| release(&waiting.granted("each waiter gets the lock").await.lease).await),
+        calls
+            .into_iter()
+            .map(|waiting| async move { release(&waiting.granted("each waiter gets the lock").await.lease).await }),
     )
     .await;
 }

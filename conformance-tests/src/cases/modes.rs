@@ -335,7 +335,7 @@ async fn crashed_permit_holder_frees_one_permit(context: CaseContext) {
 async fn another_kind_of_lock_is_refused_while_permits_are_held(context: CaseContext) {
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &permit(&context, 2)).await;
-    let mut others = vec![permit(&context, 3), writer(&context)];
+    let mut others = vec![writer(&context)];
     if context.capabilities.shared {
         others.push(reader(&context));
     }
@@ -351,14 +351,14 @@ async fn another_kind_of_lock_is_refused_while_permits_are_held(context: CaseCon
     }
     release(&lease).await;
     // Once a key is no longer in use, it can be reused for another kind of lock.
-    release(&acquire_now(&two, &permit(&context, 3)).await).await;
+    release(&acquire_now(&two, &writer(&context)).await).await;
 }
 
 async fn limit_of_permits_can_change_after_the_holders_expired(context: CaseContext) {
     let [one, two] = context.clients().await;
-    let old = acquire_now(&one, &context.short_request("a").with_mode(permit(&context, 2).mode())).await;
+    let old = acquire_now(&one, &context.short_request("a").with_mode(permit(&context, 1).mode())).await;
     let granted = now();
-    // While the old lease exists, these requests fail. They must not keep it alive.
+    // While the old lease exists, these requests get no permit. They must not keep it alive.
     let next = loop {
         let asked = now();
         match two.try_acquire(&permit(&context, 3)).await {

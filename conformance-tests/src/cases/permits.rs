@@ -1,17 +1,22 @@
-//! The cases of the group `modes` for several permits that become free at once, and for large limits.
+//! The cases of the group `modes` for several permits that become free at once, for large limits, and for limits that change.
 
-use super::variants::{CROWDED, key_of, permit};
+use super::variants::{CROWDED, key_of, mixes_limits, permit};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OrFail, acquire_now, check_time, expect_held, now, release, sleep, wait_for,
+    CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, check_time, expect_held, now, release, sleep, wait_for, within,
 };
+use crate::unchecked::does_not_apply;
+use dlock_core::{Locks, locked};
 use futures_util::future::join_all;
+use std::sync::Mutex;
 use std::time::Duration;
 
 declare! {
     modes:
     permits_that_are_freed_together_go_to_as_many_waiters [Permits];
     large_limit_has_room_for_all_its_holders Slow [Permits];
+    smallest_limit_counts [Permits];
+    limit_changes_under_load Slow [Permits];
 }
 
 async fn permits_that_are_freed_together_go_to_as_many_waiters(context: CaseContext) {
@@ -61,4 +66,72 @@ async fn large_limit_has_room_for_all_its_holders(context: CaseContext) {
     for lease in &leases {
         release(lease).await;
     }
+}
+
+const ONE_LIMIT: &str = "the backend refuses permits with another limit";
+
+async fn smallest_limit_counts(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    if !mixes_limits(&context, &one).await {
+        does_not_apply(ONE_LIMIT);
+    }
+    let request = |limit| context.request("a").with_mode(permit(limit));
+    let old = acquire_now(&one, &request(2)).await;
+    let mut new = vec![acquire_now(&two, &request(3)).await];
+    expect_held(&two, &request(3)).await;
+    let mut calls = Vec::new();
+    for request in [request(3), request(3)] {
+        let waiting = wait_for(&two, &request);
+        waiting.queued(&request).await;
+        calls.push(waiting);
+    }
+    let freed = now();
+    release(&old).await;
+    let what = "the hand-over of two permits after the only holder with the smaller limit has left";
+    for next in join_all(calls.into_iter().map(|waiting| waiting.granted(what))).await {
+        check_time(next.at.since(freed), context.hand_over_limit() + CROWDED, what);
+        new.push(next.lease);
+    }
+
+    let lower = request(2);
+    let waiting = wait_for(&one, &lower);
+    waiting.queued(&lower).await;
+    release(&new[0]).await;
+    sleep(NOTICED / 2).await;
+    assert!(!waiting.is_finished(), "a waiter that allows 2 holders has stopped waiting, although 2 others are left");
+    release(&new[1]).await;
+    let lower = waiting.granted("a waiter with a smaller limit gets its permit").await.lease;
+    expect_held(&two, &request(3)).await;
+    release(&lower).await;
+    release(&new[2]).await;
+}
+
+/// The tasks change their limit one after the other, as the replicas of a rollout do.
+async fn limit_changes_under_load(context: CaseContext) {
+    const ROLLOUTS: [u32; 4] = [2, 4, 1, 3];
+    if !mixes_limits(&context, &context.client().await).await {
+        does_not_apply(ONE_LIMIT);
+    }
+    let clients = [context.locks().await, context.locks().await, context.locks().await];
+    let inside = Mutex::new(Vec::new());
+    let replica = async |task: usize, locks: &Locks| {
+        for turn in 0..ROLLOUTS.len() * 2 {
+            let limit = ROLLOUTS[((turn + task % 2) / 2) % ROLLOUTS.len()];
+            let guard = locks.lock(context.name("a")).permits(limit).acquire();
+            let guard = within(PATIENCE, "each task gets a permit", guard).await.expect("acquire");
+            let limits = {
+                let mut inside = locked(&inside);
+                inside.push((task, limit));
+                inside.iter().map(|(_, limit)| *limit as usize).collect::<Vec<_>>()
+            };
+            assert!(
+                limits.iter().all(|limit| limits.len() <= *limit),
+                "holders with these limits have met: {limits:?}"
+            );
+            sleep(Duration::from_millis(10)).await;
+            locked(&inside).retain(|(other, _)| *other != task);
+            guard.release().or_fail("release").await;
+        }
+    };
+    join_all((0..6).map(|task| replica(task, &clients[task % clients.len()]))).await;
 }

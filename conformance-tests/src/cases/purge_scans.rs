@@ -1,12 +1,11 @@
 //! The cases of the group `purge` for [`Purge::scan_unused`](dlock_core::record::Purge::scan_unused).
 
-use super::other_writes::front;
 use super::purging::{Purging, idle};
 use crate::case::declare;
 use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, now, release, sleep};
 use crate::unchecked::not_checked;
 use dlock_core::LockKey;
-use dlock_core::record::{ClockReading, HandOver, Record};
+use dlock_core::record::{ClockReading, Record};
 use futures_util::{StreamExt, stream};
 use std::time::Duration;
 
@@ -98,7 +97,6 @@ enum Write {
     /// A withdrawal writes the same record again.
     SwapOfTheSameRecord,
     SwapMany,
-    HandOver,
 }
 
 async fn every_write_counts_as_a_use(context: CaseContext) {
@@ -108,8 +106,7 @@ async fn every_write_counts_as_a_use(context: CaseContext) {
     let held = purging.read(&context.key("model")).await.record;
     release(&lease).await;
     // A store may pass a batch of one change on to `swap`.
-    let mut writes = vec![Write::Swap, Write::SwapOfTheSameRecord, Write::SwapMany, Write::SwapMany];
-    writes.extend(purging.store.can_hand_over().then_some(Write::HandOver));
+    let writes = [Write::Swap, Write::SwapOfTheSameRecord, Write::SwapMany, Write::SwapMany];
     let keys: Vec<_> = (0..writes.len()).map(|number| context.key(&format!("w{number}"))).collect();
     let prefix = context.name("w");
     let first = |write| if write == Write::SwapOfTheSameRecord { idle() } else { held.clone() };
@@ -144,11 +141,6 @@ async fn write_again(purging: &Purging, writes: Vec<(Write, &LockKey)>) {
             Write::Swap => drop(purging.write(key, &next).await),
             Write::SwapOfTheSameRecord => drop(purging.write(key, &record).await),
             Write::SwapMany => batch.push(purging.change(key, &next).await),
-            Write::HandOver => {
-                let change = purging.change(key, &next).await;
-                let fronts = HandOver::new(front(&record), front(&next));
-                purging.store.hand_over(&change, &fronts).or_fail("hand_over").await;
-            }
         }
     }
     for changes in batch.chunks(purging.store.max_batch_size().max(1)) {

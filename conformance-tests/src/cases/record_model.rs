@@ -1,13 +1,12 @@
 //! The cases of the group `record_store` that give each optional method the checks of the method that it stands in for.
 
-use super::other_writes::front;
 use super::row::{LIMIT, Row, store};
 use crate::Fault;
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::case::declare;
 use crate::context::{CaseContext, OrFail, now};
 use crate::unchecked::{blame, ignore};
-use dlock_core::record::{Change, Entry, HandOver, Holder, Record, Snapshot, SwapOutcome, Waiter};
+use dlock_core::record::{Change, Entry, Holder, Record, Snapshot, SwapOutcome, Waiter};
 use dlock_core::{ErrorKind, HolderId, LockKey, Mode};
 use futures_util::TryStreamExt;
 use rand::rngs::StdRng;
@@ -164,11 +163,6 @@ impl Model {
                 }
                 ("`swap_many`", rows)
             }
-            2 if store.can_hand_over() => {
-                let rows = self.any_rows(1);
-                self.hand_over(&store, rows[0]).await;
-                ("`hand_over`", rows)
-            }
             _ => {
                 let rows = self.any_rows(1);
                 let change = self.any_change(rows[0]);
@@ -218,23 +212,6 @@ impl Model {
         let found: Vec<_> = found.or_fail("read_many").await;
         require("`read_many`", found.len() == keys.len(), || "must return one result per key".to_owned());
         found
-    }
-
-    async fn hand_over(&mut self, store: &AnyRecordStore, index: usize) {
-        let mut change = self.any_change(index);
-        let present = self.rows[index].present.clone().filter(|(record, _)| !record.holders.is_empty());
-        let read = present.as_ref().filter(|_| self.random.random_bool(0.6)).map(|(record, _)| record.clone());
-        let begins_as_read = read.is_some();
-        let read = read.unwrap_or_else(|| self.record(Shape::Held));
-        self.last_token += 1;
-        change.next = Record { last_token: self.last_token, ..read.clone() };
-        let front = HandOver::new(front(&read), front(&change.next));
-        let Some(stored) = store.hand_over(&change, &front).or_fail("hand_over").await else { return };
-        require("`hand_over`", begins_as_read, || {
-            format!("wrote {}, which has another beginning or no record", change.key)
-        });
-        self.written("`hand_over`", index, change.next, stored.version.clone());
-        self.check("`hand_over`", index, &stored);
     }
 
     fn apply(&mut self, call: &str, index: usize, change: &Change<AnyVersion>, outcome: SwapOutcome<AnyVersion>) {

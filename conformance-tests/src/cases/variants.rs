@@ -1,7 +1,7 @@
 //! The modes of a lease, and the ways to get one. A backend often has separate code for each variant, so many cases try them all.
 
 use crate::context::{CaseContext, Client, NOTICED, acquire_now, inspect, now, release, retry, sleep, wait_for};
-use dlock_core::{Lease, Lifetime, LockKey, Mode, Request};
+use dlock_core::{Attempt, ErrorKind, Lease, Lifetime, LockKey, Mode, Request};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,4 +123,19 @@ pub(crate) async fn expect_stored(
         trusted.is_zero() || !stored.is_zero() && trusted <= stored + context.capabilities.lateness,
         "after {after}, the holder of {key} trusts its lease for {trusted:.1?}, but the store keeps it for {stored:.1?}"
     );
+}
+
+/// Whether the backend lets permits with different limits wait for each other. Otherwise, it must refuse the later request.
+pub(super) async fn mixes_limits(context: &CaseContext, client: &Client) -> bool {
+    let request = |limit| context.request("limits").with_mode(permit(limit));
+    let first = acquire_now(client, &request(2)).await;
+    let second = client.try_acquire(&request(3)).await;
+    release(&first).await;
+    match second {
+        Ok(Attempt::Acquired(second)) => drop(release(&second).await),
+        Ok(Attempt::Held(_)) => panic!("one of 2 permits is in use, but try_acquire of one of 3 returned Held"),
+        Err(error) if error.kind() == ErrorKind::InvalidConfig => return false,
+        Err(error) => panic!("try_acquire of a permit with another limit failed: {}", error.chain()),
+    }
+    true
 }

@@ -20,7 +20,7 @@ flaws! {
     SameClientTwice,
     // Granting of locks.
     RaceLost, OwnLocksDoNotCount, ExpiredLockForAllWaiters, ExclusiveIsShared, SharedIsExclusive, OnePermitTooMany,
-    DisagreementIgnored, ReadersOvertake, HandOverSkipsBlockedWaiters, EachProcessForItself, PermitFreedTwice, PermitTakenTwice, ExpiredHoldersDisagree,
+    DisagreementIgnored, LimitsIgnored, ReadersOvertake, HandOverSkipsBlockedWaiters, EachProcessForItself, PermitFreedTwice, PermitTakenTwice, ExpiredHoldersDisagree,
     ExpiredWaitersDisagree, PermitLimitCutTo16Bits, AtMost32Permits, PermitWakeUpsAreMerged,
     // Keys.
     LowerCase, CutKey, SwallowedSlash, NestedKeys, EmojiAreEqual, KeysByChecksum, EscapedKeyCut, ListCutsLongKeys,
@@ -81,7 +81,7 @@ flaws! {
     RefusedNoteIsWritten, RefusedBreakFindsNobody, RefusedProlongSucceeds, RefusedWriteLeavesATrace, HarnessRefusesNothing,
     // A check in one request, and an action without a condition in the next.
     CreateReadsThenWrites, IdleRecordReadsThenWrites, TakesIdleLockInTwoSteps, TakesExpiredLockInTwoSteps, JoinsReadersInTwoSteps,
-    BatchReadsThenWrites, HandOverReadsThenWrites, ProlongChecksThenWrites,
+    BatchReadsThenWrites, ProlongChecksThenWrites,
     // Loose comparisons.
     VersionComparedByOrder, VersionCutTo16Bits, VersionComparedBySuffix, BreakComparesIdsByPrefix, KeysWithoutPunctuation,
     // Basic mistakes.
@@ -98,7 +98,7 @@ flaws! {
     WaitForTheConnectionHasNoLimit, BrokenConnectionIsAConflict, FailedReadUsesTheLastCopy, FailedScanIsEmpty, ValuesCutAt16K,
     KeysLoseTrailingSpaces, VersionOfTheText, VersionsComparedWithoutCase, WaitReturnsAtOnce, BatchNeverInDoubt,
     BatchWithoutCondition, BatchOverwritesInsteadOfCreating, BatchAnsweredInKeyOrder, BulkReadMovesMissingRecordsToTheEnd, BulkReadsFromAReplica,
-    ScanUsedNeedsOneHolder, HandOverKeepsTheVersion, HandOverNeverInDoubt, HandOverKeepsTheTime, BatchKeepsTheTime,
+    ScanUsedNeedsOneHolder, BatchKeepsTheTime,
     DeleteInTwoRequests, FailedDeleteIsAConflict, FailedUnusedScanIsEmpty, DeleteHasNoTimeLimit, UnusedScanHasNoTimeLimit,
     RefusalIsASuccess, RefusalIsAConflict, RefusedBatchIsASuccess, RefusedDeleteIsAConflict, DatabaseSelectedOnlyOnce,
 }

@@ -46,9 +46,11 @@ impl Lock {
         self
     }
 
-    /// Makes this a permit lock, which at most `limit` callers can hold at the same time. All callers must use the same limit;
-    /// [`Locks::all`](crate::Locks::all) shows how to change it.
-    /// The store's limit for [`shared`](Lock::shared) holders also applies to permits.
+    /// Makes this a permit lock, which at most `limit` callers can hold at the same time. The store's limit for
+    /// [`shared`](Lock::shared) holders also applies to permits.
+    ///
+    /// You can change the number while the key is busy. The smallest number among the holders and the caller counts. So a lower
+    /// number takes effect at once, and a higher one when the last holder with the old number has left.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

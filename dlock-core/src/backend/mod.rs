@@ -97,8 +97,9 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Not cancel-safe.
     ///
     /// # Errors
-    /// Fails if the store could not be reached. Also fails if other clients use the lock in an incompatible mode, for example with a
-    /// different permit limit. See [`Mode::agrees_with`](crate::Mode::agrees_with).
+    /// Fails if the store could not be reached. Also fails if a permit meets another mode: see
+    /// [`Mode::agrees_with`](crate::Mode::agrees_with). If the limits of permits differ, the smallest one among the holders and the
+    /// request counts. A backend that can't do that refuses the request in the same way.
     async fn try_acquire(&self, request: &Request) -> Result<Attempt>;
 
     /// Waits in the store's queue until the lock is granted or the request's [`cancel`](Request::cancel) fires.

@@ -23,21 +23,26 @@ impl Standing {
     /// Determines whether the entry at `index` holds the lock. `queue` contains the modes of all entries in order of arrival. Use
     /// [`Mode::Exclusive`] for entries created by non-dlock clients.
     ///
+    /// Permits with different limits disagree here. [`Queue`](crate::session::Queue) lets them wait for each other.
+    ///
     /// # Panics
     /// Panics if `index` is out of bounds.
     pub fn of(queue: &[Mode], index: usize) -> Self {
+        let other = queue[..index].iter().find(|other| !queue[index].agrees_with(**other));
+        other.map_or_else(|| Self::with_smallest_limit(queue, index), |other| Self::Disagrees(*other))
+    }
+
+    /// Like [`of`](Self::of), but the smallest limit up to this entry counts (rule L1).
+    pub(crate) fn with_smallest_limit(queue: &[Mode], index: usize) -> Self {
         let mode = queue[index];
         let before = &queue[..index];
-        if let Some(other) = before.iter().find(|other| !mode.agrees_with(**other)) {
+        if let Some(other) = before.iter().find(|other| !mode.may_wait_for(**other)) {
             return Self::Disagrees(*other);
         }
         let behind = match mode {
             Mode::Exclusive => index.checked_sub(1),
             Mode::Shared => before.iter().rposition(|other| *other != Mode::Shared),
-            Mode::Permit { limit } => {
-                let room = usize::try_from(limit.get()).unwrap_or(usize::MAX);
-                (index >= room).then(|| index - 1)
-            }
+            Mode::Permit { .. } => queue[..=index].iter().any(|mode| index >= mode.permits()).then(|| index - 1),
         };
         behind.map_or(Self::Holds, |behind| Self::Waits { behind })
     }

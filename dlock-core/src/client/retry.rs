@@ -17,8 +17,8 @@
 //! | `Background` | until the limit | until the limit, but for 3 s once `close` waits | gives up |
 //! | `Duty` | until the limit | until the limit | until the limit |
 //!
-//! Every call gives up after `Closed`. Except for a `Duty`, a refusal is final if the store has never served the client. So a wrong
-//! password fails at once.
+//! Every call gives up after `Closed`. If the store has never served the client, a refusal is final for all that a caller or `close`
+//! waits for. So a wrong password fails at once.
 //!
 //! Renewals and keep-alives don't ask this type. They go on after every error until the lease has ended, and their pauses shrink with the
 //! time that the lease has left (rule K1).
@@ -216,6 +216,8 @@ impl<'a> Retry<'a> {
             (_, Stake::Connection { .. }) => error.is_retryable(),
             (Sort::Outage, Stake::Command) => !is_tls_mismatch(error),
             (Sort::Outage, _) => true,
+            // A request without a reply may have left an entry, although the client has had no answer yet.
+            (Sort::Refusal, Stake::Background) if self.store.is_some_and(|store| !store.is_closed()) => true,
             (Sort::Refusal, _) if !self.store.is_some_and(Store::was_served) => false,
             // To a new request, the other refusals say what is wrong with its settings or with the lock's data.
             (Sort::Refusal, Stake::Wait | Stake::Command) => error.kind() == ErrorKind::Unauthorized,
@@ -422,7 +424,7 @@ mod tests {
             (Stake::Command, [60, 3, 0, 0, 0, 0]),
             (Stake::Place, [60, 3, 3, 0, 0, 0]),
             (Stake::Hold, [60, 3, 3, 0, 0, 0]),
-            (Stake::Background, [60, 60, 60, 0, 0, 0]),
+            (Stake::Background, [60, 60, 60, 0, 0, 60]),
             (Stake::Duty, [60, 60, 60, 60, 0, 60]),
         ] {
             let known = [Unavailable, Unauthorized, Corrupt, LeaseLost, Closed].map(|kind| (&served, kind));

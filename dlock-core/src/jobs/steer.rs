@@ -172,7 +172,8 @@ pub(super) async fn give_order(book: &Book, change: impl Order) -> Result<bool> 
 
 fn check_known(ledger: &Ledger, orders: &Orders, now: Millis) -> Result<()> {
     if ledger.is_empty() && orders.active_plan().is_none() && orders.pause_at(now).is_none() {
-        let message = "the store knows no job with this key; check the key, the prefix and the URL";
+        let message =
+            "the store knows no job with this key; check the key, the prefix and the URL against `dlock jobs`";
         return Err(Error::new(ErrorKind::InvalidKey, message));
     }
     Ok(())

@@ -34,24 +34,6 @@ impl Locks {
     /// # Ok(())
     /// # }
     /// ```
-    ///
-    /// # Changing the number of permits
-    ///
-    /// All users of a key must agree on its limit, so a new limit needs a new key, and two rollouts. The first version takes a permit of
-    /// both keys, and the second only one of the new key. There are never more holders than the larger limit allows.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), dlock_core::Error> {
-    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// let old = locks.lock("encoders").permits(4);
-    /// let new = locks.lock("encoders/8").permits(8);
-    /// let before = old.acquire().await?;
-    /// let first_rollout = locks.all([&old, &new]).acquire().await?;
-    /// let second_rollout = new.acquire().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn all(&self, locks: impl IntoIterator<Item: IntoLock>) -> AllLocks {
         let parts = locks.into_iter().map(|lock| lock.into_lock(self)).collect();
         AllLocks { locks: self.clone(), parts, outer: None }

@@ -20,13 +20,14 @@ pub(super) struct Batches<S: RecordStore> {
 
 impl<S: RecordStore> Batches<S> {
     pub(super) fn new(store: &Arc<S>) -> Self {
+        let reads = |store: &S| if store.can_combine_reads() { store.max_bulk_size() } else { 1 };
         Self {
-            reads: Batcher::new(store, S::max_bulk_size),
+            reads: Batcher::new(store, reads),
             inserts: Batcher::new(store, S::max_bulk_size),
             updates: Batcher::new(store, S::max_bulk_size),
             takes: Batcher::new(store, |store| store.gates().map_or(1, |gates| gates.max_takes())),
             renewals: Batcher::new(store, S::max_batch_size),
-            reads_of_renewals: Batcher::new(store, S::max_bulk_size),
+            reads_of_renewals: Batcher::new(store, reads),
         }
     }
 }

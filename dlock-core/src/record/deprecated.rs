@@ -9,6 +9,23 @@ use std::path::Path;
 #[deprecated(note = "use `ClockReading`")]
 pub type StoreReading = ClockReading;
 
+/// The argument of [`RecordStore::hand_over`], which dlock does not call.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct HandOver {
+    /// How the stored text must begin.
+    pub before: String,
+    /// What replaces this beginning.
+    pub after: String,
+}
+
+impl HandOver {
+    /// Creates a hand-over from its two texts.
+    pub fn new(before: String, after: String) -> Self {
+        Self { before, after }
+    }
+}
+
 /// Gives a store's backend the function `new`. Not every store can have it, because `Memory::new` takes no store.
 pub trait HasNew: RecordStore {}
 

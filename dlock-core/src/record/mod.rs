@@ -45,7 +45,7 @@
 // Source files:
 //
 // - document.rs: `Record` and its JSON
-// - transitions.rs, hand_over.rs: acquire, renew and remove, as functions of a record
+// - transitions.rs: acquire, renew and remove, as functions of a record
 // - store_clock.rs, expiry.rs: the time on the store's clock, and which entries have expired
 // - planner.rs, retry.rs, streaks.rs: when a client writes, when it reads, and when it tries again
 // - store.rs, connect.rs: the traits that the author of a store implements
@@ -70,7 +70,6 @@ mod entrance;
 mod expiry;
 #[doc(hidden)]
 pub mod gate;
-mod hand_over;
 mod joint_renewals;
 mod lease;
 mod planner;
@@ -89,12 +88,12 @@ mod write_order;
 pub use crate::backend::notifier::WaiterNotifier;
 pub use backend::RecordBackend;
 pub use connect::Connect;
+pub use deprecated::HandOver;
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use deprecated::{HasNew, HasOpen, StoreReading};
 pub use document::{Entry, Holder, Record, Waiter};
 pub use expiry::{ExpiryTracker, ExpiryView};
-pub use hand_over::HandOver;
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};
 pub use polling::{Polling, retry_throttled};
 pub use purge::{Purge, Purger};

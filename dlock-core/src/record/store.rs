@@ -116,18 +116,17 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// [`Effect::Unknown`](crate::Effect::Unknown) if the record may have been written.
     async fn swap(&self, change: &Change<Self::Version>) -> Result<SwapOutcome<Self::Version>>;
 
-    /// Whether the store implements [`hand_over`](Self::hand_over).
+    /// dlock does not call this method.
+    #[deprecated(note = "every release uses `swap`")]
     fn can_hand_over(&self) -> bool {
         false
     }
 
-    /// Like [`swap`](Self::swap), but ignores the version. If the stored text begins with [`HandOver::before`], replaces that part and
-    /// the version in one atomic step. Returns the record as it was then or later, or `None` if nothing was written.
-    ///
-    /// Implement this if the store can change a part of a text. A release then does not conflict with clients that join the queue.
+    /// dlock does not call this method.
     ///
     /// # Errors
     /// The same errors as `swap`.
+    #[deprecated(note = "every release uses `swap`")]
     async fn hand_over(
         &self,
         _change: &Change<Self::Version>,
@@ -166,6 +165,12 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
     /// than 1, dlock combines all requests that have gathered, and `swap_many` must also accept changes that create a record.
     fn max_bulk_size(&self) -> usize {
         1
+    }
+
+    /// No API. If this is `false`, only writes are combined, and a new record is written without a read before it.
+    #[doc(hidden)]
+    fn can_combine_reads(&self) -> bool {
+        true
     }
 
     /// Reads several records as [`read`](Self::read) does, and returns them in the same order.

@@ -72,6 +72,7 @@ impl Record {
 
     /// Acquires the lock. If this id already has a lease or a queue entry, extends it instead.
     pub fn acquire(&mut self, entry: Entry, kind: AcquireKind, view: &ExpiryView) -> AcquireOutcome {
+        self.restore_limit(&entry);
         if let Some(holder) = self.renew(&entry.id, view) {
             return AcquireOutcome::Granted(holder);
         }
@@ -83,7 +84,7 @@ impl Record {
         if kind == AcquireKind::Refresh {
             return AcquireOutcome::NotFound;
         }
-        if let Some((other, _)) = self.entries().find(|(other, _)| !entry.mode.agrees_with(other.mode)) {
+        if let Some((other, _)) = self.entries().find(|(other, _)| !entry.mode.may_wait_for(other.mode)) {
             return AcquireOutcome::ModeConflict(other.mode);
         }
         let is_full = self.entries().count() >= MAX_ENTRIES;
@@ -96,6 +97,15 @@ impl Record {
         }
         self.queue.push(Waiter { entry: Entry { since: view.now.unix_micros, ..entry }, alive_until });
         AcquireOutcome::Queued
+    }
+
+    /// An earlier release may have left this acquisition only the smaller limit that was in force (rule L2).
+    fn restore_limit(&mut self, own: &Entry) {
+        let holders = self.holders.iter_mut().map(|holder| &mut holder.entry);
+        let mut entries = holders.chain(self.queue.iter_mut().map(|waiter| &mut waiter.entry));
+        if let Some(stored) = entries.find(|stored| stored.id == own.id && stored.mode.is_compatible_with(own.mode)) {
+            stored.mode = own.mode;
+        }
     }
 
     /// Renews a lease for one TTL from now. `None` if the record has no such holder.
@@ -187,12 +197,11 @@ impl Record {
         self.holders.len() >= MAX_ENTRIES && self.has_room_for(mode)
     }
 
+    /// The smallest limit among the holders and the caller counts (rule L1).
     fn has_room_for(&self, mode: Mode) -> bool {
-        let has_permit = match mode {
-            Mode::Permit { limit } => self.holders.len() < usize::try_from(limit.get()).unwrap_or(usize::MAX),
-            Mode::Exclusive | Mode::Shared => true,
-        };
-        has_permit && self.holders.iter().all(|holder| mode.is_compatible_with(holder.entry.mode))
+        let count = self.holders.len();
+        let allows = |other: Mode| mode.is_compatible_with(other) && count < other.permits();
+        count < mode.permits() && self.holders.iter().all(|holder| allows(holder.entry.mode))
     }
 
     fn grant(&mut self, entry: Entry, expires: StoreTime, view: &ExpiryView) -> Holder {
@@ -266,6 +275,47 @@ pub(super) mod tests {
         let reader = Entry { mode: Mode::Shared, ..entry("c") };
         let AcquireOutcome::Granted(reader) = record.acquire(reader, AcquireKind::Enqueue, &at(0)) else { panic!() };
         assert_eq!((reader.token, reader.floor), (second.last_token() + 1, second.last_token()));
+    }
+
+    fn permit(id: &str, limit: u32) -> Entry {
+        Entry { mode: Mode::Permit { limit: limit.try_into().unwrap() }, ..entry(id) }
+    }
+
+    fn holders(record: &Record) -> String {
+        record.holders.iter().map(|holder| holder.entry.id.as_str()).collect()
+    }
+
+    #[test]
+    fn lower_limit_counts_at_once_and_a_higher_one_after_the_last_old_holder() {
+        let mut record = Record::default();
+        for (id, limit) in [("a", 2), ("b", 3), ("c", 3), ("d", 3), ("e", 1), ("f", 3)] {
+            record.acquire(permit(id, limit), AcquireKind::Enqueue, &at(0));
+        }
+        for (leaves, left) in [("", "ab"), ("a", "bcd"), ("b", "cd"), ("c", "d"), ("d", "e"), ("e", "f")] {
+            record.remove(&entry(leaves).id, &at(0));
+            assert_eq!(holders(&record), left);
+        }
+    }
+
+    #[test]
+    fn earlier_release_finds_the_limit_in_force_and_may_drop_the_waiters_own() {
+        let mut record = Record::default();
+        for (id, limit) in [("a", 2), ("b", 3), ("c", 3), ("d", 1), ("e", 3)] {
+            record.acquire(permit(id, limit), AcquireKind::Enqueue, &at(0));
+        }
+        assert_eq!(Record::decode(record.encode().as_bytes()).unwrap(), record);
+        let json = serde_json::to_string(&record).unwrap();
+        assert_eq!(serde_json::from_str::<Record>(&json).unwrap(), record);
+        let limits = |record: &Record| record.entries().map(|(entry, _)| entry.mode.permits()).collect::<Vec<_>>();
+        assert_eq!(limits(&serde_json::from_str(&json.replace("own_mode", "unknown")).unwrap()), [2, 3, 2, 1, 1]);
+
+        let mut record = Record::decode(record.encode().replace("own_mode", "unknown").as_bytes()).unwrap();
+        assert_eq!(limits(&record), [2, 3, 2, 1, 1]);
+        record.remove(&entry("a").id, &at(0));
+        for id in ["c", "e"] {
+            record.acquire(permit(id, 3), AcquireKind::Refresh, &at(0));
+        }
+        assert_eq!((holders(&record), limits(&record)), ("bc".to_owned(), vec![3, 3, 1, 3]));
     }
 
     #[test]

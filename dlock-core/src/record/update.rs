@@ -5,9 +5,7 @@ use super::gate::{Gate, Then};
 use super::retry::{Purpose, Retries};
 use super::updater::RecordUpdater;
 use super::urgency::with_urgency;
-use super::{
-    Change, Entry, ExpiryView, HandOver, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update,
-};
+use super::{Change, Entry, ExpiryView, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update};
 use crate::time::backoff::jitter;
 use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Moment, Request, Result, backoff};
 use std::sync::Arc;
@@ -65,9 +63,10 @@ impl<S: RecordStore> Update<'_, S> {
         let clock = &updater.clock;
         let mut turn = updater.begin_write(key, purpose, answer_by).await;
         let retries = Retries::new(purpose, clock.now(), last_try, answer_by);
-        // A wrong guess can fail or delay the writes of other locks too, so a guess goes alone. Under load, a read costs less than that.
-        let inserts = &updater.batches.inserts;
-        let may_guess = !(inserts.is_usable() && (purpose.is_bulk() || inserts.is_busy()));
+        // Where reads are combined, a wrong guess can fail or delay the writes of other locks too, so a guess goes alone. Under load, a
+        // read costs less than that.
+        let batches = &updater.batches;
+        let may_guess = !(batches.reads.is_usable() && (purpose.is_bulk() || batches.inserts.is_busy()));
         let mut update = Update { updater, key, retries, gate, may_guess, is_repeated: false };
         let mut throttled_pauses = backoff();
         let cached = updater.cached(key, purpose).filter(|snapshot| may_guess || snapshot.version.is_some());
@@ -177,25 +176,12 @@ impl<S: RecordStore> Update<'_, S> {
             FencingToken(change.next.last_token).check_range()?;
         }
         let granted = change.granted.clone();
-        let is_release = matches!(self.retries.purpose, Purpose::Release { .. }) && self.gate.is_none();
-        let may_hand_over = is_release && self.retries.is_first_write() && updater.store.can_hand_over();
-        let swapped = match may_hand_over.then(|| HandOver::between(&before.record, &change.next, view)).flatten() {
-            Some(front) => Box::pin(self.hand_over(&change, &front)).await,
-            None => self.swap(change, before, view, sent).await,
-        };
+        let swapped = self.swap(change, before, view, sent).await;
         // Notify the waiters even after an error, because the record may have been written.
         if matches!(swapped, Ok(Swapped::Done(..)) | Err(_)) {
             granted.iter().for_each(|waiter| updater.notifier.notify(waiter));
         }
         swapped
-    }
-
-    async fn hand_over(&self, change: &Change<S::Version>, front: &HandOver) -> Result<Swapped<S::Version>> {
-        let Some(after) = self.updater.store.hand_over(change, front).await? else {
-            return Ok(Swapped::Conflict(None));
-        };
-        self.updater.observe_write(after.reading.as_ref());
-        Ok(Swapped::Done(after, Duration::ZERO))
     }
 
     async fn swap_alone(&self, change: &Change<S::Version>) -> Result<SwapOutcome<S::Version>> {
@@ -218,7 +204,7 @@ impl<S: RecordStore> Update<'_, S> {
     ) -> Result<Swapped<S::Version>> {
         let updater = self.updater;
         let is_guess = change.expected.is_none() && self.may_guess && self.retries.is_first_write();
-        let company = if is_guess { Company::Unwanted } else { self.company() };
+        let company = if is_guess && updater.batches.reads.is_usable() { Company::Unwanted } else { self.company() };
         let outcome = match self.batcher(&change) {
             Some(batcher) => Box::pin(batcher.send(change.clone(), company)).await?,
             None => Some(self.swap_alone(&change).await?),

@@ -151,23 +151,27 @@ impl Queue {
 
     /// Whether an entry holds the lock. `None` if the entry is gone.
     pub fn standing_of(&self, entry: &QueueEntry) -> Option<Standing> {
-        self.position(entry).map(|index| Standing::of(&self.modes(), index))
+        self.position(entry).map(|index| Standing::with_smallest_limit(&self.modes(), index))
     }
 
     /// Whether an entry that is added now would hold the lock.
     pub fn standing_of_next(&self, mode: Mode) -> Standing {
         let mut modes = self.modes();
         modes.push(mode);
-        Standing::of(&modes, self.entries.len())
+        Standing::with_smallest_limit(&modes, self.entries.len())
     }
 
     /// Returns the entries that block `entry`. At least one of them must be deleted before `entry` can get the lock.
     pub fn blocking(&self, entry: &QueueEntry) -> &[QueueEntry] {
         let Some(index) = self.position(entry) else { return &[] };
-        let Standing::Waits { behind } = Standing::of(&self.modes(), index) else { return &[] };
+        let Standing::Waits { behind } = Standing::with_smallest_limit(&self.modes(), index) else { return &[] };
         let first = match entry.mode {
-            // For example, with three permits, this entry waits until one of the three entries ahead of it is gone.
-            Mode::Permit { limit } => index.saturating_sub(usize::try_from(limit.get()).unwrap_or(usize::MAX)),
+            // With three permits, this entry waits until one of the three entries ahead of it is gone, or the one that allows only three.
+            Mode::Permit { .. } => {
+                let limits = self.entries[..=index].iter().map(|entry| entry.mode.permits()).enumerate();
+                let strictest = limits.rev().min_by_key(|(_, limit)| *limit);
+                strictest.map_or(behind, |(at, limit)| at.min(index.saturating_sub(limit)))
+            }
             _ => behind,
         };
         &self.entries[first..=behind]
@@ -177,7 +181,9 @@ impl Queue {
     pub fn info(&self, key: &LockKey) -> LockInfo {
         let modes = self.modes();
         // All entries behind a waiting entry are waiting, too.
-        let holding = (0..modes.len()).take_while(|&index| Standing::of(&modes, index) == Standing::Holds).count();
+        let holding = (0..modes.len())
+            .take_while(|&index| Standing::with_smallest_limit(&modes, index) == Standing::Holds)
+            .count();
         let (holders, waiters) = self.entries.split_at(holding);
         let mut info = LockInfo::free(key.clone());
         info.holders = holders.iter().map(QueueEntry::holder_info).collect();
@@ -230,12 +236,25 @@ mod tests {
             ([Shared, Exclusive, Shared, Exclusive], vec!["3"]),
             ([two; 4], vec!["2", "3"]),
             ([three; 4], vec!["1", "2", "3"]),
+            ([three, three, three, two], vec!["2", "3"]),
+            ([three, three, two, three], vec!["2", "3"]),
+            ([two, three, three, three], vec!["1", "2", "3"]),
         ] {
             let queue = queue(&modes);
             let names: Vec<_> = queue.blocking(&queue.entries[3]).iter().map(|entry| entry.name.as_str()).collect();
             assert_eq!(names, blocking, "{modes:?}");
             assert!(queue.blocking(&queue.entries[0]).is_empty());
         }
+    }
+
+    #[test]
+    fn smallest_limit_up_to_an_entry_counts() {
+        let [one, two, three] = [1, 2, 3].map(|limit: u32| Mode::Permit { limit: limit.try_into().unwrap() });
+        for (modes, holders) in [([two, three, three], 2), ([three, three, two], 2), ([three, one, three], 1)] {
+            assert_eq!(queue(&modes).info(&LockKey::new("a").unwrap()).holders.len(), holders, "{modes:?}");
+        }
+        assert_eq!(queue(&[two]).standing_of_next(three), Standing::Holds);
+        assert_eq!(queue(&[two]).standing_of_next(Shared), Standing::Disagrees(two));
     }
 
     #[test]

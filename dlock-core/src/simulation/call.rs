@@ -87,18 +87,15 @@ impl Call {
     /// From now until the end of this call, its process may have entries for this key.
     pub(super) fn name(&self, key: &str) {
         let key = LockKey::new(key).unwrap();
-        let interest =
-            Interest { call: self.number, process: self.process.clone(), key, until: Moment::MAX, was_served: false };
+        let interest = Interest { call: self.number, process: self.process.clone(), key, until: Moment::MAX };
         self.world.model().interests.push(interest);
     }
 
     fn lose_interest(&self) {
         let now = self.clock().now();
         let mut model = self.world.model();
-        let was_served = model.served.contains(&self.process.id);
         for interest in model.interests.iter_mut().filter(|one| one.call == self.number) {
             interest.until = now;
-            interest.was_served = was_served;
         }
     }
 

@@ -69,8 +69,6 @@ pub(super) struct Model {
     pub(super) interests: Vec<Interest>,
     /// The process of each call.
     pub(super) callers: BTreeMap<usize, usize>,
-    /// The processes that have received a guard.
-    pub(super) served: BTreeSet<usize>,
     pub(super) promises: Vec<Promise>,
     pub(super) successes: Vec<Success>,
     /// How many runs of each spawned job have begun for each period.
@@ -96,7 +94,6 @@ impl Model {
             waits: BTreeMap::new(),
             interests: Vec::new(),
             callers: BTreeMap::new(),
-            served: BTreeSet::new(),
             promises: Vec::new(),
             successes: Vec::new(),
             attempts: BTreeMap::new(),
@@ -156,7 +153,6 @@ impl Model {
         let now = self.clock.now();
         self.note(format_args!("call {number} holds {key} as {mode}: {} with token {}", held.holder(), held.token()));
         self.check_new_guard(call, held);
-        self.served.insert(process.id);
         if !self.is_intact(process.id, held) {
             return;
         }
@@ -166,8 +162,12 @@ impl Model {
         let others =
             self.holds.iter().filter(|hold| hold.held.key() == key && self.is_intact(hold.process.id, &hold.held));
         let others: Vec<_> = others.map(|hold| (hold.call, hold.mode)).collect();
-        let room = if let Mode::Permit { limit } = mode { limit.get() as usize } else { usize::MAX };
-        if others.len() >= room || others.iter().any(|(_, other)| !mode.is_compatible_with(*other)) {
+        let room = others.iter().map(|(_, other)| other.permits()).fold(mode.permits(), usize::min);
+        self.meet_if(Rule::SmallestLimitCounts, others.iter().any(|(_, other)| other.permits() != mode.permits()));
+        if others.len() >= room {
+            self.violation(Rule::SmallestLimitCounts, format_args!("call {number} holds {key} with {others:?}"));
+        }
+        if others.iter().any(|(_, other)| !mode.is_compatible_with(*other)) {
             self.violation(Rule::OneHolder, format_args!("call {number} holds {key} together with {others:?}"));
         }
         if self.steps.iter().any(|step| step.held.key() == key && self.is_running(step)) {

@@ -1,8 +1,6 @@
 //! Checks that the clients do in time what they must do. A fault excuses only the process that it has hit, and only for a while.
 
-use super::faults::Fault;
 use super::model::{Hold, Model, Rule};
-use super::network::Condition;
 use super::settings::Stores;
 use super::work::number_of;
 use super::world::{Process, World};
@@ -45,8 +43,6 @@ pub(super) struct Interest {
     pub(super) key: LockKey,
     /// When the call has ended. A call whose future is kept never ends.
     pub(super) until: Moment,
-    /// Whether the store had served the client by then. Otherwise, a refusal is final, as after a wrong password.
-    pub(super) was_served: bool,
 }
 
 impl World {
@@ -172,10 +168,9 @@ impl World {
         let is_over =
             |interest: &mut Interest| now > interest.until + A_MOMENT * 2 && self.has_caught_up(&interest.process);
         let over: Vec<_> = model.interests.extract_if(.., is_over).collect();
-        for Interest { process, key, until, was_served, .. } in over {
+        for Interest { process, key, until, .. } in over {
             let is_same = |other: &Interest| other.process.id == process.id && other.key == key;
-            let may_be_refused = !was_served && self.settings.faults.contains(&Fault::Link(Condition::Denying));
-            if may_be_refused || process.crashed.is_fired() || model.interests.iter().any(is_same) {
+            if process.crashed.is_fired() || model.interests.iter().any(is_same) {
                 continue;
             }
             let trouble = process.host.trouble_within(until - A_MOMENT..now, Duration::ZERO);

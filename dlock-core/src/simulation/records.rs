@@ -1,4 +1,4 @@
-//! [`Records`]: a remote record store in memory, with batches, hand-overs and, in some runs, gates.
+//! [`Records`]: a remote record store in memory, with batches and, in some runs, gates.
 
 use super::gates::GateLocks;
 use super::network::Link;
@@ -7,8 +7,7 @@ use crate::backend::NoteStore;
 use crate::memory::Memory;
 use crate::record::gate::{Gates, Take};
 use crate::record::{
-    Change, ClockReading, HandOver, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome,
-    WaiterNotifier,
+    Change, ClockReading, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
 use crate::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Moment, Result, Ttl, locked};
 use async_trait::async_trait;
@@ -32,6 +31,7 @@ pub(super) struct Table {
     changed: BTreeMap<LockKey, StoreTime>,
     pub(super) gates: GateLocks,
     has_gates: bool,
+    combines_reads: bool,
     /// The time of the present statement.
     now: StoreTime,
     /// The records that a purge has deleted, and whether each was still needed.
@@ -45,7 +45,7 @@ pub(super) struct Table {
 impl Table {
     /// The lock `ahead` was last used before the store's clock was set back by a day, so its tokens are ahead of that clock.
     pub(super) fn new(ahead: Option<&str>, has_gates: bool) -> Self {
-        let mut table = Self { has_gates, ..Self::default() };
+        let mut table = Self { has_gates, combines_reads: has_gates || super::chance::one_in(2), ..Self::default() };
         table.now = table.time_at(Moment::MIN);
         if let Some(key) = ahead {
             let last_token = (table.now + Ttl::MAX_DURATION).0;
@@ -264,24 +264,13 @@ impl RecordStore for Records {
         Some(&self.notes)
     }
 
-    fn can_hand_over(&self) -> bool {
-        true
-    }
-
-    async fn hand_over(&self, change: &Change<u64>, front: &HandOver) -> Result<Option<Snapshot<u64>>> {
-        let key = change.key.clone();
-        let front = front.clone();
-        let replace = move |table: &mut Table| {
-            let text = front.after + table.rows.get(&key)?.1.encode().strip_prefix(&front.before)?;
-            let record = Record::decode(text.as_bytes()).unwrap();
-            Some((table.put(&key, record.clone()), record))
-        };
-        let (row, reading) = self.run(Effect::Unknown, change.answer_by, replace).await?;
-        Ok(row.map(|row| Snapshot::new(Some(row), reading)))
-    }
-
     fn max_batch_size(&self) -> usize {
         64
+    }
+
+    /// Half of the stores without gates combine only writes, as MongoDB does.
+    fn can_combine_reads(&self) -> bool {
+        locked(&self.table).combines_reads
     }
 
     fn max_bulk_size(&self) -> usize {

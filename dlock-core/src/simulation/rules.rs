@@ -14,6 +14,7 @@ macro_rules! rules {
 
 rules! {
     OneHolder: "a call wants a lock that has a valid holder",
+    SmallestLimitCounts: "permits with different limits are held together",
     TokensGrow: "a key gets a further token",
     StoreKeepsValidLease: "a lease is extended",
     NewGuardIsValid: "a call returns a guard after a pause",

@@ -64,7 +64,7 @@ impl Server {
             return entries().next().is_some();
         };
         let modes: Vec<_> = entries().map(|stored| stored.entry.mode).collect();
-        Standing::of(&modes, index) != Standing::Holds
+        Standing::with_smallest_limit(&modes, index) != Standing::Holds
     }
 
     pub(super) fn labels(&self, key: &LockKey) -> Vec<String> {

@@ -80,7 +80,7 @@ impl Call {
             Kind::Guard => {
                 self.guard(if one_in(2) { self.lock(pick(KEYS)).shared() } else { self.lock(pick(KEYS)) }).await
             }
-            Kind::Permit => self.guard(self.lock("permits").permits(2)).await,
+            Kind::Permit => self.guard(self.lock("permits").permits(pick(&[1, 2, 2, 3]))).await,
             Kind::Crowd => self.crowd().await,
             Kind::Rush => self.rush().await,
             Kind::Share => self.share().await,
@@ -172,17 +172,22 @@ impl Call {
         Ok(())
     }
 
-    /// More callers want a lock than it has room for, and they leave it in any order.
+    /// More callers want a lock than it has room for, and they leave it in any order. Their limits may differ.
     async fn share(&self) -> Result<()> {
         let key = format!("share/{}", self.number);
-        let has_permits = !one_in(3);
+        let limits = pick::<&[u32]>(&[&[], &[2], &[1, 2, 3]]);
         let processes = locked(&self.world.processes).clone();
         for process in processes.into_iter().chain([self.process.clone()]) {
             let key = key.clone();
             self.start_rival(process, move |rival| async move {
                 let lock = rival.lock(&key);
-                let lock = if has_permits { lock.permits(2) } else { pick(&[lock.clone(), lock.shared()]) };
-                let guard = rival.waiting([&lock], Duration::ZERO, lock.acquire()).await?;
+                let lock =
+                    if limits.is_empty() { pick(&[lock.clone(), lock.shared()]) } else { lock.permits(pick(limits)) };
+                let guard = rival.waiting([&lock], Duration::ZERO, lock.acquire()).await.inspect_err(|error| {
+                    if error.to_string().contains("other clients use this lock as") {
+                        rival.violation(Rule::SmallestLimitCounts, format_args!("got {error:?}"));
+                    }
+                })?;
                 rival.acquired(&lock, &guard);
                 rival.clock().sleep(up_to(pick(&[100, 6_000]))).await;
                 rival.end(guard.held(), guard.release()).await

@@ -12,7 +12,8 @@ pub enum Mode {
     Exclusive,
     /// Any number of shared holders at the same time, but no exclusive holder.
     Shared,
-    /// Up to `limit` holders at the same time. All users of the key must use permit mode with the same limit.
+    /// Up to `limit` holders at the same time. All users of the key must use permit mode. If their limits differ, the
+    /// smallest one among the holders and the caller counts.
     Permit {
         /// The maximum number of holders at the same time.
         limit: NonZeroU32,
@@ -25,13 +26,26 @@ impl Mode {
         matches!((self, other), (Mode::Shared, Mode::Shared) | (Mode::Permit { .. }, Mode::Permit { .. }))
     }
 
-    /// Whether a client may request this mode while the lock is in use in mode `other`. If not, the request fails
-    /// instead of waiting. A permit is compatible only with other permits that have the same limit.
+    /// Whether a client may request this mode while the lock is in use in mode `other`, on any backend. A permit agrees only with
+    /// permits that have the same limit. dlock's own backends also accept other limits; all other requests fail instead of waiting.
     pub fn agrees_with(self, other: Mode) -> bool {
         match (self, other) {
             (Mode::Permit { limit: a }, Mode::Permit { limit: b }) => a == b,
             (Mode::Permit { .. }, _) | (_, Mode::Permit { .. }) => false,
             _ => true,
+        }
+    }
+
+    /// Like [`agrees_with`](Self::agrees_with), but the limits of permits may differ.
+    pub(crate) fn may_wait_for(self, other: Mode) -> bool {
+        self.agrees_with(other) || self.is_compatible_with(other)
+    }
+
+    /// The most holders that a permit allows, including itself. Other modes set no number.
+    pub(crate) fn permits(self) -> usize {
+        match self {
+            Mode::Permit { limit } => usize::try_from(limit.get()).unwrap_or(usize::MAX),
+            Mode::Exclusive | Mode::Shared => usize::MAX,
         }
     }
 }

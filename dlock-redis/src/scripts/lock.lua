@@ -22,7 +22,8 @@
 --
 -- A lock named "a" uses the following keys. All of them have a TTL.
 --   a                   An exclusive lock: "id|token|last token|label".
---                       A shared lock or permits: a prefix such as "~shared" or "~permit:3", and the holders as JSON.
+--                       A shared lock or permits: a prefix such as "~shared" or "~permit:3", and the holders as JSON. The prefix
+--                       has the smallest limit of the holders, and a holder with a larger one has the field "mode" (rule L2).
 --                       Any other value means that a non-dlock client holds the lock.
 --   {a}<tab>fence       The last token, followed by "|" if a queue or withdrawn ids may exist.
 --   {a}<tab>queue       A list of the waiters' ids.
@@ -52,6 +53,8 @@ local TOO_LARGE = 9007199254740992
 local LONGEST_QUEUE_TTL = 15000
 local QUEUE_DURATION = '20000'
 local LONGEST_QUEUE = 512
+-- How soon a waiter asks again while the limits of permits differ, in milliseconds.
+local CHANGING_LIMIT_PAUSE = 1000
 -- The longest TTL of a step under a ticket, in milliseconds.
 local LONGEST_STEP = 30000
 
@@ -175,6 +178,33 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     end
   end
 
+  local function limit_of(mode)
+    return mode == 'shared' and math.huge or tonumber(match(mode, '^permit:(%d+)$')) or 1
+  end
+
+  local function are_permits(mode, other)
+    return find(mode, '^permit:') and find(other, '^permit:')
+  end
+
+  local function put_in_force(mode)
+    for _, lease in pairs(leases) do
+      local own = lease.mode or held_as
+      lease.mode = own ~= mode and own or nil
+    end
+    held_as = mode
+  end
+
+  -- Raises the limit if its last holder has left.
+  local function raise_limit()
+    local smallest
+    for _, lease in pairs(leases) do
+      if not lease.mode then return end
+      if not smallest or limit_of(lease.mode) < limit_of(smallest) then smallest = lease.mode end
+    end
+    if smallest then put_in_force(smallest) end
+  end
+  raise_limit()
+
   -- `is_changed` is true if the leases need to be saved. `fence_duration` is the minimum lifetime of the fence key.
   local is_changed, fence_duration = false, 0
 
@@ -196,16 +226,18 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     local token = max(micros, math.min(last, TOO_LARGE) + 1)
     -- While the last token is ahead of the clock, a lease gets only one token, so that the clock catches up.
     local last_token = last > micros and token or token + math.min(tonumber(tokens), MOST_TOKENS) - 1
-    leases[holder] = {token = to_text(token), last = to_text(last_token), label = label}
+    local lease = {token = to_text(token), last = to_text(last_token), label = label}
+    if count == 0 or limit_of(mode) < limit_of(held_as) then put_in_force(mode) end
+    lease.mode = mode ~= held_as and mode or nil
+    leases[holder] = lease
     last = last_token
     count = count + 1
-    held_as = mode
     return extend(leases[holder], ttl)
   end
 
   local function admits(mode)
-    local limit = mode == 'shared' and math.huge or tonumber(match(mode, '^permit:(%d+)$')) or 1
-    return count == 0 or held_as == mode and count < limit
+    if count == 0 then return true end
+    return (held_as == mode or are_permits(held_as, mode)) and count < math.min(limit_of(mode), limit_of(held_as))
   end
 
   local function read_waiter(waiter)
@@ -242,15 +274,16 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     end
   end
 
-  -- Returns the last token, the mode and the holders. Each holder has an id, a remaining time, a token and a label.
+  -- Returns the last token and the holders. Each holder has a mode, an id, a remaining time, a token and a label.
   local function describe()
     local list = {}
     for holder, lease in pairs(leases) do
       local left = lease.expiry < math.huge and math.floor(lease.expiry - now)
       local at = #list
-      list[at + 1], list[at + 2], list[at + 3], list[at + 4] = holder, left, lease.token or false, lease.label or false
+      list[at + 1], list[at + 2], list[at + 3] = lease.mode or held_as, holder, left
+      list[at + 4], list[at + 5] = lease.token or false, lease.label or false
     end
-    return to_text(last), count > 0 and held_as, list
+    return to_text(last), list
   end
 
   local function ignore(holder, duration)
@@ -286,6 +319,7 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
         leases[id] = nil
         count = count - 1
         is_changed = true
+        raise_limit()
       else
         call('LREM', queue, 1, id)
         is_removed = call('HDEL', waiters, id) == 1
@@ -331,9 +365,10 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     local waiter = read_waiter(id)
     if not waiter then
       if name == 'stay' then return {'gone'} end
-      -- Permits can't be mixed with other modes, or with permits that have a different limit.
+      -- Permits can't be mixed with other modes.
       local other = count > 0 and held_as or first and first.mode or mode
-      if other ~= mode and other ~= 'unknown' and match(other .. mode, 'permit') then return {'disagrees', other} end
+      local is_mixed = match(other .. mode, 'permit') and not are_permits(other, mode)
+      if is_mixed and other ~= 'unknown' then return {'disagrees', other} end
     end
     if not first and admits(mode) then return grant(id, ttl, mode, tokens, label) end
     if channel == '' or not waiter and call('LLEN', queue) >= LONGEST_QUEUE then return {'held', describe()} end
@@ -353,7 +388,12 @@ local function run(key, fence_key, queue, waiters, withdrawn, id, name, ttl, opt
     fence_duration = max(fence_duration, tonumber(QUEUE_DURATION))
     -- If the first waiter or the waiter in front has crashed, this waiter may get the lock once that entry expires.
     local in_front = waiter_in_front()
-    return {'waiting', first and in_front and math.floor(math.min(first.expiry, in_front.expiry) - now) or false, describe()}
+    local pause = first and in_front and math.floor(math.min(first.expiry, in_front.expiry) - now) or false
+    -- An earlier release hands no permit to a waiter whose limit differs from the holders'.
+    if find(mode, '^permit:') and (held_as ~= mode or in_front and in_front.mode ~= mode) then
+      pause = math.min(pause or CHANGING_LIMIT_PAUSE, CHANGING_LIMIT_PAUSE)
+    end
+    return {'waiting', pause, describe()}
   end
   local is_done, reply = pcall(change)
 

@@ -49,9 +49,6 @@ impl Model for Check {
                 !check.checks_liveness(world) || world.serves_all_waiters(&check.0)
             }),
             Property::sometimes("granted with a lost refresh", |_, world: &World| world.granted_with_lost_refresh()),
-            Property::sometimes("hands over a changed record", |check: &Self, world: &World| {
-                world.hands_over_changed_record(&check.0)
-            }),
             Property::sometimes("crashed in the queue", |_, world: &World| world.crashed_in_queue()),
             Property::sometimes("stopped past its deadline", |_, world: &World| world.stopped_past_deadline()),
         ]

@@ -36,8 +36,6 @@ pub enum Fault {
     LateRenewalRevives,
     /// Breaks E5: a waiter never refreshes its queue entry.
     NeverRefreshes,
-    /// Breaks E9: a hand-over compares the tokens and the holder, but not the first waiter.
-    HandOverIgnoresFirstWaiter,
     /// Breaks G2: a withdrawal goes through the gate, so it does not stop a take that still waits.
     WithdrawsAtGate,
     /// Breaks G1: a take does not check that the store's clock has passed the last token.

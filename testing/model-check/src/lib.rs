@@ -1,7 +1,7 @@
 //! A model checker for [`dlock_core::record`]. A few clients share one lock, and the checker tries every possible ordering of a bounded
 //! number of events. The clients run the I/O-free parts of dlock's real code. The model simulates everything else:
 //!
-//! - a store with compare-and-swap, and with hand-overs and takes that ignore the version,
+//! - a store with compare-and-swap, and with takes that ignore the version,
 //! - a network that delays, loses and duplicates messages,
 //! - clients that are paused or crash,
 //! - a clock that jumps.
@@ -14,7 +14,6 @@ mod clock;
 mod explore;
 mod fault;
 mod gate;
-mod hand_over;
 mod liveness;
 mod network;
 mod properties;
@@ -26,7 +25,6 @@ pub use action::Action;
 pub use client::{Client, Stage};
 pub use explore::{Report, explore};
 pub use fault::Fault;
-pub use hand_over::Front;
 pub use network::{Answer, Message, Operation};
 pub use setup::Setup;
 pub use world::World;

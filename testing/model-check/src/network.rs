@@ -1,6 +1,5 @@
 //! [`Message`]: a request or a reply in flight.
 
-use crate::Front;
 use dlock_core::record::gate::Take;
 use dlock_core::record::{AcquireKind, AcquireOutcome, Holder, Record, StoreTime};
 use dlock_core::{HolderId, Moment};
@@ -46,8 +45,6 @@ pub enum Message {
         is_awaited: bool,
         /// The version that the record must have when the request arrives.
         expected: Version,
-        /// For a hand-over, what the store compares and replaces. The store then ignores `expected` (rule E9).
-        front: Option<Box<Front>>,
         /// Whether the write goes through the gate, and so stops no take.
         is_at_gate: bool,
         /// The record to write.

@@ -15,10 +15,8 @@ impl World {
     /// Whether the current holders are allowed to share the lock.
     pub(crate) fn is_exclusive(&self, setup: &Setup) -> bool {
         let modes: Vec<_> = self.valid_holders().iter().map(|client| setup.modes[client.index]).collect();
-        let has_permits = match modes.first() {
-            Some(Mode::Permit { limit }) => modes.len() <= limit.get() as usize,
-            _ => true,
-        };
+        let allows_all = |mode: &Mode| !matches!(mode, Mode::Permit { limit } if modes.len() > limit.get() as usize);
+        let has_permits = modes.iter().all(allows_all);
         let fits = |at: usize, mode: &Mode| modes[at + 1..].iter().all(|other| mode.is_compatible_with(*other));
         has_permits && modes.iter().enumerate().all(|(at, mode)| fits(at, mode))
     }

@@ -2,7 +2,7 @@
 
 use crate::clock::reading;
 use crate::world::key;
-use crate::{Answer, Fault, Front, Message, Operation, Setup, Stage, World};
+use crate::{Answer, Fault, Message, Operation, Setup, Stage, World};
 use dlock_core::record::{
     AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, Record, Snapshot, UpdatePlan, plan_update,
 };
@@ -72,8 +72,6 @@ impl World {
     /// `bool` is `true` if the record comes from the store, and `false` if it comes from the client's cache.
     fn update(&mut self, setup: &Setup, index: usize, operation: Operation, mut start: Option<(Snapshot<u8>, bool)>) {
         let now = self.now();
-        let follows_conflict = matches!(start, Some((_, true)));
-        let may_hand_over = setup.hands_over && operation == Operation::Release && !follows_conflict;
         loop {
             let (snapshot, was_read) = match start.take() {
                 Some(start) => start,
@@ -99,12 +97,10 @@ impl World {
                 UpdatePlan::Write { next, granted, answer } => {
                     client.pending = Some(operation);
                     let expected = snapshot.version;
-                    let front = may_hand_over.then(|| Front::between(&snapshot.record, &next, &view)).flatten();
                     self.network.push(Message::Swap {
                         client: index,
                         is_awaited: true,
                         expected,
-                        front,
                         is_at_gate: setup.has_gate && !client.is_in_doubt()
                             || setup.has(Fault::WithdrawsAtGate) && always_write,
                         next,

@@ -48,8 +48,6 @@ pub struct Setup {
     pub waiters_read: bool,
     /// If `true`, holders never release the lock and waiters never give up. This reduces the number of states.
     pub keeps_lock: bool,
-    /// Whether the store has hand-overs that ignore the version (rule E9). They need a holder and two waiters.
-    pub hands_over: bool,
     /// Whether the first request of an exclusive acquisition is a take, and all its writes but a withdrawal go through the gate. The model
     /// lets any client pass at any time, because no promise may depend on the gate's order.
     pub has_gate: bool,
@@ -85,7 +83,6 @@ impl Setup {
             machine_clock: false,
             waiters_read: false,
             keeps_lock: false,
-            hands_over: false,
             has_gate: false,
             queued: 0,
             fault: None,

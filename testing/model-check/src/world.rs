@@ -238,7 +238,7 @@ impl World {
         if matches!(message, Message::Take { .. }) {
             return self.deliver_take(setup, position, message);
         }
-        let Message::Swap { client, is_awaited, expected, front, is_at_gate, next, granted, operation, answer, sent } =
+        let Message::Swap { client, is_awaited, expected, is_at_gate, next, granted, operation, answer, sent } =
             message
         else {
             return self.receive(setup, message);
@@ -246,11 +246,7 @@ impl World {
         // After deleting an unused record, the store refuses to recreate it with an old token.
         let token = if setup.has(Fault::ComparesEndOfRange) { next.last_token } else { next.first_token() };
         let is_outdated = setup.removes_idle && self.version.is_none() && token <= self.last_removed && !next.is_idle();
-        let written = match front {
-            Some(front) => front.apply(setup, &self.record, &next),
-            None => (expected == self.version && !is_outdated).then_some(next),
-        };
-        let reply = if let Some(next) = written {
+        let reply = if expected == self.version && !is_outdated {
             self.write(setup, &next, &granted);
             if !is_at_gate {
                 self.stop_takes();
@@ -307,23 +303,19 @@ impl World {
         self.last_version = 1;
         let renumber = |version: &mut Version| *version = version.map(|number| u8::from(Some(number) == present));
         for client in &mut self.clients {
-            // Remove outdated records from the cache, because a write based on them always fails with a conflict. Only a hand-over
-            // can succeed (rule E9).
-            let may_hand_over = setup.hands_over && matches!(client.stage, Stage::Holding { .. });
-            client
-                .cached
-                .take_if(|(version, record)| Some(*version) != present && !(may_hand_over && record.queue.len() > 1));
+            // Remove outdated records from the cache, because a write based on them always fails with a conflict.
+            client.cached.take_if(|(version, _)| Some(*version) != present);
             if let Some((version, record)) = &mut client.cached {
                 *version = u8::from(Some(*version) == present);
                 clear_since(record);
             }
         }
         self.network.retain_mut(|message| match message {
-            Message::Swap { is_awaited, expected, front, next, .. } => {
+            Message::Swap { is_awaited, expected, next, .. } => {
                 renumber(expected);
                 clear_since(next);
-                // A late request has no effect if it expects an old version, unless it is a hand-over.
-                *is_awaited || *expected != Some(0) || front.is_some()
+                // A late request has no effect if it expects an old version.
+                *is_awaited || *expected != Some(0)
             }
             Message::Take { is_awaited, is_stopped, .. } => *is_awaited || !*is_stopped,
             Message::Written { version, record, .. } | Message::Conflict { version, record, .. } => {

@@ -155,13 +155,6 @@ fn waiter_that_never_refreshes() {
     expect_found(Fault::NeverRefreshes, Setup { liveness_one_in: 1, ..two_clients() }, &["every waiter gets the lock"]);
 }
 
-/// The first waiter gives up while the hand-over is in flight, and then holds a lock that it never releases.
-#[test]
-fn hand_over_that_ignores_the_first_waiter() {
-    let setup = Setup { modes: vec![Mode::Exclusive; 3], queued: 3, hands_over: true, ticks: 0, ..two_clients() };
-    expect_found(Fault::HandOverIgnoresFirstWaiter, setup, &["no orphans"]);
-}
-
 #[test]
 fn withdrawal_that_does_not_stop_a_take() {
     expect_found(Fault::WithdrawsAtGate, Setup { has_gate: true, lost: 1, ticks: 0, ..two_clients() }, &["no orphans"]);

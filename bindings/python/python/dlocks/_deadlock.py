@@ -96,7 +96,8 @@ def is_blocked(key: Key, *, is_blocking: bool, shared: bool = False, permits: in
     else:
         # A wait that blocks the loop also stops the other tasks.
         blocks = [block for block, (owner, keys) in _noted.copy().items() if owner.loop == loop and key in keys]
-    return sum(block.slot.blocks(key.name, shared) for block in blocks) >= (permits or 1)
+    limits = [limit for block in blocks if (limit := block.slot.limit_for(key.name, shared)) is not None]
+    return len(limits) >= min([permits or 1, *limits])
 
 
 def message(key: Key) -> str:

@@ -81,7 +81,7 @@ class Locks:
             ttl: How long others wait after the holder has crashed. The client renews the lock while it is held.
             wait_at_most: Raises `TimedOut` after this time. Zero means one attempt. By default, there is no limit.
             shared: Lets many callers hold the lock, but never together with an exclusive holder.
-            permits: Lets this many callers hold the lock. All callers must use the same number.
+            permits: Lets this many callers hold the lock. If the numbers of the holders differ, the smallest counts.
             max_hold: The lock is lost after this time, even if the interpreter hangs.
             at_least: The store keeps the lock for this long after it was acquired, unless the block raises.
             margin: Treats the lock as lost this long before its lease ends, so that the holder has time to stop.

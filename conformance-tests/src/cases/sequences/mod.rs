@@ -3,7 +3,7 @@
 mod parking;
 
 use super::inject::SOON;
-use super::variants::{modes, permit};
+use super::variants::{mixes_limits, modes, permit};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, PATIENCE, check_time, eventually, inspect, joined, list, now, release, renew,
@@ -53,12 +53,14 @@ const PLAY_TIME: Duration = Duration::from_secs(10);
 
 async fn play(context: &CaseContext, focus: Focus) {
     let clients: [Client; 3] = context.clients().await;
+    let mixes_limits = context.capabilities.permits && mixes_limits(context, &clients[0]).await;
     let end = now() + PLAY_TIME;
     for seed in (0..LOCKS).take_while(|_| now() < end) {
         let mut lock = Model {
             context,
             clients: &clients,
             focus,
+            mixes_limits,
             random: StdRng::seed_from_u64(seed),
             part: format!("{seed}-"),
             holders: Vec::new(),
@@ -82,6 +84,11 @@ async fn play(context: &CaseContext, focus: Focus) {
         }
         lock.break_parked().await;
     }
+}
+
+/// Whether a request may join or wait for a lock in use. The limits of permits may differ.
+fn agree(mode: Mode, in_use: Mode) -> bool {
+    mode.agrees_with(in_use) || mode.is_compatible_with(in_use)
 }
 
 /// One acquisition. Failure messages identify it by the request's label.
@@ -109,6 +116,7 @@ struct Model<'a> {
     context: &'a CaseContext,
     clients: &'a [Client; 3],
     focus: Focus,
+    mixes_limits: bool,
     random: StdRng,
     part: String,
     holders: Vec<Holder>,
@@ -164,7 +172,11 @@ impl Model<'_> {
     fn has_room_for(&self, mode: Mode) -> bool {
         match mode {
             _ if self.parked.is_some() => false,
-            Mode::Permit { limit } => self.holders.len() < limit.get() as usize,
+            Mode::Permit { .. } => {
+                let is_full =
+                    |mode| matches!(mode, Mode::Permit { limit } if self.holders.len() >= limit.get() as usize);
+                !self.holders.iter().map(|holder| holder.entry.request.mode()).chain([mode]).any(is_full)
+            }
             _ => self.holders.iter().all(|holder| holder.entry.request.mode().is_compatible_with(mode)),
         }
     }
@@ -222,10 +234,10 @@ impl Model<'_> {
     fn new_entry(&mut self) -> Entry {
         let in_use = self.mode_in_use();
         let mut modes = modes(self.context, 2);
-        modes.extend(self.context.capabilities.permits.then(|| permit(3)));
+        modes.extend(self.mixes_limits.then(|| permit(3)));
         // Most requests agree with the mode of the holders.
         if self.random.random_bool(0.85) {
-            modes.retain(|mode| in_use.map_or(*mode != permit(3), |in_use| mode.agrees_with(in_use)));
+            modes.retain(|mode| in_use.map_or(*mode != permit(3), |in_use| agree(*mode, in_use)));
         }
         let mut request = self.context.request(&self.part);
         if self.random.random() {
@@ -246,7 +258,7 @@ impl Model<'_> {
     async fn request(&mut self) {
         let mut entry = self.new_entry();
         let mode = entry.request.mode();
-        let agrees = self.mode_in_use().is_none_or(|in_use| mode.agrees_with(in_use));
+        let agrees = self.mode_in_use().is_none_or(|in_use| agree(mode, in_use));
         let is_blocked = agrees && !(self.queue.is_empty() && self.has_room_for(mode));
         // Without `fifo`, the model can't tell which waiter gets the lock.
         entry.may_wait &= !is_blocked || self.context.capabilities.fifo && self.queue.len() < 4;

@@ -79,6 +79,9 @@ impl LockBackend for Backend {
                 let _ = RecordBackend::with_store(self.store.connect()).try_acquire(&endless).await;
                 Err(error)
             }
+            Err(error) if self.has(Flaw::DisagreementIgnored) && error.kind() == ErrorKind::InvalidConfig => {
+                Ok(Attempt::Held(LockInfo::free(request.key().clone())))
+            }
             Err(_) if self.has(Flaw::RefusedIsHeld) => Ok(Attempt::Held(LockInfo::free(request.key().clone()))),
             Err(error)
                 if [Flaw::DeadForGood, Flaw::RetryTakesOwnLock, Flaw::FailureEndsNotifications]

@@ -157,9 +157,7 @@ impl Backend {
             (Some(Flaw::PermitFreedTwice), Mode::Permit { limit }) => {
                 Mode::Permit { limit: limit.saturating_add(self.store.added_permits()) }
             }
-            (Some(Flaw::DisagreementIgnored), Mode::Permit { .. }) => {
-                Mode::Permit { limit: NonZeroU32::new(9).unwrap() }
-            }
+            (Some(Flaw::LimitsIgnored), Mode::Permit { .. }) => Mode::Permit { limit: NonZeroU32::new(9).unwrap() },
             (Some(Flaw::PermitLimitCutTo16Bits), Mode::Permit { limit }) => {
                 Mode::Permit { limit: limit.min(NonZeroU32::new(u16::MAX.into()).unwrap()) }
             }

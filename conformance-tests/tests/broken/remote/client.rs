@@ -4,7 +4,7 @@ use super::Flaw;
 use super::server::REFUSAL;
 use async_trait::async_trait;
 use dlock_core::backend::random_id;
-use dlock_core::record::{Change, ClockReading, HandOver, Polling, RecordStore, Snapshot, StoreTime, SwapOutcome};
+use dlock_core::record::{Change, ClockReading, Polling, RecordStore, Snapshot, StoreTime, SwapOutcome};
 use dlock_core::{Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Result};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
@@ -161,9 +161,7 @@ impl Client {
     }
 
     async fn write(&self, request: &[String], answer_by: Moment) -> Result<Reply> {
-        let is_certain = self.has(Flaw::NeverInDoubt)
-            || self.has(Flaw::BatchNeverInDoubt) && request[0] == "swap-many"
-            || self.has(Flaw::HandOverNeverInDoubt) && request[0] == "front";
+        let is_certain = self.has(Flaw::NeverInDoubt) || self.has(Flaw::BatchNeverInDoubt) && request[0] == "swap-many";
         let effect = if is_certain { Effect::NotApplied } else { Effect::Unknown };
         self.call(request, answer_by).await.map_err(|error| error.with_effect(effect))
     }
@@ -230,19 +228,6 @@ impl RecordStore for Client {
 
     async fn swap(&self, change: &Change<String>) -> Result<SwapOutcome<String>> {
         Ok(self.swap_all("swap", std::slice::from_ref(change)).await?.remove(0))
-    }
-
-    fn can_hand_over(&self) -> bool {
-        true
-    }
-
-    async fn hand_over(&self, change: &Change<String>, front: &HandOver) -> Result<Option<Snapshot<String>>> {
-        let HandOver { before, after, .. } = front.clone();
-        let version = self.new_version(&after);
-        let reply = self
-            .write(&["front".to_owned(), self.name_of(&change.key), before, after, version], change.answer_by)
-            .await?;
-        (!reply.fields.is_empty()).then(|| reply.snapshot(&reply.fields)).transpose()
     }
 
     fn max_batch_size(&self) -> usize {

@@ -127,11 +127,10 @@ impl Table {
     }
 
     fn answer(&mut self, request: &[&str]) -> Vec<String> {
-        let keeps_times = self.has(Flaw::HandOverKeepsTheTime) && request[0] == "front"
-            || self.has(Flaw::BatchKeepsTheTime) && request[0] == "swap-many";
+        let keeps_times = self.has(Flaw::BatchKeepsTheTime) && request[0] == "swap-many";
         let old_times = if keeps_times { self.written.clone() } else { BTreeMap::new() };
         let fields: Vec<String> = match *request {
-            ["swap" | "swap-many" | "front" | "delete", ..] if self.refuses_writes.load(Ordering::SeqCst) => {
+            ["swap" | "swap-many" | "delete", ..] if self.refuses_writes.load(Ordering::SeqCst) => {
                 vec![REFUSAL.to_owned()]
             }
             ["get-many", ref keys @ ..] if self.has(Flaw::BulkReadsFromAReplica) => {
@@ -140,13 +139,6 @@ impl Table {
             ["get" | "get-many", ref keys @ ..] => keys.iter().flat_map(|key| self.get(key)).collect(),
             [name @ ("swap" | "swap-many"), ref changes @ ..] => {
                 changes.chunks(4).map(|change| self.swap(name == "swap-many", change)).collect()
-            }
-            ["front", key, before, after, version] => {
-                let [old_version, record] = self.get(key);
-                let version = if self.has(Flaw::HandOverKeepsTheVersion) { &old_version } else { version };
-                let rest = record.strip_prefix(before);
-                rest.inspect(|rest| self.put(key, version, &format!("{after}{rest}")));
-                rest.into_iter().flat_map(|_| self.get(key)).collect()
             }
             ["scan", prefix] => self.scan(prefix, Duration::ZERO),
             ["scan", prefix, millis] => self.scan(prefix, Duration::from_millis(millis.parse().unwrap())),

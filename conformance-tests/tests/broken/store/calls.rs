@@ -63,23 +63,15 @@ impl RecordStore for Store {
     }
 
     fn can_hand_over(&self) -> bool {
-        matches!(self.flaw, None | Some(Flaw::HandOverReadsThenWrites))
+        false
     }
 
-    async fn hand_over(&self, change: &Change<u64>, front: &HandOver) -> Result<Option<Snapshot<u64>>> {
-        let row = |table: &Table| table.rows.get(change.key.as_str()).cloned();
-        let mut earlier = None;
-        if self.has(Flaw::HandOverReadsThenWrites) {
-            earlier = self.with(|table| row(table));
-            self.clock().sleep(Duration::from_millis(1)).await;
-        }
-        self.with(|table| {
-            let text = earlier.or_else(|| row(table)).map(|row| row.record).unwrap_or_default();
-            let Some(rest) = text.strip_prefix(&front.before) else { return Ok(None) };
-            let next = Record::decode(format!("{}{rest}", front.after).as_bytes())?;
-            self.write(table, &Change { expected: row(table).map(|row| row.version), next, ..change.clone() })?;
-            self.snapshot(row(table).as_ref()).map(Some)
-        })
+    async fn hand_over(&self, _: &Change<u64>, _: &HandOver) -> Result<Option<Snapshot<u64>>> {
+        Ok(None)
+    }
+
+    fn can_combine_reads(&self) -> bool {
+        true
     }
 
     fn take_prefetched(&self, _key: &LockKey) -> Option<Snapshot<u64>> {

@@ -45,7 +45,9 @@ pub(super) fn check(history: &History, acquisitions: &[Acquisition]) -> Vec<Viol
                 let details = format!("for {overlap:?}: {description}; and {}", describe(other.acquisition));
                 violations.push(Violation { kind: "two holders at the same time", details });
             }
-            if let Mode::Permit(limit) = mode
+            let modes = others.iter().map(|other| other.acquisition.mode).chain([mode]);
+            let limits = modes.filter_map(|mode| if let Mode::Permit(limit) = mode { Some(limit) } else { None });
+            if let Some(limit) = limits.min()
                 && others.len() >= usize::try_from(limit).unwrap_or(usize::MAX)
             {
                 let details = format!("{} for a limit of {limit}: {description}", others.len() + 1);

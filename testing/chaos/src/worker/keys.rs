@@ -1,5 +1,7 @@
 //! The keys for which all workers compete.
 
+use std::sync::LazyLock;
+
 /// The keys of plain locks.
 pub(super) const PLAIN: [(&str, Usage); 5] = [
     ("a", Usage::Exclusive),
@@ -11,6 +13,10 @@ pub(super) const PLAIN: [(&str, Usage); 5] = [
 
 /// Hundreds of tasks of one worker request shared or exclusive locks at once. The key is unused between these bursts.
 pub(super) const BURST: &str = "g";
+
+/// After a burst, a worker requests all of these at once, so that the requests share batches.
+pub(super) static ORDERS: LazyLock<Vec<String>> =
+    LazyLock::new(|| (0..32).map(|number| format!("order/{number}")).collect());
 
 /// The keys of finished jobs.
 pub(super) const JOBS: [&str; 3] = ["job/1", "job/2", "job/3"];
@@ -44,7 +50,7 @@ pub enum Usage {
     Exclusive,
     /// Workers request shared and exclusive locks.
     ReadersAndWriters,
-    /// Workers request one of two permits.
+    /// Workers request one of two permits. Some allow only one.
     TwoPermits,
 }
 
@@ -52,6 +58,6 @@ pub enum Usage {
 pub fn keys() -> Vec<(&'static str, Usage)> {
     let exclusive = [&JOBS[..], &TICKETS, &SEVERAL, &SCOPES, &ONCE, &[SPAWNED, ELECTION, ANY[0]]].concat();
     let exclusive: std::collections::BTreeSet<_> = exclusive.into_iter().collect();
-    let exclusive = exclusive.into_iter().map(|key| (key, Usage::Exclusive));
+    let exclusive = exclusive.into_iter().chain(ORDERS.iter().map(String::as_str)).map(|key| (key, Usage::Exclusive));
     PLAIN.into_iter().chain([(BURST, Usage::ReadersAndWriters)]).chain(exclusive).collect()
 }

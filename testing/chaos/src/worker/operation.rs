@@ -51,7 +51,7 @@ impl Operation {
             Usage::Exclusive => Mode::Exclusive,
             Usage::ReadersAndWriters if rng.random_bool(0.6) => Mode::Shared,
             Usage::ReadersAndWriters => Mode::Exclusive,
-            Usage::TwoPermits => Mode::Permit(2),
+            Usage::TwoPermits => Mode::Permit(if rng.random_bool(0.15) { 1 } else { 2 }),
         };
         // A client's tasks can pass a lock to each other only if they use the same TTL (rule T5). So most operations use a
         // TTL of one second.

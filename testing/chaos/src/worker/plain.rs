@@ -1,6 +1,7 @@
 //! The tasks that take plain locks, one by one or in bursts.
 
 use super::holding::Holding;
+use super::keys;
 use super::operation::{Operation, Wait};
 use super::task::{Task, random_time};
 use crate::history::{AcquisitionId, Mode, millis, now};
@@ -48,6 +49,11 @@ impl Task {
                 burst.spawn(async move { task.take_once(&Operation::of_burst(mode, task.index)).await });
             }
             burst.join_all().await;
+            let order = |(key, task): (&'static String, Arc<Self>)| async move {
+                task.take_once(&Operation { key, ..Operation::of_burst(Mode::Exclusive, task.index) }).await
+            };
+            let orders: tokio::task::JoinSet<_> = keys::ORDERS.iter().zip(tasks.clone()).map(order).collect();
+            orders.join_all().await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in both orders.
 
 use super::client::Client;
-use super::{jobs, moves, notes, parked, spawned, steps};
+use super::{jobs, moves, notes, parked, permits, spawned, steps};
 use crate::shell::TaskResult;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("order", Needs::Locks, order),
     ("shared locks", Needs::Locks, |one, other, key| two_holders(one, other, key, &["--shared"], &[])),
     ("permits", Needs::Locks, |one, other, key| two_holders(one, other, key, &["--permits=2"], &["--permits=2"])),
+    ("number of permits changes", Needs::Locks, permits::number_changes),
     ("ls and show", Needs::Locks, ls_and_show),
     ("break", Needs::Locks, break_lock),
     ("killed holder", Needs::Locks, killed_holder),

@@ -6,6 +6,7 @@ mod jobs;
 mod moves;
 mod notes;
 mod parked;
+mod permits;
 mod spawned;
 mod steps;
 
