@@ -100,7 +100,14 @@ async fn proxy_can_refuse_hold_back_and_delay_data() {
     let server = RedisServer::start();
     let proxy = Proxy::tcp(Framing::Resp, format!("127.0.0.1:{}", server.port())).await.unwrap();
     proxy.cut().await;
-    let refused = TcpStream::connect(proxy.address()).await.unwrap_err();
+    // While another test starts a process, that child has a copy of the listener. Its connections get no answer.
+    let refused = loop {
+        match TcpStream::connect(proxy.address()).await {
+            Ok(mut client) => drop(within("the reset", ask(&mut client, b"PING\r\n", b"\r\n")).await.unwrap_err()),
+            Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => {}
+            Err(error) => break error,
+        }
+    };
     assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
     proxy.heal().await;
     proxy.freeze(Direction::Down);

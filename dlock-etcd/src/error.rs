@@ -38,7 +38,7 @@ fn says(error: &EtcdError, text: &str) -> bool {
 /// Whether the client's auth token is of no more use: it has expired, the server has restarted, users or roles have changed, or logins
 /// were turned off.
 pub(crate) fn is_token_refused(error: &EtcdError) -> bool {
-    [OLD_TOKEN, "invalid auth token", LOGINS_OFF].iter().any(|text| says(error, text))
+    OLD_TOKEN.iter().chain(&["invalid auth token", LOGINS_OFF]).any(|text| says(error, text))
 }
 
 /// Whether a login has failed because the server needs none.
@@ -63,7 +63,8 @@ pub(crate) fn is_from_server(error: &Error) -> bool {
     matches!(source, Some(EtcdError::GRpcStatus(status)) if status.message().contains("etcdserver: "))
 }
 
-const OLD_TOKEN: &str = "revision of auth store is old";
+/// etcd 3.4.16 has the second wording.
+const OLD_TOKEN: [&str; 2] = ["revision of auth store is old", "revision in header is old"];
 const LOGINS_OFF: &str = "authentication is not enabled";
 const FULL: &str = "database space exceeded";
 const LEARNER: &str = "not supported for learner";
@@ -95,7 +96,7 @@ pub(crate) fn classify(error: &EtcdError) -> (ErrorKind, Effect) {
 
 fn of_status(code: i32, message: &str, source: Option<&(dyn StdError + 'static)>) -> (ErrorKind, Effect) {
     match code {
-        _ if message.contains(OLD_TOKEN) => (ErrorKind::Unavailable, Effect::NotApplied),
+        _ if OLD_TOKEN.iter().any(|text| message.contains(text)) => (ErrorKind::Unavailable, Effect::NotApplied),
         // Only this member refuses, because it is a learner or has just started. The code depends on its version.
         _ if message.contains(LEARNER) || message.contains("etcdserver: not capable") => {
             (ErrorKind::Unavailable, Effect::NotApplied)
@@ -218,6 +219,7 @@ mod tests {
             ),
             (3, "etcdserver: user name is empty", None, ErrorKind::Unauthorized, Effect::NotApplied),
             (3, "etcdserver: revision of auth store is old", None, ErrorKind::Unavailable, Effect::NotApplied),
+            (2, "auth: revision in header is old", None, ErrorKind::Unavailable, Effect::NotApplied),
             (3, "etcdserver: duplicate key given in txn request", None, ErrorKind::Unexpected, Effect::Unknown),
             (9, "etcdserver: authentication is not enabled", None, ErrorKind::Unavailable, Effect::NotApplied),
             (9, "etcdserver: rpc not supported for learner", None, ErrorKind::Unavailable, Effect::NotApplied),

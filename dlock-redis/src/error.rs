@@ -37,7 +37,7 @@ fn classify(error: &RedisError) -> (ErrorKind, Effect) {
             ),
         ) => (ErrorKind::Unavailable, Effect::NotApplied),
         // A command inside the script needs a permission that the user does not have.
-        _ if error.detail().is_some_and(|text| text.starts_with("The user executing the script can't")) => {
+        _ if error.detail().is_some_and(|text| FORBIDDEN_IN_SCRIPT.iter().any(|start| text.starts_with(start))) => {
             (ErrorKind::Unauthorized, Effect::NotApplied)
         }
         (Kind::RESP3NotSupported, _) => (ErrorKind::Unsupported, Effect::NotApplied),
@@ -101,6 +101,9 @@ fn is_about_the_database(error: &RedisError) -> bool {
 pub(crate) fn is_about_a_key(error: &RedisError) -> bool {
     matches!(error.code(), Some("NOPERM" | "CROSSSLOT"))
 }
+
+/// The wording of Redis 7.0, and that of later versions.
+const FORBIDDEN_IN_SCRIPT: [&str; 2] = ["The user executing the script can't", "ACL failure in script"];
 
 const NO_RESP3: &str =
     "the server does not support RESP3; use Redis 6.2 or newer, or Valkey, without a proxy that lacks HELLO";
