@@ -75,7 +75,7 @@ fn draw(pairs: &[Pair<'_>], path: &Path) -> Result<(), Box<dyn std::error::Error
     let doublings = || pairs.iter().map(|pair| pair.ratio().log2());
     let across = doublings().fold(-1.0, f64::min).floor()..doublings().fold(1.0, f64::max).ceil();
     let mut chart = ChartBuilder::on(&area)
-        .caption("Rate of dlock with many keys, as a ratio to another lock (higher is better)", font(20))
+        .caption("Rate of dlock as a ratio to another lock (higher is better)", font(20))
         .margin(14)
         .margin_left(400)
         .x_label_area_size(26)
