@@ -28,11 +28,14 @@ pub struct LockTable<DB: Dialect> {
     pub(crate) origin: String,
     /// Whether the client may send `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
+    /// How many statements for notes may be in the pool or wait for it.
+    pub(crate) note_turns: tokio::sync::Semaphore,
 }
 
 impl<DB: Dialect> LockTable<DB> {
     pub(crate) fn new(pool: Pool<DB>, options: SqlOptions, login: Option<Login>) -> Arc<Self> {
         Arc::new(Self {
+            note_turns: tokio::sync::Semaphore::new(pool.options().get_max_connections() as usize),
             connections: Connections::new(pool, login, &options),
             sql: DB::statements(&options.table, options.pooler),
             options,
