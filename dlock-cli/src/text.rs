@@ -87,11 +87,22 @@ pub(crate) fn holder(holder: &HolderInfo) -> String {
 pub(crate) fn holders(info: &LockInfo) -> String {
     let holders: Vec<_> = info.holders.iter().map(holder).collect();
     let holders = if holders.is_empty() { "no client at the moment".to_owned() } else { holders.join("; ") };
+    let holders = permits(info).map_or_else(|| holders.clone(), |permits| format!("{holders}; {permits}"));
     match info.waiters.as_ref().map(Vec::len) {
         None | Some(0) => holders,
         Some(1) => format!("{holders}; 1 waits"),
         Some(count) => format!("{holders}; {count} wait"),
     }
+}
+
+/// Names the number of permits in force, which is the smallest among the holders, and a smaller one that a waiter brings.
+pub(crate) fn permits(info: &LockInfo) -> Option<String> {
+    let limit = |mode| if let Some(dlocks::Mode::Permit { limit }) = mode { Some(limit) } else { None };
+    let in_force = info.holders.iter().filter_map(|holder| limit(holder.mode)).min()?;
+    let lower =
+        info.waiters.iter().flatten().filter_map(|waiter| limit(waiter.mode)).min().filter(|lower| *lower < in_force);
+    let lower = lower.map(|lower| format!(", but a waiter allows only {lower}")).unwrap_or_default();
+    Some(format!("permits in force {in_force}, in use {}{lower}", info.holders.len()))
 }
 
 /// Explains a lock that never becomes free, because its key has another program's data.

@@ -157,7 +157,9 @@ fn change_permits(store: &TestStore) {
     end(old);
     shows("permits in force 3, in use 3");
     wait_until("all commands have run", SOON, || store.journal().matches("in\n").count() == 4);
-    new.into_iter().for_each(end);
+    let lower = start("1");
+    shows("in use 3, but a waiter allows only 1");
+    new.into_iter().chain([lower]).for_each(end);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use crate::client::OwnClient;
 use crate::collection::Collection;
 use crate::deployment::{Deployment, Source};
 use crate::error::NO_PRIMARY;
+use crate::notes::Notes;
 use crate::settings::{MONGO_CAPABILITIES, Settings};
 use crate::sharding::check_shard_key;
 use crate::store::{MongoBackend, MongoStore, StoreInner};
@@ -105,7 +106,7 @@ impl MongoStore {
         let (topology, [locks, notes]) = retry_connect(&clock, answer_by, is_temporary, attempt).await?;
         let notifier = WaiterNotifier::default();
         let watcher = (topology == Topology::ReplicaSet).then(|| Watcher::start(locks.clone(), notifier.clone()));
-        let inner = Arc::new(StoreInner { settings, locks, notes, notifier, watcher });
+        let inner = Arc::new(StoreInner { settings, locks, notes: Notes::new(notes), notifier, watcher });
         let purger = Purger::for_url(Self(inner.clone(), Purger::default()), url)?;
         Ok(Self(inner, purger))
     }

@@ -47,7 +47,7 @@ fn members(diagnosis: &mut Diagnosis, hello: &Document) {
 }
 
 async fn eviction(diagnosis: &mut Diagnosis, store: &StoreInner) -> Result<()> {
-    match tokio::try_join!(deleter(&store.locks), deleter(&store.notes)) {
+    match tokio::try_join!(deleter(&store.locks), deleter(&store.notes.collection)) {
         Ok((None, None)) => diagnosis.ok("eviction", "the server deletes no locks and no notes"),
         Ok((Some(warning), _) | (_, Some(warning))) => diagnosis.warn("eviction", warning),
         Err(error) if error.kind() == ErrorKind::Unauthorized => diagnosis.unknown(
@@ -92,7 +92,7 @@ fn rights(diagnosis: &mut Diagnosis, store: &StoreInner, status: &Document) {
     let to_write = ["find", "insert", "update"];
     let lacks = [
         (missing(&store.locks, &to_write), "it can't take locks"),
-        (missing(&store.notes, &to_write), "jobs and moves fail"),
+        (missing(&store.notes.collection, &to_write), "jobs and moves fail"),
         (missing(&store.locks, &["remove"]).filter(|_| store.settings.purges), "purge_after has no effect"),
         (missing(&store.locks, &["changeStream"]).filter(|_| store.watcher.is_some()), "waiters poll"),
     ];

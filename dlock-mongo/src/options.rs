@@ -10,7 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use std::time::Duration;
 
 /// A connection serves one request at a time, and the server commits concurrent writes together.
-const POOL_SIZE: u32 = 32;
+pub(crate) const POOL_SIZE: u32 = 32;
 const MAX_CONNECTING: u32 = 8;
 
 /// For `mongodb+srv://`, this function asks DNS for the hosts. It has no time limit.

@@ -1,6 +1,7 @@
 //! [`MongoStore`]: stores lock records in a collection.
 
 use crate::collection::{Collection, Scanned, Stored, Swapped};
+use crate::notes::Notes;
 use crate::settings::{Settings, capabilities};
 use crate::watcher::{Watcher, granted};
 use async_trait::async_trait;
@@ -37,7 +38,7 @@ pub struct MongoStore(pub(crate) Arc<StoreInner>, pub(crate) Purger);
 pub(crate) struct StoreInner {
     pub(crate) settings: Settings,
     pub(crate) locks: Collection,
-    pub(crate) notes: Collection,
+    pub(crate) notes: Notes,
     pub(crate) notifier: WaiterNotifier,
     /// Only a replica set has one. A standalone server has no change streams, and through `mongos` an event can take many seconds.
     pub(crate) watcher: Option<Watcher>,

@@ -3,7 +3,7 @@
 use crate::cli::StoreArgs;
 use crate::exit::{FREE, Failure};
 use crate::{store, text};
-use dlocks::{LockInfo, Mode};
+use dlocks::LockInfo;
 use std::process::ExitCode;
 
 pub(crate) async fn show(store: &StoreArgs, key: &str, json: bool, quiet: bool) -> Result<ExitCode, Failure> {
@@ -43,9 +43,7 @@ fn as_text(info: &LockInfo) -> String {
         ];
         text += &entry("waits", waiter.label.as_deref().unwrap_or("-"), &facts, waiter.id.as_str());
     }
-    text.extend(
-        permits_in_force(info).map(|limit| format!("permits in force {limit}, in use {}\n", info.holders.len())),
-    );
+    text.extend(text::permits(info).map(|permits| permits + "\n"));
     text.extend(text::foreign_data(info).map(|warning| warning + "\n"));
     if text.is_empty() {
         text.push_str("free: the lock has no holder and no waiter\n");
@@ -54,12 +52,6 @@ fn as_text(info: &LockInfo) -> String {
         text.push_str(&format!("last token {token}\n"));
     }
     text
-}
-
-/// The smallest number among the holders.
-fn permits_in_force(info: &LockInfo) -> Option<u32> {
-    let limit = |mode| if let Some(Mode::Permit { limit }) = mode { Some(limit.get()) } else { None };
-    info.holders.iter().filter_map(|holder| limit(holder.mode)).min()
 }
 
 fn entry(verb: &str, label: &str, facts: &[Option<String>], id: &str) -> String {
