@@ -142,3 +142,17 @@ def test_waiters_and_holders_keep_trying_in_an_outage(server: Server, pool: Thre
     assert [call.result(PATIENCE) for call in patient] == [True, True]
     eventually(lambda: is_unused(locks, "released"))
     eventually(lambda: report.history().last_success)
+
+
+def test_at_least_is_stored_until_the_lease_ends(server: Server, pool: ThreadPoolExecutor) -> None:
+    locks = server.connect()
+    guards = [locks.lock(f"{ttl} s", ttl=ttl, at_least=3600).acquire() for ttl in (6, 3600)]
+    server.kill()
+    expiring, lasting = (pool.submit(guard.release) for guard in guards)
+    with pytest.raises(dlocks.Error):
+        expiring.result(PATIENCE / 5)
+    assert not lasting.done()
+
+    server.start()
+    lasting.result(PATIENCE)
+    assert locks.inspect("3600 s").holders[0].label.startswith("[finished]")
