@@ -15,6 +15,12 @@ pub fn next_time(period: &Period, after: SystemTime) -> Result<SystemTime> {
     period.clone().for_schedule().bounds_around(millis_at(after)).map(|[_, end]| time_at(end))
 }
 
+/// The beginning of the period for which a call at this time counts.
+#[deprecated(note = "use `Held::scheduled_at`")]
+pub fn period_start(period: &Period, due: SystemTime) -> Option<SystemTime> {
+    period.for_call_at(millis_at(due)).ok()?.period().map(|[start, ..]| time_at(start))
+}
+
 /// All times of these schedules.
 pub fn union(schedules: &[Period]) -> Result<Period> {
     Period::union(schedules)
