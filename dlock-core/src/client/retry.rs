@@ -253,7 +253,8 @@ impl<'a> Retry<'a> {
             self.next_try = now;
             return Verdict::Again(error);
         }
-        let verdict = if sort == Sort::Refusal { self.judge_refusal(error, now) } else { self.judge_outage(error) };
+        let verdict =
+            if sort == Sort::Refusal { self.judge_refusal(error, now) } else { self.judge_outage(error, now) };
         match verdict {
             Verdict::Again(error) => self.judge_limit(error, now),
             verdict => verdict,
@@ -289,15 +290,20 @@ impl<'a> Retry<'a> {
         Verdict::Again(error)
     }
 
-    fn judge_outage(&mut self, error: Error) -> Verdict {
+    fn judge_outage(&mut self, error: Error, now: Moment) -> Verdict {
         // A store may refuse requests both before and after its restart.
         self.short_until = None;
         match self.outage {
             OutageLimit::At(end) if self.next_try >= end => Verdict::TooLate(error),
-            OutageLimit::After(longest) if error.has_lasted() || self.next_try >= self.failing_since + longest => {
+            OutageLimit::At(_) => Verdict::Again(error),
+            OutageLimit::After(longest) if error.has_lasted() || now >= self.failing_since + longest => {
                 Verdict::TooLate(error.lasted())
             }
-            _ => Verdict::Again(error),
+            // The call must outlast an outage of this length, so the last try comes at its end.
+            OutageLimit::After(longest) => {
+                self.next_try = self.next_try.min(self.failing_since + longest);
+                Verdict::Again(error)
+            }
         }
     }
 
@@ -434,6 +440,14 @@ mod tests {
                 .collect();
             assert_eq!(seconds, expected, "{stake:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn last_try_comes_at_the_end_of_the_longest_outage() {
+        let locks = served_client().await;
+        let began = locks.clock().now();
+        give_up(locks.0.store.retry(Stake::Place, Moment::MAX).within_outage(LIMIT), Unavailable);
+        assert_eq!(locks.clock().now().since(began), LIMIT);
     }
 
     #[tokio::test]
