@@ -4,7 +4,7 @@
 //! preference of its client. So the program's own client is as safe as dlock's.
 
 use crate::client::OwnClient;
-use crate::error::{Failure, check_write, no_answer, strange_reply};
+use crate::error::{Failure, check_write, no_answer, shut_down, strange_reply};
 use crate::settings::GRANULARITY;
 use dlock_core::record::{ClockReading, StoreTime};
 use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result, locked};
@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 /// A standalone server, a replica set or a sharded cluster.
 pub(crate) struct Deployment {
@@ -25,6 +26,8 @@ pub(crate) struct Deployment {
     runtime: Handle,
     state: Mutex<State>,
     is_standalone: AtomicBool,
+    /// Each request has a receiver for as long as it uses the driver.
+    is_shut_down: watch::Sender<bool>,
 }
 
 struct State {
@@ -76,6 +79,7 @@ impl Deployment {
             runtime: Handle::current(),
             state: Mutex::new(State { source, generation: 0, silent_since: None }),
             is_standalone: AtomicBool::new(false),
+            is_shut_down: watch::Sender::new(false),
         })
     }
 
@@ -193,11 +197,17 @@ impl Deployment {
         let this = self.clone();
         let generation = locked(&self.state).generation;
         let database = self.client().database(database);
+        let mut is_shut_down = self.is_shut_down.subscribe();
         let task = self.runtime.spawn(async move {
             let sent = this.clock.now();
             locked(&this.state).silent_since.get_or_insert(sent);
             let command = database.run_command(command).selection_criteria(SelectionCriteria::from(preference));
-            let result = match this.clock.timeout_at(answer_by, command.into_future()).await {
+            let reply = tokio::select! {
+                biased;
+                _ = is_shut_down.wait_for(|is_shut_down| *is_shut_down) => return Err(shut_down().into()),
+                reply = this.clock.timeout_at(answer_by, command.into_future()) => reply,
+            };
+            let result = match reply {
                 Some(Ok(body)) => Ok(Reply { body, sent, received: this.clock.now() }),
                 Some(Err(error)) => Err(Failure::from(error)),
                 None => Err(no_answer().into()),
@@ -255,7 +265,11 @@ impl Deployment {
             return;
         }
         let clock = self.clock.clone();
+        let requests = self.is_shut_down.clone();
+        requests.send_replace(true);
         let task = self.runtime.spawn(async move {
+            // The driver panics if a request asks for a connection during the shutdown.
+            requests.closed().await;
             clock.timeout_at(answer_by, client.shutdown().immediate(true).into_future()).await;
         });
         self.clock.timeout_at(answer_by, task).await;

@@ -159,3 +159,8 @@ pub(crate) fn strange_reply() -> Error {
     let message = "the server's reply lacks a field; use MongoDB itself, version 5.0 or newer";
     Error::new(ErrorKind::Unexpected, message).with_effect(Effect::Unknown)
 }
+
+/// The error of a request that `close` has cut off.
+pub(crate) fn shut_down() -> Error {
+    Error::new(ErrorKind::Closed, "the MongoDB client was shut down").with_effect(Effect::Unknown)
+}

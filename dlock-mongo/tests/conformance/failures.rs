@@ -1,9 +1,10 @@
 //! Servers that are missing, hang, crash or are cut off.
 
 use crate::common::{assert_error, assert_finding, connect, raw_client, registry, run, until, use_lock};
-use dlock_core::ErrorKind::{InvalidConfig, Unavailable, Unsupported};
-use dlock_core::{Locks, Registry, Result, Severity};
+use dlock_core::ErrorKind::{Closed, InvalidConfig, Unavailable, Unsupported};
+use dlock_core::{LockBackend, LockKey, Locks, Registry, Result, Severity};
 use dlock_fixtures::{MongoOptions, MongoServer, Relay, with_data_on_disk};
+use dlock_mongo::{MongoBackend, MongoStore};
 use futures_util::future::join_all;
 use mongodb::bson::{Bson, Document, doc};
 use std::time::{Duration, Instant};
@@ -170,4 +171,24 @@ pub(crate) async fn standalone_server_keeps_what_a_client_has_read() {
     server.restart();
     let info = connect(&server.url()).await.unwrap().inspect("not in the journal").await.unwrap();
     assert!(info.is_held() && info.last_token >= Some(guard.token()), "{info:?}");
+}
+
+pub(crate) async fn close_ends_the_requests_in_flight_without_a_panic() {
+    let server = MongoServer::start_standalone(&MongoOptions::default());
+    let url = format!("{}&op_timeout=30s", server.url()).parse().unwrap();
+    let key = LockKey::new("one").unwrap();
+    for _ in 0..10 {
+        let backend = MongoBackend::with_store(MongoStore::connect(&url).await.unwrap());
+        let look = async |_| loop {
+            if let Err(error) = backend.inspect(&key).await {
+                return error;
+            }
+        };
+        let close = async {
+            backend.inspect(&key).await.unwrap();
+            backend.close().await.unwrap();
+        };
+        let (errors, ()) = tokio::join!(join_all((0..50).map(look)), close);
+        assert!(errors.iter().all(|error| error.kind() == Closed), "{errors:?}");
+    }
 }

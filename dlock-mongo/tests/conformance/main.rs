@@ -52,6 +52,7 @@ fn own_tests() -> ExitCode {
         failures::unreachable_server_is_named,
         failures::replica_set_without_a_configuration_is_named,
         failures::hanging_server_does_not_exhaust_the_pool,
+        failures::close_ends_the_requests_in_flight_without_a_panic,
         failures::secondary_alone_and_arbiter_are_named "full: starts three servers",
         failures::cut_off_primary_neither_grants_nor_reports_a_free_lock "full: starts three servers",
         failures::standalone_server_keeps_confirmed_locks_through_crashes "full: restarts a server several times",
