@@ -1,6 +1,7 @@
 //! Writes the documents of many locks with one command, for which a majority confirms once.
 //!
-//! The reply only counts the written documents, but it names each statement that fails. So a statement that meets another version fails.
+//! The reply only counts the documents that it has met, but names each statement that inserts or fails. So a replacement that meets
+//! another version fails. That takes the server as long as many writes, so only locks without waiters share a command.
 
 use crate::collection::{Collection, new_id};
 use crate::error::{DUPLICATE_KEY, FAILED_CONVERSION, failed_statements, strange_reply};
@@ -8,11 +9,16 @@ use dlock_core::record::Change;
 use dlock_core::{Moment, Result};
 use mongodb::bson::{Document, doc};
 
+/// Whether a conflict is unlikely.
+pub(crate) fn suits(change: &Change<String>) -> bool {
+    change.next.queue.is_empty() && change.next.holders.len() <= 1
+}
+
 /// `more` returns the fields that a document has besides its record. Returns the new versions, and `None` for each change that was not
 /// written.
 pub(crate) async fn swap(
     collection: &Collection,
-    changes: &[Change<String>],
+    changes: &[&Change<String>],
     more: impl Fn(&Change<String>) -> Document + Send,
     answer_by: Moment,
 ) -> Result<Vec<Option<String>>> {
@@ -28,31 +34,40 @@ pub(crate) async fn swap(
     let reply = collection.deployment.write_each(&collection.database, command, &conflicts, answer_by).await;
     let reply = reply.map_err(|failure| collection.needs("the rights find, insert and update", failure))?;
     for failed in failed_statements(&reply.body) {
-        let index = failed.get_i32("index").ok().and_then(|index| usize::try_from(index).ok());
-        *index.and_then(|index| versions.get_mut(index)).ok_or_else(strange_reply)? = None;
+        *index_of(failed).and_then(|index| versions.get_mut(index)).ok_or_else(strange_reply)? = None;
     }
-    let written = reply.body.get_i32("n").ok().and_then(|count| usize::try_from(count).ok());
-    if written != Some(versions.iter().flatten().count()) {
+    let met = reply.body.get_i32("n").ok().and_then(|count| usize::try_from(count).ok());
+    if met != Some(versions.iter().flatten().count()) {
         return Err(strange_reply());
+    }
+    let inserted = reply.body.get_array("upserted").into_iter().flatten();
+    let inserted: Vec<_> = inserted.filter_map(|statement| index_of(statement.as_document()?)).collect();
+    for (index, (change, version)) in changes.iter().zip(&mut versions).enumerate() {
+        version.take_if(|_| change.expected.is_none() && !inserted.contains(&index));
     }
     let written = changes.iter().zip(&versions).filter(|(_, version)| version.is_some());
     written.for_each(|(change, _)| collection.marks.record_change(&change.key));
     Ok(versions)
 }
 
-/// If no document has the expected version, the server makes one from the query, and tries to insert it. For a new record, that fails if
-/// the key exists. For any other, the pipeline fails, because that document has no text.
+fn index_of(statement: &Document) -> Option<usize> {
+    usize::try_from(statement.get_i32("index").ok()?).ok()
+}
+
+/// If no document matches, the server makes one from the query, which has no text. A new record replaces only that one. For any other
+/// record, the pipeline then fails.
 fn statement(field: &str, change: &Change<String>, version: &str, mut fields: Document) -> Document {
     let key = change.key.as_str();
     fields.extend(doc! { "_id": key, "v": version, field: change.next.encode() });
-    let mut next = doc! { "$mergeObjects": [{ "$literal": fields }, { "at": "$$NOW" }] };
-    if change.expected.is_some() {
-        let has_text = doc! { "$eq": [{ "$type": format!("${field}") }, "string"] };
-        next = doc! { "$cond": [has_text, next, { "$toInt": { "$concat": ["$v", " is not the present version"] } }] };
-    }
-    doc! {
-        "q": { "_id": key, "v": change.expected.as_deref().unwrap_or(version) },
-        "u": [{ "$replaceWith": next }],
-        "upsert": true,
-    }
+    let next = doc! { "$mergeObjects": [{ "$literal": fields }, { "at": "$$NOW" }] };
+    let has_text = doc! { "$eq": [{ "$type": format!("${field}") }, "string"] };
+    let (query, next) = match &change.expected {
+        // Another program's document stays as it is.
+        None => (doc! { "_id": key, field: { "$type": "string" } }, doc! { "$cond": [has_text, "$$ROOT", next] }),
+        Some(expected) => {
+            let fail = doc! { "$toInt": { "$concat": ["$v", " is not the present version"] } };
+            (doc! { "_id": key, "v": expected }, doc! { "$cond": [has_text, next, fail] })
+        }
+    };
+    doc! { "q": query, "u": [{ "$replaceWith": next }], "upsert": true }
 }

@@ -1,5 +1,6 @@
 //! [`MongoStore`]: stores lock records in a collection.
 
+use crate::batch;
 use crate::collection::{Collection, Scanned, Stored, Swapped};
 use crate::notes::Notes;
 use crate::settings::{Settings, capabilities};
@@ -9,9 +10,9 @@ use dlock_core::backend::NoteStore;
 use dlock_core::record::{
     Change, ClockReading, Purge, Purger, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier,
 };
-use dlock_core::{Capabilities, Clock, Diagnosis, HolderId, LockKey, Moment, Result, Wake};
+use dlock_core::{Capabilities, Clock, Diagnosis, Effect, HolderId, LockKey, Moment, Result, Wake};
 use futures_core::stream::BoxStream;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::{StreamExt, TryStreamExt};
 use mongodb::bson::{Document, doc};
 use std::future::ready;
@@ -65,6 +66,23 @@ impl MongoStore {
             fields.insert("granted", granted);
         }
         fields
+    }
+
+    async fn swap_together(&self, changes: &[&Change<String>]) -> Result<Vec<SwapOutcome<String>>> {
+        let Some(answer_by) = changes.iter().map(|change| change.answer_by).max() else { return Ok(Vec::new()) };
+        let versions = batch::swap(&self.0.locks, changes, |change| self.fields_of(change), answer_by).await?;
+        let outcome = |(change, version)| async move {
+            match version {
+                Some(version) => SwapOutcome::Written { version: Some(version), reading: None },
+                None => self.swap_beside_batch(change).await,
+            }
+        };
+        Ok(join_all(changes.iter().copied().zip(versions).map(outcome)).await)
+    }
+
+    /// Alone, a change that conflicts gets the present record. After an error, the caller reads it.
+    async fn swap_beside_batch(&self, change: &Change<String>) -> SwapOutcome<String> {
+        self.swap(change).await.unwrap_or(SwapOutcome::Conflict(None))
     }
 
     fn is_notified(&self) -> bool {
@@ -135,16 +153,17 @@ impl RecordStore for MongoStore {
     }
 
     async fn swap_many(&self, changes: &[Change<String>]) -> Result<Vec<SwapOutcome<String>>> {
-        let Some(answer_by) = changes.iter().map(|change| change.answer_by).max() else { return Ok(Vec::new()) };
-        let versions = crate::batch::swap(&self.0.locks, changes, |change| self.fields_of(change), answer_by).await?;
-        let outcome = |(change, version)| async move {
-            match version {
-                Some(version) => SwapOutcome::Written { version: Some(version), reading: None },
-                // Alone, the change gets the present record. After an error, the caller reads it.
-                None => self.swap(change).await.unwrap_or(SwapOutcome::Conflict(None)),
-            }
-        };
-        Ok(join_all(changes.iter().zip(versions).map(outcome)).await)
+        let (shared, others): (Vec<_>, Vec<_>) = changes.iter().partition(|change| batch::suits(change));
+        let others = join_all(others.into_iter().map(|change| self.swap_beside_batch(change)));
+        let (shared, others) = join(self.swap_together(&shared), others).await;
+        // The others may have been written.
+        let shared =
+            shared.map_err(|error| if others.is_empty() { error } else { error.with_effect(Effect::Unknown) })?;
+        let (mut shared, mut others) = (shared.into_iter(), others.into_iter());
+        Ok(changes
+            .iter()
+            .filter_map(|change| if batch::suits(change) { shared.next() } else { others.next() })
+            .collect())
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&String>, at_most: Duration) -> Result<()> {
