@@ -60,6 +60,7 @@ impl Prepared {
         let start = if known.is_empty() { FORGET } else { "" };
         let prepare = if known.contains(name) { "" } else { prepare };
         known.extend((!prepare.is_empty()).then_some(name));
-        AssertSqlSafe(format!("{before}{start}{ONE_PLAN}{prepare}{execute}"))
+        // `before` may wait for a gate, and all that follows it delays a hand-over.
+        AssertSqlSafe(format!("{ONE_PLAN}{before}{start}{prepare}{execute}"))
     }
 }
