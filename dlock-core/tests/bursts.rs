@@ -2,17 +2,18 @@
 #![allow(clippy::unwrap_used)]
 
 use async_trait::async_trait;
-use dlock_core::backend::Parked;
+use dlock_core::backend::{Note, NoteStore, Parked};
 use dlock_core::memory::Memory;
 use dlock_core::{
-    Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, Lease, LockBackend, LockGuard,
-    LockInfo, LockKey, Locks, LocksBuilder, Moment, Release, Request, Result, Ticket,
+    Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, Job, JobOutcome, Lease,
+    LockBackend, LockGuard, LockInfo, LockKey, Locks, LocksBuilder, Moment, Release, Request, Result, Ticket,
 };
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// How long the server takes for a request.
@@ -26,6 +27,7 @@ const OP_TIMEOUT: Duration = LocksBuilder::OP_TIMEOUT;
 struct Server {
     clock: Clock,
     order: tokio::sync::Mutex<()>,
+    notes_at_once: Semaphore,
     longest_wait: Mutex<Duration>,
     is_silent: AtomicBool,
 }
@@ -42,6 +44,12 @@ impl Server {
         let mut longest = self.longest_wait.lock().unwrap();
         *longest = self.clock.now().since(sent).max(*longest);
         Ok(())
+    }
+
+    /// Other requests overtake those for notes, whose answers come in waves.
+    async fn serve_note(&self) {
+        let _turn = self.notes_at_once.acquire().await;
+        self.clock.sleep(EACH * 60).await;
     }
 
     async fn serve_request(&self, request: &Request) -> Result<()> {
@@ -136,8 +144,29 @@ impl LockBackend for Served<Memory> {
         self.inner.prolong_at_least(request, parked).await
     }
 
+    fn notes(&self) -> Option<&dyn NoteStore> {
+        Some(self)
+    }
+
     async fn close(&self) -> Result<()> {
         self.inner.close().await
+    }
+}
+
+#[async_trait]
+impl NoteStore for Served<Memory> {
+    async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
+        self.server.serve_note().await;
+        self.inner.notes().unwrap().read_note(name).await
+    }
+
+    async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        self.server.serve_note().await;
+        self.inner.notes().unwrap().swap_note(name, expected, text).await
+    }
+
+    fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
+        self.inner.notes().unwrap().list_notes(prefix)
     }
 }
 
@@ -184,7 +213,8 @@ impl Lease for Served<Arc<dyn Lease>> {
 async fn run<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Locks, Arc<Server>) -> F) {
     let clock = Clock::manual();
     let (order, longest_wait, is_silent) = Default::default();
-    let server = Arc::new(Server { clock: clock.clone(), order, longest_wait, is_silent });
+    let notes_at_once = Semaphore::new(16);
+    let server = Arc::new(Server { clock: clock.clone(), order, notes_at_once, longest_wait, is_silent });
     let backend = Served { server: server.clone(), inner: Memory::with_clock(clock.clone()) };
     let locks = Locks::builder(Arc::new(backend)).ttl(HOUR).build().unwrap();
     let test = tokio::spawn(test(locks, server));
@@ -287,6 +317,30 @@ async fn finished_job_is_parked_although_a_burst_outlasts_its_lease() {
             job.release().await.unwrap();
         });
         assert!(locks.inspect("job").await.unwrap().holders[0].is_finished_job());
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn burst_of_slow_notes_delays_neither_a_lock_nor_the_record_of_a_run() {
+    run(|locks, _| async move {
+        // Only the renewals show that the store works between two waves.
+        let _guard = locks.lock("held").ttl(TTL / 2).acquire().await.unwrap();
+        let job = |name: String| locks.job(name).once_for("1");
+        let look = |job: Job| async move { job.done().await };
+        let work = async |_| {
+            let looks = tokio::spawn(burst((0..300).map(|key| look(job(format!("k{key}")))).collect::<Vec<_>>()));
+            locks.clock().sleep(EACH).await;
+            Ok::<_, Error>((looks, locks.clock().now()))
+        };
+        let JobOutcome::Ran((looks, ended)) = job("one".into()).run(work).await.unwrap() else { panic!("skipped") };
+        assert!(locks.clock().now().since(ended) < OP_TIMEOUT * 2);
+        while !looks.is_finished() {
+            let began = locks.clock().now();
+            locks.lock("plain").run(async |_| {}).await.unwrap();
+            assert!(locks.clock().now().since(began) < EACH * 10);
+        }
+        looks.await.unwrap();
     })
     .await;
 }

@@ -26,6 +26,8 @@ struct RemoteStore {
     has_rival: bool,
     /// If set, the client reads the store's clock only in replies, and the time in the reply to a read is this old.
     read_lag: Option<Duration>,
+    /// The server serves one request after another, and takes this time for each.
+    server: Arc<tokio::sync::Mutex<Duration>>,
 }
 
 impl RemoteStore {
@@ -39,6 +41,14 @@ impl RemoteStore {
             conflicts: Arc::default(),
             has_rival: false,
             read_lag: None,
+            server: Arc::default(),
+        }
+    }
+
+    async fn serve(&self) {
+        let each = self.server.lock().await;
+        if !each.is_zero() {
+            self.clock().sleep(*each).await;
         }
     }
 
@@ -81,6 +91,7 @@ impl RecordStore for RemoteStore {
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
         self.reads.fetch_add(1, Ordering::SeqCst);
         self.clock().sleep(self.delay).await;
+        self.serve().await;
         let snapshot = self.inner.read(key, answer_by).await;
         let reading = self.read_lag.and_then(|lag| self.reading(lag));
         self.clock().sleep(self.delay).await;
@@ -89,6 +100,7 @@ impl RecordStore for RemoteStore {
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         self.clock().sleep(self.delay + self.write_time).await;
+        self.serve().await;
         if self.has_rival {
             let token = u64::from(self.conflicts.load(Ordering::SeqCst)) + 1;
             let record = Record { last_token: token, last_exclusive: token, ..Record::default() };
@@ -295,4 +307,34 @@ async fn many_readers_of_one_client_keep_their_leases() {
     let guards = readers.await.unwrap();
     pass(&clock, 3_000).await;
     assert_eq!(guards.iter().filter(|guard| !guard.is_valid()).count(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn standbys_that_ask_for_more_than_the_store_serves_cost_their_client_no_lock() {
+    const EACH: Duration = Duration::from_millis(10);
+    const STANDBYS: usize = 600;
+    let (clock, memory) = start();
+    let store = RemoteStore { server: Arc::new(EACH.into()), ..RemoteStore::new(&memory, 0) };
+    let test = tokio::spawn(async move {
+        let (other, locks) = (Locks::new(memory).unwrap(), store.client());
+        let held = locks.lock("held").ttl(Duration::from_secs(3)).acquire().await.unwrap();
+        let mut guards = Vec::new();
+        let mut standbys = tokio::task::JoinSet::new();
+        for key in (0..STANDBYS).map(|number| format!("job/{number}")) {
+            guards.push(other.lock(&key).ttl(Duration::from_secs(3_600)).acquire().await.unwrap());
+            standbys.spawn(locks.lock(key).run(async |_| {}));
+        }
+        for _ in 0..30 {
+            locks.lock("plain").run(async |_| {}).await.unwrap();
+            locks.clock().sleep(Duration::from_secs(1)).await;
+        }
+        held.check().unwrap();
+        drop(guards);
+        standbys.join_all().await.into_iter().for_each(Result::unwrap);
+    });
+    while !test.is_finished() {
+        tokio::time::sleep(EACH).await;
+        clock.advance(EACH);
+    }
+    test.await.unwrap();
 }

@@ -9,6 +9,7 @@ use crate::options::SqlOptions;
 use crate::reply::{Reply, snapshot};
 use crate::schema::{self, Found, VERSION};
 use crate::statements::{Arg, Statements};
+use dlock_core::backend::NoteTurns;
 use dlock_core::record::{Snapshot, WaiterNotifier};
 use dlock_core::{Clock, Error, LockKey, Moment, Result};
 use sqlx::Pool;
@@ -28,14 +29,13 @@ pub struct LockTable<DB: Dialect> {
     pub(crate) origin: String,
     /// Whether the client may send `update_many`, which needs MariaDB 10.6 or newer.
     pub(crate) updates_many: AtomicBool,
-    /// How many statements for notes may be in the pool or wait for it.
-    pub(crate) note_turns: tokio::sync::Semaphore,
+    pub(crate) note_turns: NoteTurns,
 }
 
 impl<DB: Dialect> LockTable<DB> {
     pub(crate) fn new(pool: Pool<DB>, options: SqlOptions, login: Option<Login>) -> Arc<Self> {
         Arc::new(Self {
-            note_turns: tokio::sync::Semaphore::new(pool.options().get_max_connections() as usize),
+            note_turns: NoteTurns::new(pool.options().get_max_connections() as usize),
             connections: Connections::new(pool, login, &options),
             sql: DB::statements(&options.table, options.pooler),
             options,

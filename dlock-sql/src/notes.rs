@@ -12,28 +12,16 @@ use dlock_core::{Clock, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::sync::Arc;
-use tokio::sync::SemaphorePermit;
 
 #[derive(Debug)]
 pub(crate) struct Notes<DB: Dialect>(pub(crate) Arc<LockTable<DB>>);
-
-impl<DB: Dialect> Notes<DB> {
-    /// Waits outside the pool's queue, and returns the statement's time limit. Notes share no statements, so a thousand jobs would
-    /// otherwise stand in front of each statement for a lock (rule K5).
-    async fn turn(&self) -> (Option<SemaphorePermit<'_>>, Moment) {
-        let connections = &self.0.connections;
-        let answer_by = connections.limit(Moment::MAX);
-        let turn =
-            Clock::system().timeout_at(answer_by - connections.op_timeout / 4, self.0.note_turns.acquire()).await;
-        (turn.and_then(Result::ok), answer_by)
-    }
-}
 
 #[async_trait]
 impl<DB: Dialect> NoteStore for Notes<DB> {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
         let key = format!("{name}{NOTE_MARK}");
-        let (_turn, answer_by) = self.turn().await;
+        let answer_by = self.0.connections.limit(Moment::MAX);
+        let _turn = self.0.note_turns.wait(&Clock::system(), answer_by).await;
         let mut reply = self.0.run(&self.0.sql.read, &[Arg::Key(key.as_bytes())], answer_by).await?;
         let Row { version: Some(version), record: Some(text), .. } = reply.rows.pop().ok_or_else(no_row)? else {
             return Ok(None);
@@ -47,7 +35,8 @@ impl<DB: Dialect> NoteStore for Notes<DB> {
         let mut args = columns.args(random_id().cast_signed(), text, &key);
         args.extend([Arg::Int(expected.and_then(|note| note.version.parse().ok())), Arg::Text("[]")]);
         let statement = if expected.is_some() { &self.0.sql.update } else { &self.0.sql.insert };
-        let (turn, answer_by) = self.turn().await;
+        let answer_by = self.0.connections.limit(Moment::MAX);
+        let turn = self.0.note_turns.wait(&Clock::system(), answer_by).await;
         let reply = self.0.write(statement, &args, answer_by).await?;
         drop(turn);
         if reply.affected == 0 && reply.rows.is_empty() {

@@ -9,6 +9,7 @@
 //! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The `dlock-conformance`
 //! crate tests the backend. `docs/internals/BACKENDS.md` in the repository is the guide.
 
+pub(crate) mod admission;
 pub(crate) mod cancel;
 pub(crate) mod capabilities;
 pub(crate) mod fork;
@@ -40,6 +41,8 @@ pub use lease::{Deadline, Lease, Release, drift, valid_until};
 #[doc(hidden)]
 pub use listing::in_groups;
 pub use notes::NoteStore;
+#[doc(hidden)]
+pub use notes::NoteTurns;
 pub use notifier::{Subscription, WaiterNotifier};
 pub use parked::Parked;
 pub use release_state::ReleaseState;

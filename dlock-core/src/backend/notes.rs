@@ -1,9 +1,10 @@
 //! [`NoteStore`]: facts that outlive every lease.
 
 use crate::types::note::Note;
-use crate::{LockKey, Result};
+use crate::{Clock, LockKey, Moment, Result};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Keeps [`Note`]s. A backend declares this ability with [`LockBackend::notes`](super::LockBackend::notes).
 ///
@@ -32,4 +33,25 @@ pub trait NoteStore: Send + Sync {
 
     /// Lists the name and the text of each note whose name begins with `prefix`, once, in any order. No character is a wildcard.
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>>;
+}
+
+/// No API. Keeps most requests for notes outside a pool of connections. They share no batches, so a thousand jobs would otherwise stand in
+/// front of each request for a lock (rule K5).
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct NoteTurns(Semaphore);
+
+impl NoteTurns {
+    /// Lets this many requests into the pool at once.
+    pub fn new(count: usize) -> Self {
+        Self(Semaphore::new(count))
+    }
+
+    /// Keep the result during the request. A request that has used three quarters of its time goes without a turn.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    pub async fn wait(&self, clock: &Clock, answer_by: Moment) -> Option<SemaphorePermit<'_>> {
+        clock.timeout_at(answer_by - answer_by.since(clock.now()) / 4, self.0.acquire()).await?.ok()
+    }
 }

@@ -1,10 +1,10 @@
 //! [`Acquisition`]: waits in the store's queue for one lease, and retries failed requests.
 
-use super::admission::Slot;
 use super::machine::Progress;
 use super::metrics::ClientMetrics;
 use super::retry::{Stake, Verdict};
 use super::store::{Granted, Store};
+use crate::backend::admission::Slot;
 use crate::record::queue_ttl;
 use crate::{Attempt, Effect, Error, ErrorKind, Lease, Lifetime, Moment, Request, Result};
 use std::convert::Infallible;
@@ -133,6 +133,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             store.withdraw_old_ids(request);
             if request.take_confirmation() {
                 was_confirmed = true;
+                store.admission.record_answer();
                 slot.take().into_iter().for_each(Slot::answered);
                 (self.report)(Progress::Queued(request.last_seen()));
             }

@@ -8,7 +8,7 @@
 //! | `queue` | runs the machine of one lock, and gives each task a claim |
 //! | `machine`, `hold` | the rules, without I/O |
 //! | `acquisition` | waits in the store's queue for one lease |
-//! | `store`, `admission` | send each request in its turn |
+//! | `store` | sends each request in its turn |
 //! | `retry` | decides whether a call tries again after an error |
 //! | `lazy` | connects the backend at its first use |
 //!
@@ -26,7 +26,6 @@
 //! | `settings` | the client's settings |
 
 mod acquisition;
-mod admission;
 pub(crate) mod call;
 pub(crate) mod claim;
 mod ending;

@@ -328,7 +328,10 @@ impl Queue {
     async fn renew(self: Arc<Self>, id: LeaseId, granted: Granted, answer_by: Moment) {
         let renewed = AssertUnwindSafe(granted.lease.renew(answer_by)).catch_unwind().await;
         let outcome = match renewed.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unexpected, "the backend panicked"))) {
-            Ok(()) => Renewal::Extended,
+            Ok(()) => {
+                self.store.admission.record_answer();
+                Renewal::Extended
+            }
             Err(error) if error.kind() == ErrorKind::LeaseLost => Renewal::Gone,
             Err(error) => {
                 tracing::warn!(key = %self.settings.key, error = %error.chain(), "could not renew the lock; trying again");

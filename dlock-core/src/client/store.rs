@@ -1,12 +1,12 @@
 //! [`Store`]: the requests that a client sends to its backend.
 
-use super::admission::{Admission, Lane, Slot};
 use super::call::Calls;
 use super::hold_times::HoldTimes;
 use super::metrics::ClientMetrics;
 use super::retry::Stake;
 use super::runtime::{ClientRuntime, stall_clock};
 use super::settings::Settings;
+use crate::backend::admission::{Admission, Lane, Slot};
 use crate::jobs::shared::SharedJobs;
 use crate::{
     Attempt, Clock, Effect, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo, LockKey, LostCause, Moment,
@@ -176,7 +176,7 @@ impl Store {
         self.in_lane(Lane::Usual, request).await
     }
 
-    async fn in_lane<T, F: Future<Output = Result<T>>>(
+    pub(crate) async fn in_lane<T, F: Future<Output = Result<T>>>(
         &self,
         lane: Lane,
         request: impl FnOnce(Moment) -> F,

@@ -1,5 +1,6 @@
 //! [`Book`]: reads and changes the two notes of one job: its runs, and its orders.
 
+use crate::backend::admission::Lane;
 use crate::backend::{Note, NoteStore};
 use crate::client::retry::Stake;
 use crate::client::store::Store;
@@ -16,6 +17,7 @@ pub(super) struct Book {
     pub(super) store: Arc<Store>,
     /// The key of the job's lock, with the prefix.
     pub(super) name: LockKey,
+    lane: Lane,
 }
 
 /// What to do with a changed ledger, and the answer for the caller.
@@ -35,6 +37,15 @@ pub(super) fn stable_hash(text: &str) -> u64 {
 }
 
 impl Book {
+    pub(super) fn new(store: Arc<Store>, name: LockKey) -> Self {
+        Self { store, name, lane: Lane::Notes }
+    }
+
+    /// The same book for the holder of the job's lock, whose requests don't wait behind those of standbys (rule K5).
+    pub(super) fn of_holder(&self) -> Self {
+        Self { lane: Lane::NotesOfHolder, ..self.clone() }
+    }
+
     pub(super) fn in_op_timeout(&self) -> Moment {
         self.store.clock.now() + self.store.settings.op_timeout
     }
@@ -48,11 +59,12 @@ impl Book {
         let name = self.name.as_str();
         let end = if self.has_long_name() { format!("~{:016x}{ORDERS}", stable_hash(name)) } else { ORDERS.to_owned() };
         let kept = (0..=Note::MAX_NAME_BYTES - end.len()).rev().find_map(|length| name.get(..length));
-        Ok(Self { store: self.store.clone(), name: LockKey::new(format!("{}{end}", kept.unwrap_or_default()))? })
+        let name = LockKey::new(format!("{}{end}", kept.unwrap_or_default()))?;
+        Ok(Self { store: self.store.clone(), name, lane: self.lane })
     }
 
     async fn ask<T>(&self, effect: Effect, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.store.in_turn(|answer_by| self.store.clock.reply_by(answer_by, effect, request)).await
+        self.store.in_lane(self.lane, |answer_by| self.store.clock.reply_by(answer_by, effect, request)).await
     }
 
     async fn try_read(&self) -> Result<(Option<Note>, Ledger)> {

@@ -43,7 +43,8 @@ struct OpenRun {
 impl JobGuard {
     /// Looks whether the work is done, and otherwise records that it begins. The caller must not drop this future.
     pub(super) async fn begin(turn: Turn, held: Held, lock: Option<LockGuard>, until: Moment) -> Result<Begun> {
-        let Turn { book, report, allowance, .. } = &turn;
+        let Turn { report, allowance, .. } = &turn;
+        let book = &turn.book.of_holder();
         let run = Run {
             number: 0,
             attempt: turn.id,
@@ -237,7 +238,7 @@ impl JobGuard {
         };
         let in_flight = is_success.then(|| store.before_close.token());
         let end = async move {
-            let Book { store, name } = open.book.clone();
+            let Book { store, name, .. } = open.book.clone();
             let recorded = store.retry(Stake::Hold, until).run(|| open.record()).await;
             let later = recorded.clone().err().filter(|error| error.may_pass_for_a_holder() && open.run.has_started());
             let recorded = lost.filter(|_| is_success).map_or(recorded, |cause| Err(Error::lost(cause)));

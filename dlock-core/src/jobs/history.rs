@@ -85,7 +85,7 @@ async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, 
 }
 
 async fn listed(locks: Locks, name: LockKey, notes: Notes) -> Result<Option<JobHistory>> {
-    let book = Book { store: locks.0.store.clone(), name };
+    let book = Book::new(locks.0.store.clone(), name);
     let orders = match notes.orders {
         None if book.has_long_name() => book.read_orders().await?,
         orders => orders.unwrap_or_default(),

@@ -283,7 +283,7 @@ impl Job {
     /// The errors of [`begin`](Self::begin). Another lock than the job's is [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub async fn begin_with(&self, held: &Held) -> Result<JobOutcome<JobGuard>> {
         let turn = self.turn()?;
-        let Book { store, name } = &turn.book;
+        let Book { store, name, .. } = &turn.book;
         if held.key() != name || held.mode() != Mode::Exclusive || !Arc::ptr_eq(held.store(), store) {
             return Err(Error::invalid_config(format!("the job needs the exclusive lock {name:?} of its own client")));
         }
@@ -311,7 +311,7 @@ impl Job {
         check_client(&self.lock, &self.locks)?;
         let name = self.locks.0.key(&self.lock.0.key)?;
         check_name(&name)?;
-        Ok(Book { store: self.locks.0.store.clone(), name })
+        Ok(Book::new(self.locks.0.store.clone(), name))
     }
 
     /// A call that something else has started, perhaps a little early.

@@ -12,6 +12,7 @@ use super::{
     AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, MAX_ENTRIES, RecordStore, Snapshot, time_to_next_read,
 };
 use crate::Subscription;
+use crate::backend::admission::Slot;
 use crate::backend::{NoteStore, Parked};
 use crate::{
     Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, HolderInfo, Lease, LockBackend,
@@ -105,6 +106,7 @@ impl<S: RecordStore> RecordBackend<S> {
         gate.iter().for_each(|gate| gate.keep_until(since + LONGEST_HOLD));
         let deadline = Deadline::new(self.0.valid_until(holder, sent, ttl));
         self.0.notifier.add_holder(&holder.entry.id, &deadline);
+        self.0.waiter_turns.protect(request);
         Arc::new(RecordLease {
             updater: self.0.clone(),
             key: request.key().clone(),
@@ -158,13 +160,15 @@ impl<S: RecordStore> RecordBackend<S> {
             let woken_within = updater.store.expect_turn(key, &id, &snapshot.record);
             let woken_within = woken_within.or_else(|| updater.standby_pause(&snapshot.record, &view));
             let woken_within = woken_within.map(|limit| limit.min(at_most));
-            tokio::select! {
+            let is_woken = tokio::select! {
                 biased;
-                () = subscription.notified() => {}
-                () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => {}
-                _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => {}
-            }
+                () = subscription.notified() => true,
+                () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => false,
+                _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => false,
+            };
+            let turn = Box::pin(updater.waiter_turns.wait(request, subscription, is_woken)).await;
             snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;
+            turn.answered();
             view = updater.view(key, &snapshot)?;
             if let Some(holder) = snapshot.record.holder(&id) {
                 // The lease expires when the queue entry would have expired (rule E6).
@@ -229,7 +233,10 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
         let mut kind = if request.was_queued() { AcquireKind::Refresh } else { AcquireKind::Enqueue };
         let held = || Attempt::Held(request.last_seen().unwrap_or_else(|| LockInfo::free(request.key().clone())));
-        let mut gate = match Box::pin(self.0.enter(request)).await? {
+        let entrance = Box::pin(self.0.enter(request)).await?;
+        // Whether the record has granted a lease that the next request must extend.
+        let mut is_granted = matches!(entrance, Entrance::Taken(..));
+        let mut gate = match entrance {
             Entrance::Taken(taken, mut gate) => match self.lease_after_wait(request, &taken, &mut gate) {
                 Some(lease) => return Ok(Attempt::Acquired(lease)),
                 None => {
@@ -246,7 +253,18 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
         let mut pauses = crate::backoff();
         let mut speed = QueueSpeed::default();
         while !request.cancel().is_fired() {
-            let Some(updated) = self.request(request, kind, gate.as_ref()).await? else {
+            // The first request has had its turn in the client.
+            let mut turn = None;
+            if request.was_queued() {
+                tokio::select! {
+                    biased;
+                    slot = Box::pin(self.0.waiter_turns.wait(request, &subscription, is_granted)) => turn = Some(slot),
+                    () = request.cancel().fired() => break,
+                }
+            }
+            let updated = self.request(request, kind, gate.as_ref()).await?;
+            turn.into_iter().for_each(Slot::answered);
+            let Some(updated) = updated else {
                 // The store works, and other clients keep the lock busy.
                 request.report_queued(None);
                 continue;
@@ -281,12 +299,14 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                 let _ = join(self.0.clock.sleep(pause), self.0.store.wait_for_change(key, &id, version, pause)).await;
                 Ok(None)
             };
-            tokio::select! {
+            let taken = tokio::select! {
                 biased;
-                () = request.cancel().fired() => {}
-                taken = granted => if let Some(lease) = taken?.and_then(|taken| self.lease_after_wait(request, &taken, &mut gate)) {
-                    return Ok(Attempt::Acquired(lease));
-                },
+                () = request.cancel().fired() => None,
+                taken = granted => taken?,
+            };
+            is_granted = taken.is_some();
+            if let Some(lease) = taken.and_then(|taken| self.lease_after_wait(request, &taken, &mut gate)) {
+                return Ok(Attempt::Acquired(lease));
             }
         }
         if request.was_queued() {

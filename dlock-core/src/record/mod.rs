@@ -52,6 +52,7 @@
 // - polling.rs: settings of stores that are polled, most of them over HTTP
 // - update.rs: the compare-and-swap of one update
 // - updater.rs, write_order.rs, joint_renewals.rs, urgency.rs: what the updates of a client share
+// - waiter_turns.rs: keeps a crowd of waiters from overrunning the store
 // - batcher.rs, batches.rs: requests that gather go out as one
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
@@ -83,6 +84,7 @@ mod transitions;
 mod update;
 mod updater;
 mod urgency;
+mod waiter_turns;
 mod write_order;
 
 pub use crate::backend::notifier::WaiterNotifier;

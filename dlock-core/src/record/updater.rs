@@ -7,6 +7,7 @@ use super::planner::{age_of_newest_lease, pause_behind_long_hold};
 use super::retry::{MAX_PAUSE, Purpose};
 use super::streaks::Streaks;
 use super::urgency::is_urgent;
+use super::waiter_turns::WaiterTurns;
 use super::write_order::{Write, WriteOrder};
 use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
 use crate::time::backoff::jitter;
@@ -28,6 +29,7 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     /// Each lease has a clone until its release begins.
     pub(super) leases: Arc<()>,
     pub(super) batches: Batches<S>,
+    pub(super) waiter_turns: WaiterTurns,
     /// The result of a renewal is the record afterwards, and the time from which the leases count.
     pub(super) joint: JointRenewals<(Arc<Record>, Moment)>,
     expiry: Mutex<ExpiryTracker>,
@@ -55,6 +57,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             notifier: store.notifier(),
             leases: Arc::default(),
             batches: Batches::new(&store),
+            waiter_turns: WaiterTurns::new(clock.clone()),
             joint: JointRenewals::new(),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
@@ -86,6 +89,7 @@ impl<S: RecordStore> RecordUpdater<S> {
     }
 
     pub(super) fn record_round_trip(&self, sent: Moment) {
+        self.waiter_turns.record_answer();
         let took = u64::try_from(self.clock.now().since(sent).as_nanos()).unwrap_or(u64::MAX);
         // The value grows slowly, so that it follows a store that has become slower, but not one slow reply.
         let fastest = self.round_trip.load(Ordering::Relaxed);

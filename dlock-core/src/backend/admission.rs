@@ -23,17 +23,24 @@ const SILENCE_SHARE: u32 = 5;
 
 /// A request waits only for those of its own lane.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Lane {
+pub(crate) enum Lane {
     Usual,
-    /// Parks or adopts a lock. Its time runs out while it waits, so it must not wait for a burst of other requests.
+    /// Parks or adopts a lock, or fetches one that a waiter was granted. Its time runs out while it waits, so it must not wait for a burst of
+    /// other requests.
     Expiring,
+    /// A store may let other requests overtake those for notes. In one lane with them, the notes would seem to be past, and pile up.
+    Notes,
+    /// Records the beginning or the end of a run, while its lease runs out.
+    NotesOfHolder,
 }
 
+const LANES: usize = 4;
+
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     clock: Clock,
     op_timeout: Duration,
-    lanes: [Permits; 2],
+    lanes: [Permits; LANES],
     state: Mutex<State>,
 }
 
@@ -46,7 +53,7 @@ struct Permits {
 
 #[derive(Debug)]
 struct State {
-    lanes: [Line; 2],
+    lanes: [Line; LANES],
     last_answer: Moment,
     shortest_ttl: Duration,
 }
@@ -63,14 +70,14 @@ struct Line {
 }
 
 /// Dropping the slot admits the next request.
-pub(super) struct Slot<'a> {
+pub(crate) struct Slot<'a> {
     admission: &'a Admission,
     lane: Lane,
     number: u64,
     /// The request's time limit. A wait for a turn counts towards it only since the store's last answer.
-    pub(super) answer_by: Moment,
+    pub(crate) answer_by: Moment,
     /// Whether the request has waited for a store that was silent.
-    pub(super) has_met_silence: bool,
+    pub(crate) has_met_silence: bool,
     /// A later answer narrows the window.
     quick_by: Moment,
     has_waited: bool,
@@ -79,28 +86,36 @@ pub(super) struct Slot<'a> {
 }
 
 impl Admission {
-    pub(super) fn new(clock: Clock, op_timeout: Duration) -> Self {
+    pub(crate) fn new(clock: Clock, op_timeout: Duration) -> Self {
         let line = Line { sent: 0, passed: 0, allowed: NARROWEST as u64, window: NARROWEST };
-        let permits = || Permits { slots: Semaphore::new(MAX_UNANSWERED), turns: Semaphore::new(NARROWEST) };
-        let state = State { lanes: [line; 2], last_answer: Moment::MIN, shortest_ttl: Duration::MAX };
-        Self { clock, op_timeout, lanes: [permits(), permits()], state: Mutex::new(state) }
+        let permits = |_| Permits { slots: Semaphore::new(MAX_UNANSWERED), turns: Semaphore::new(NARROWEST) };
+        let state = State { lanes: [line; LANES], last_answer: Moment::MIN, shortest_ttl: Duration::MAX };
+        Self { clock, op_timeout, lanes: std::array::from_fn(permits), state: Mutex::new(state) }
     }
 
     /// Call this with the TTL of each request for a lease.
-    pub(super) fn protect(&self, ttl: Duration) {
+    pub(crate) fn protect(&self, ttl: Duration) {
         let mut state = locked(&self.state);
         state.shortest_ttl = state.shortest_ttl.min(ttl);
     }
 
+    /// Call this if the store has answered a request without a turn, such as a renewal. A slow store would otherwise seem silent between
+    /// two waves of answers, and get all waiting requests at once.
+    pub(crate) fn record_answer(&self) {
+        let now = self.clock.now();
+        let mut state = locked(&self.state);
+        state.last_answer = now.max(state.last_answer);
+    }
+
     /// Whether any request has succeeded.
-    pub(super) fn has_answer(&self) -> bool {
+    pub(crate) fn has_answer(&self) -> bool {
         locked(&self.state).last_answer > Moment::MIN
     }
 
     /// Waits for a turn as long as the store answers other requests.
     ///
     /// If the store is silent, the request goes ahead without a turn, and so reports the outage in time.
-    pub(super) async fn admit(&self, lane: Lane) -> Slot<'_> {
+    pub(crate) async fn admit(&self, lane: Lane) -> Slot<'_> {
         let Permits { slots, turns } = &self.lanes[lane as usize];
         let arrived = self.clock.now();
         let silent_since = || arrived.max(locked(&self.state).last_answer);
@@ -126,7 +141,7 @@ impl Admission {
     }
 
     /// Counts a request that is already in flight.
-    pub(super) fn count(&self, lane: Lane) -> Slot<'_> {
+    pub(crate) fn count(&self, lane: Lane) -> Slot<'_> {
         let Permits { slots, turns } = &self.lanes[lane as usize];
         self.enter(lane, turns.try_acquire().ok(), slots.try_acquire().ok())
     }
@@ -180,7 +195,7 @@ impl Admission {
 }
 
 impl Slot<'_> {
-    pub(super) fn answered(mut self) {
+    pub(crate) fn answered(mut self) {
         self.is_answered = true;
     }
 }
