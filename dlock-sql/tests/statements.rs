@@ -230,7 +230,7 @@ async fn renewals_do_not_grow_the_table_in_mariadb() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full: takes ten seconds, and its counts grow on a busy machine"]
-async fn crowd_of_scopes_costs_at_most_twice_the_statements_of_plain_locks() {
+async fn crowd_of_scopes_costs_few_more_statements_than_plain_locks() {
     let log = Log::postgres();
     let mut counts = Vec::new();
     for has_scope in [false, true] {
@@ -260,5 +260,6 @@ async fn crowd_of_scopes_costs_at_most_twice_the_statements_of_plain_locks() {
         counts.push(log.since(&before).len());
     }
     println!("statements of plain locks and of scopes: {counts:?}");
-    assert!(counts[1] <= 2 * counts[0], "{counts:?}");
+    // Scopes don't pass a lock among themselves, so each one queues, reads and releases. The searches must add little to that.
+    assert!(counts[1] <= counts[0] + 2_800, "{counts:?}");
 }

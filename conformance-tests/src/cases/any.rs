@@ -38,6 +38,8 @@ async fn waiter_gets_the_lock_that_becomes_free(context: CaseContext) {
         let any = any.clone();
         let waiting = tokio::spawn(async move { any.acquire().or_fail("acquire").await });
         context.queued(&other, freed, 1).await;
+        // A request that is still on its way could take the other lock for a moment, after the check below.
+        context.queued(&other, kept, 1).await;
         release(&leases[0]).await;
         let guard = joined(within(PATIENCE, "the waiter gets the free lock", waiting).await);
         assert_eq!(guard.name(), context.name(freed), "the guard names another lock (left)");

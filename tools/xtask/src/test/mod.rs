@@ -63,6 +63,8 @@ const QUICK_GROUPS: &str =
 const WHOLE_GROUPS: &str = "waiting,expiry,inspect,lost_replies,late_requests,refusals";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
+/// These tests need a whole core for their renewals.
+const MANY_LEASES: &str = "ten_thousand_leases";
 /// The stores whose own Go clients run next to dlock at the full level.
 const HAVE_GO_CLIENTS: [&str; 3] = ["consul", "etcd", "kube"];
 /// The simulation of whole clients, and the variable with the length of its search.
@@ -172,6 +174,12 @@ fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
             let mut alone = job("", Pace::Alone);
             alone.command.arg("--test-threads=1");
             vec![alone]
+        }
+        "dlock-sql/store" if options.full => {
+            let (mut others, mut alone) = (job("", Pace::Normal), job("/many-leases", Pace::Alone));
+            others.command.arg(format!("--skip={MANY_LEASES}"));
+            alone.command.arg(MANY_LEASES);
+            vec![others, alone]
         }
         name => vec![job("", Pace::of(name))],
     }
