@@ -305,7 +305,13 @@ impl Call {
             model.meet_if(Rule::OneHolder, is_held);
             let is_promised = model.promises.iter().any(|promise| *promise.held.key() == key && now < promise.until);
             model.meet_if(Rule::JobStaysForItsTime, is_promised && !is_held);
-            WantedKey { was_used: self.world.has_entries(&key), key, blocked_at: now, is_blocked: false }
+            WantedKey {
+                was_used: self.world.has_entries(&key),
+                key,
+                blocked_at: now,
+                is_blocked: false,
+                is_distrusted: false,
+            }
         };
         let keys = locks.iter().map(wanted).collect();
         let wait = Wait { process: self.process.clone(), label: self.label(), keys, polled_from: now };

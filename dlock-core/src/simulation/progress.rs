@@ -2,6 +2,7 @@
 
 use super::model::{Hold, Model, Rule};
 use super::settings::Stores;
+use super::tickets::Issued;
 use super::work::number_of;
 use super::world::{Process, World};
 use crate::record::queue_ttl;
@@ -13,8 +14,9 @@ use std::time::Duration;
 const A_MOMENT: Duration = Duration::from_millis(500);
 /// A healthy waiter gets a free lock within this time.
 const LONGEST_IDLE_LOCK: Duration = Duration::from_millis(1_500);
-/// Nothing wakes a client that was already waiting when a job's lock got its shorter time. `Lock::at_least` documents this delay.
-const AFTER_A_SHORT_JOB: Duration = Duration::from_secs(5);
+/// Nothing wakes a client that was already waiting when a lock got a shorter time. `Lock::at_least` and `LockGuard::into_ticket` document
+/// this delay.
+const AFTER_A_SHORTER_TIME: Duration = Duration::from_secs(5);
 /// The longest pause between two attempts.
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -32,6 +34,8 @@ pub(super) struct WantedKey {
     /// When others were last in the way, or else when the call began.
     pub(super) blocked_at: Moment,
     pub(super) is_blocked: bool,
+    /// Whether the lock has expired entries that a client may still take for alive.
+    pub(super) is_distrusted: bool,
     /// Whether the lock has had a holder or a waiter during the call.
     pub(super) was_used: bool,
 }
@@ -129,7 +133,10 @@ impl World {
                     || locked(&self.server).blocks(&wanted.key, &wait.label);
                 let was_blocked = std::mem::replace(&mut wanted.is_blocked, is_blocked);
                 model.meet_if(Rule::FreeLockIsGranted, was_blocked && !is_blocked);
-                if is_blocked || was_blocked {
+                // After a step of the store's clock, a client does not trust the expiry times (rule C2).
+                let is_distrusted = locked(&self.table).has_distrusted_entries(&wanted.key, now);
+                let was_distrusted = std::mem::replace(&mut wanted.is_distrusted, is_distrusted);
+                if is_blocked || was_blocked || is_distrusted || was_distrusted {
                     wanted.blocked_at = now;
                 }
                 let since = wanted.blocked_at.max(wait.polled_from);
@@ -151,13 +158,13 @@ impl World {
         let may_be_unaware = self.settings.stores != Stores::Sessions
             && !self.is_calm_since(since)
             && now < since + queue_ttl(ttl) / 3 + op_timeout + LONGEST_IDLE_LOCK;
-        let follows_job =
-            (model.promises.iter()).any(|promise| promise.held.key() == key && now < promise.until + AFTER_A_SHORT_JOB);
-        // After a step of the store's clock, a client does not trust the expiry times (rule C2).
-        let is_distrusted = locked(&self.table).has_distrusted_entries(key, now);
+        let follows_job = (model.promises.iter())
+            .any(|promise| promise.held.key() == key && now < promise.until + AFTER_A_SHORTER_TIME);
+        let is_unseen = |issued: &Issued| issued.adopters == 0 && now < issued.made + AFTER_A_SHORTER_TIME + A_MOMENT;
+        let follows_ticket = model.tickets.iter().any(|issued| issued.ticket.key() == key && is_unseen(issued));
         may_be_unaware
             || follows_job
-            || is_distrusted
+            || follows_ticket
             || !process.host.trouble_within(since..now, ttl + op_timeout).is_zero()
     }
 

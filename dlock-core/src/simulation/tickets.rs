@@ -15,6 +15,7 @@ const GRACE_MILLIS: u64 = 3_000;
 /// A ticket that a program has received.
 pub(super) struct Issued {
     pub(super) ticket: Ticket,
+    pub(super) made: Moment,
     /// The store must keep the lock until then.
     pub(super) until: Moment,
     /// How many calls have begun to adopt or release the ticket.
@@ -102,7 +103,8 @@ impl Call {
         locked(&self.world.cut_off).extend(numbers.map(|number| (number, self.process.clone())));
         let ticket = self.impatiently(self.within(self.requests(3), guard.into_ticket(time))).await;
         let ticket = ticket.inspect_err(|_| self.world.model().told(|promise| promise.call == self.number))?;
-        self.world.model().tickets.push(Issued { ticket, until, adopters: 0, adoptions: 0, renewals: [0, 0] });
+        let made = self.clock().now();
+        self.world.model().tickets.push(Issued { ticket, made, until, adopters: 0, adoptions: 0, renewals: [0, 0] });
         Ok(())
     }
 

@@ -136,7 +136,8 @@ impl LockGuard {
     /// lock can be handed over 256 times in a row.
     ///
     /// No client's clock can end a ticket early, but the lock may stay longer. On Consul, it may stay twice as long. Its whole time starts
-    /// again after a restart or an election in etcd or Consul, and after a reboot with `local:`.
+    /// again after a restart or an election in etcd or Consul, and after a reboot with `local:`. A client that is already waiting
+    /// may need five seconds to learn the ticket's time.
     ///
     /// # Cancel safety
     /// Cancel-safe: if the future is dropped, the lock is released in the background.
