@@ -7,6 +7,7 @@ use crate::context::{
     eventually, expect_held, expect_holders, in_time, joined, now, release, renew, retry, sleep, wait_for,
     wait_through_faults, waiters, within,
 };
+use crate::delay::DELAY;
 use dlock_core::{Attempt, ErrorKind, Lease, LockKey, Mode, Request};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -235,10 +236,13 @@ async fn brief_failures_do_not_end_a_long_wait(context: CaseContext) {
     let locks = builder.op_timeout(OP_TIMEOUT).outage(RECOVERY).build().expect("a client");
     let lease = acquire_now(&direct, &context.request("a")).await;
     let lock = locks.lock(context.name("a"));
-    let waiting = tokio::spawn(retry("acquire", async || queued_call(&context, &direct, "a", &lock).await).await);
+    let call = retry("acquire", async || queued_call(&context, &direct, "a", &lock).await).await;
+    let waiting = tokio::spawn(async move { (call.await, now()) });
+    let mut cuts = Vec::new();
     // The second failure comes later than an outage may last.
     for pause in [NOTICED, RECOVERY + OP_TIMEOUT] {
         sleep(pause).await;
+        cuts.push(now());
         proxy.cut().await;
         sleep(OP_TIMEOUT / 20).await;
         proxy.heal().await;
@@ -246,9 +250,13 @@ async fn brief_failures_do_not_end_a_long_wait(context: CaseContext) {
     sleep(OP_TIMEOUT).await;
     release(&lease).await;
     let limit = RECOVERY + context.hand_over_limit();
-    let next = joined(in_time(limit, "the waiter gets the lock after brief failures", waiting).await);
-    let next =
-        next.unwrap_or_else(|error| panic!("a connection broke only briefly, but it ended a wait: {}", error.chain()));
+    let (next, ended) = joined(in_time(limit, "the waiter gets the lock after brief failures", waiting).await);
+    // A waiter that gives up a whole `outage` after the last failure has kept the rule, but its recovery has taken too long.
+    let was_slow = cuts.iter().all(|cut| ended < *cut || ended.since(*cut) >= RECOVERY);
+    let mark = if was_slow { DELAY } else { "" };
+    let next = next.unwrap_or_else(|error| {
+        panic!("{mark}a connection broke only briefly, but it ended a wait: {}", error.chain())
+    });
     release_guard(next).await;
 }
 
