@@ -4,7 +4,7 @@
 use async_trait::async_trait;
 use dlock_core::memory::{Memory, MemoryStore};
 use dlock_core::record::{Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome};
-use dlock_core::{Capabilities, Clock, HolderId, LockBackend, LockKey, Locks, Moment, Result, Wake};
+use dlock_core::{Capabilities, Clock, ErrorKind, HolderId, LockBackend, LockKey, Locks, Moment, Result, Wake};
 use futures_core::stream::BoxStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -248,6 +248,19 @@ async fn client_retries_quickly_for_a_while_if_the_lock_changes_hands() {
     pass(&clock, 1_000).await;
     let conflicts = store.conflicts.load(Ordering::SeqCst);
     assert!(conflicts <= 30, "{conflicts} more attempts in a second");
+}
+
+#[tokio::test]
+async fn wait_that_loses_every_conflict_times_out_and_reports_no_outage() {
+    let (clock, memory) = start();
+    let store = RemoteStore { has_rival: true, ..RemoteStore::new(&memory, 5) };
+    for limit in [0, 300] {
+        let waiter = tokio::spawn(store.client().lock("a").wait_at_most(Duration::from_millis(limit)).acquire());
+        pass(&clock, 400).await;
+        assert!(waiter.is_finished(), "a wait of {limit} ms goes on");
+        let error = waiter.await.unwrap().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
+    }
 }
 
 #[tokio::test]

@@ -37,6 +37,8 @@ struct Progress {
     was_at_gate: bool,
     /// Whether the store has confirmed the queue entry since the client last looked.
     has_confirmation: bool,
+    /// Whether a write has lost against another client's since the client last looked.
+    was_outrun: bool,
     /// Whether a failed request may still reach the store.
     is_in_doubt: bool,
     /// Whether the request was sent to adopt a parked lock.
@@ -61,6 +63,7 @@ impl Request {
             was_queued: false,
             was_at_gate: false,
             has_confirmation: false,
+            was_outrun: false,
             is_in_doubt: false,
             is_adoption: false,
             old_ids: Vec::new(),
@@ -285,6 +288,16 @@ impl Request {
     /// Returns whether [`report_queued`](Self::report_queued) was called since the last call of this method.
     pub(crate) fn take_confirmation(&self) -> bool {
         std::mem::take(&mut locked(&self.progress).has_confirmation)
+    }
+
+    /// Reports that the store has refused a write, because another client's came first (rule T6).
+    pub(crate) fn report_outrun(&self) {
+        locked(&self.progress).was_outrun = true;
+    }
+
+    /// Returns whether [`report_outrun`](Self::report_outrun) was called since the last call of this method.
+    pub(crate) fn take_outrun(&self) -> bool {
+        std::mem::take(&mut locked(&self.progress).was_outrun)
     }
 
     /// The lock's state as last reported by the store.

@@ -131,6 +131,9 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             let polled = answer.as_mut().poll(context);
             // A delayed request with an old holder id may be in front of the new one, and would block it.
             store.withdraw_old_ids(request);
+            if request.take_outrun() {
+                (self.report)(Progress::Outrun);
+            }
             if request.take_confirmation() {
                 was_confirmed = true;
                 store.admission.record_answer();

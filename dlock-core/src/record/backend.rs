@@ -61,8 +61,6 @@ impl<S: RecordStore> RecordBackend<S> {
         let entry = Entry::of(request, self.0.store.origin());
         let purpose = if request.is_bulk { Purpose::BulkAcquire(entry.ttl()) } else { Purpose::Acquire(entry.ttl()) };
         let answer_by = self.0.clock.now() + request.op_timeout();
-        // A write that starts later would probably time out, and the store would seem to be down.
-        let last_try = answer_by - request.op_timeout() / 4;
         let refresh_interval = queue_ttl(entry.ttl()) / 3;
         let acquire = |record: &mut super::Record, view: &ExpiryView| {
             // `Try` does not create a queue entry, but still refreshes an existing one.
@@ -77,7 +75,8 @@ impl<S: RecordStore> RecordBackend<S> {
             record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
         };
         let gate = gate.map(|gate| (&**gate, Then::Keep));
-        let Some(updated) = Update::run(&self.0, request.key(), purpose, gate, last_try, answer_by, acquire).await?
+        let Some(updated) =
+            Update::run(&self.0, request.key(), purpose, gate, Some(request), answer_by, acquire).await?
         else {
             return Ok(None);
         };

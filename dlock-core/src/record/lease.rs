@@ -118,7 +118,7 @@ impl<S: RecordStore> Lease for RecordLease<S> {
             let gate = self.end_hold(answer_by).await;
             let gate = gate.as_ref().map(|(gate, then)| (&**gate, *then));
             let remove = |record: &mut Record, view: &ExpiryView| record.remove(id, view);
-            let updated = Update::run(updater, &self.key, purpose, gate, answer_by, answer_by, remove).await?;
+            let updated = Update::run(updater, &self.key, purpose, gate, None, answer_by, remove).await?;
             let updated = updated.ok_or_else(crowded)?;
             // An earlier write of this call may have removed the lease (rule R4).
             Ok(updated.answer || (updated.is_repeated && updater.clock.now() < self.deadline.at()))

@@ -50,18 +50,21 @@ enum Swapped<V> {
 }
 
 impl<S: RecordStore> Update<'_, S> {
-    /// Applies `transition` to the record. Returns `None` if the writes of other clients have won every conflict until `last_try`.
+    /// Applies `transition` to the record. Returns `None` if the writes of other clients have won every conflict. `acquisition` is the
+    /// request on whose behalf the update asks for the lock.
     pub(super) async fn run<T>(
         updater: &Arc<RecordUpdater<S>>,
         key: &LockKey,
         purpose: Purpose,
         gate: Through<'_, S::Version>,
-        last_try: Moment,
+        acquisition: Option<&Request>,
         answer_by: Moment,
         mut transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
     ) -> Result<Option<Updated<T, S::Version>>> {
         let clock = &updater.clock;
         let mut turn = updater.begin_write(key, purpose, answer_by).await;
+        // A write that starts later would probably time out, and the store would seem to be down.
+        let last_try = answer_by - acquisition.map_or(Duration::ZERO, |request| request.op_timeout() / 4);
         let retries = Retries::new(purpose, clock.now(), last_try, answer_by);
         // Where reads are combined, a wrong guess can fail or delay the writes of other locks too, so a guess goes alone. Under load, a
         // read costs less than that.
@@ -81,6 +84,7 @@ impl<S: RecordStore> Update<'_, S> {
             // steps (rule E3).
             let sent = clock.now();
             update.retries.begin(&snapshot, was_read, sent);
+            acquisition.filter(|_| update.retries.others_write).into_iter().for_each(Request::report_outrun);
             let view = updater.view(key, &snapshot)?;
             let plan = plan_update(&snapshot.record, was_read, purpose == Purpose::Withdraw, |record| {
                 transition(record, &view)
@@ -235,7 +239,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
     ) -> Result<Updated<T, S::Version>> {
         let is_urgent = matches!(purpose, Purpose::Renew(_));
-        let updated = with_urgency(is_urgent, Update::run(self, key, purpose, None, answer_by, answer_by, transition));
+        let updated = with_urgency(is_urgent, Update::run(self, key, purpose, None, None, answer_by, transition));
         updated.await?.ok_or_else(crowded)
     }
 

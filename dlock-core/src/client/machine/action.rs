@@ -40,6 +40,8 @@ pub(crate) struct Grant<L> {
 pub(crate) enum Progress {
     /// The client's runtime runs the request.
     Running,
+    /// The store answers, but the writes of other clients keep the request from joining the queue.
+    Outrun,
     /// Others are ahead of the request. The value is the state of the lock, if it is known.
     Queued(Option<LockInfo>),
     /// The store has failed, and the request will be repeated.

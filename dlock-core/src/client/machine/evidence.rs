@@ -23,6 +23,7 @@ pub(super) struct Evidence {
 enum Answer {
     #[default]
     None,
+    Outrun,
     Queued,
     FailingSince(Moment),
 }
@@ -48,6 +49,12 @@ impl Evidence {
         self.seen = info.or(self.seen.take());
         self.present = Answer::Queued;
         self.last_failure = None;
+    }
+
+    pub(super) fn outrun(&mut self) {
+        if !matches!(self.present, Answer::Queued) {
+            (self.present, self.last_failure) = (Answer::Outrun, None);
+        }
     }
 
     pub(super) fn failed(&mut self, error: Error, now: Moment) {
@@ -86,6 +93,7 @@ impl Evidence {
             (Answer::Queued, _) => Verdict::Busy,
             (_, None) if is_own_in_the_way || is_recent(self.blocked_at) => Verdict::Busy,
             _ if now < patience => Verdict::Undecided(patience),
+            (Answer::Outrun, _) => Verdict::Busy,
             // The store serves the tasks ahead of this one.
             (_, None) if is_recent(self.granted_at) => Verdict::Busy,
             _ => Verdict::Silent,

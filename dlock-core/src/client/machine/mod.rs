@@ -144,6 +144,7 @@ impl<T, L: Clone> Machine<T, L> {
                 request.is_running = true;
                 return;
             }
+            Progress::Outrun => self.evidence.outrun(),
             Progress::Queued(info) => self.evidence.queued(info),
             Progress::Failing(error) => self.evidence.failed(error, now),
             // The tasks that wait now did not send this request, and get a request of their own.
