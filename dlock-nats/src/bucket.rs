@@ -5,11 +5,16 @@ use crate::connection::Connection;
 use crate::error::{ApiError, jetstream_off, no_domain, too_old};
 use crate::reply::{StreamInfo, parse};
 use async_nats::HeaderMap;
-use dlock_core::{ErrorKind, Moment, Result};
+use dlock_core::{Moment, Result};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use serde_json::json;
+use std::time::Duration;
 
 /// The default number of replicas for a new bucket in a cluster.
 const REPLICAS_IN_CLUSTER: usize = 3;
+/// A request about the bucket is repeated after this time without a reply.
+const LONGEST_SILENCE: Duration = Duration::from_secs(1);
 
 /// Checks that the bucket exists, and that its settings never cause NATS to delete locks. Returns whether the bucket was created.
 pub(crate) async fn prepare(connection: &Connection, settings: &Settings, answer_by: Moment) -> Result<bool> {
@@ -19,14 +24,7 @@ pub(crate) async fn prepare(connection: &Connection, settings: &Settings, answer
         return Err(too_old(&format!("with version {version}")));
     }
     let bucket = &settings.subjects.bucket;
-    let soon = answer_by.min(connection.clock.now() + settings.op_timeout / 5);
-    let mut info = match request(connection, settings, "INFO", String::new(), soon).await {
-        // The cluster may not reply while another client is creating the bucket, so ask again.
-        Err(error) if error.kind() == ErrorKind::Unavailable => {
-            request(connection, settings, "INFO", String::new(), answer_by).await?
-        }
-        info => info?,
-    };
+    let mut info = request(connection, settings, "INFO", String::new(), answer_by).await?;
     let is_new = settings.create && info.as_ref().is_err_and(ApiError::is_no_stream);
     if is_new {
         info = create(connection, settings, answer_by).await?;
@@ -53,6 +51,9 @@ fn is_supported(version: &str) -> bool {
 }
 
 /// Sends a request to JetStream's API, whose reply describes the stream.
+///
+/// A cluster may drop the request in silence, while it elects a leader or creates the bucket for another client. So the request is
+/// repeated until any copy has a reply.
 async fn request(
     connection: &Connection,
     settings: &Settings,
@@ -61,7 +62,15 @@ async fn request(
     answer_by: Moment,
 ) -> Result<Result<StreamInfo, ApiError>> {
     let subjects = &settings.subjects;
-    let reply = connection.request(&subjects.api(operation), HeaderMap::new(), body.into_bytes(), answer_by).await?;
+    let subject = subjects.api(operation);
+    let mut copies = FuturesUnordered::new();
+    let reply = loop {
+        copies.push(connection.request(&subject, HeaderMap::new(), body.clone().into_bytes(), answer_by));
+        let again = connection.clock.now() + LONGEST_SILENCE.min(settings.op_timeout / 5);
+        if let Some(reply) = connection.clock.timeout_at(again, copies.next()).await.flatten() {
+            break reply?;
+        }
+    };
     parse(&reply.ok_or_else(|| subjects.domain.as_deref().map_or_else(jetstream_off, no_domain))?)
 }
 

@@ -7,6 +7,8 @@ mod stored;
 use dlock_core::{ErrorKind, Locks, Registry, Result, StoreUrl};
 use dlock_fixtures::{Certificate, NatsOptions, NatsServer, Peer, free_port};
 use dlock_nats::NatsStore;
+use futures_util::StreamExt;
+use std::collections::HashSet;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -29,6 +31,32 @@ async fn clients_of_one_server_can_create_the_same_bucket() {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_of_a_cluster_can_create_the_same_bucket() {
     create_at_the_same_time(&NatsServer::start_cluster(&[Peer::free(), Peer::free(), Peer::free()])).await;
+}
+
+/// The test plays JetStream, and ignores the first request of each kind.
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_a_cluster_drops_is_repeated() {
+    let server = NatsServer::start_with(&NatsOptions { without_jetstream: true, ..NatsOptions::default() });
+    let cluster = common::raw_client(&server.url()).await;
+    let mut requests = cluster.subscribe("$JS.API.STREAM.>").await.unwrap();
+    // The server handles a connection's messages in order, so it has the subscription after this reply.
+    cluster.request("nobody", "".into()).await.unwrap_err();
+    let mut seen = HashSet::new();
+    let answer = async {
+        while let Some(request) = requests.next().await {
+            // The bucket does not exist, and the account has too many streams for a new one.
+            let code = if request.subject.contains("CREATE") { 10_027 } else { 10_059 };
+            if !seen.insert(code) {
+                let reply = format!(r#"{{"error": {{"err_code": {code}}}}}"#);
+                cluster.publish(request.reply.unwrap(), reply.into()).await.unwrap();
+            }
+        }
+    };
+    let error = tokio::select! {
+        connected = connect(&server, "create=true&op_timeout=30s") => connected.unwrap_err(),
+        () = answer => panic!("the server has ended the subscription"),
+    };
+    assert!(error.to_string().contains("max_streams"), "{}", error.chain());
 }
 
 async fn connect(server: &NatsServer, parameters: &str) -> Result<Locks> {
