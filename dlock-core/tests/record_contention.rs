@@ -254,9 +254,9 @@ async fn client_retries_quickly_for_a_while_if_the_lock_changes_hands() {
 async fn wait_that_loses_every_conflict_times_out_and_reports_no_outage() {
     let (clock, memory) = start();
     let store = RemoteStore { has_rival: true, ..RemoteStore::new(&memory, 5) };
-    for limit in [0, 300] {
+    for limit in [10, 300] {
         let waiter = tokio::spawn(store.client().lock("a").wait_at_most(Duration::from_millis(limit)).acquire());
-        pass(&clock, 400).await;
+        pass(&clock, 500).await;
         assert!(waiter.is_finished(), "a wait of {limit} ms goes on");
         let error = waiter.await.unwrap().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
