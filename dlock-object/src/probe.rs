@@ -6,12 +6,14 @@ use crate::config::Settings;
 use crate::deleter::Deleter;
 use crate::error::Refusal;
 use crate::requester::Requester;
-use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};
+use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result, backoff};
 use futures_util::future::join;
 use object_store::path::Path;
 use object_store::{GetOptions, PutMode, PutOptions, UpdateVersion};
 
 const CONTENT: &str = "dlock uses this object to check that the store honours conditional writes.\n";
+/// How often the probe of deletions is repeated if its object is missing.
+const MORE_PROBES: usize = 3;
 
 /// A version that no object has. S3 and Azure compare `e_tag`, while Google Cloud Storage compares `version`.
 fn wrong_version() -> UpdateVersion {
@@ -105,8 +107,19 @@ pub(crate) async fn probe_deletions(
 ) -> Result<()> {
     let answer_by = requester.clock.now() + settings.op_timeout;
     let path = path(settings, "probe-delete")?;
-    write(bucket, &path, PutMode::Create, requester, settings, answer_by).await?;
-    let reply = deleter.send(requester, &path, &wrong_version(), answer_by).await?;
+    let probe = || async {
+        write(bucket, &path, PutMode::Create, requester, settings, answer_by).await?;
+        deleter.send(requester, &path, &wrong_version(), answer_by).await
+    };
+    let mut reply = probe().await?;
+    // If the store ignores the condition, another client's probe may have deleted the object first.
+    for pause in backoff().take(MORE_PROBES) {
+        if reply.refusal().is_none_or(|refusal| refusal.status != 404) {
+            break;
+        }
+        requester.clock.sleep(pause).await;
+        reply = probe().await?;
+    }
     match reply.refusal().map(|refusal| refusal.status) {
         Some(412) => return Ok(()),
         Some(501) => {}

@@ -1,8 +1,8 @@
 //! Runs the conformance suite against a server of each kind. By default, the suite runs all test cases on gofakes3, and skips the
 //! slow cases on the other servers. To run all cases on every server, set `DLOCK_CONFORMANCE_QUICK=0`.
 //!
-//! MinIO runs only with `cargo xtask test --full`, or with `DLOCK_OBJECT_TEST_SERVER=minio`. It fails
-//! `record_store::swap_needs_the_current_version`, because it ignores `If-Match` for a missing object, so a whole run skips that case.
+//! MinIO runs only with `cargo xtask test --full`, or with `DLOCK_OBJECT_TEST_SERVER=minio`. It ignores `If-Match` for a
+//! missing object, so a whole run skips the two cases that check this.
 //!
 //! With `DLOCK_TEST_S3_URL`, `DLOCK_TEST_GCS_URL` or `DLOCK_TEST_AZURE_URL`, the suite runs against the bucket at that URL
 //! instead.
@@ -249,6 +249,7 @@ fn run_all() -> ExitCode {
         }
         if kind == ObjectServerKind::Minio {
             suite.args(["--skip", "record_store::swap_needs_the_current_version"]);
+            suite.args(["--skip", "notes::swap_writes_only_over_the_expected_note"]);
         }
         // Azure's test server is single-threaded, and too slow to run many cases at once.
         if kind == ObjectServerKind::Azure && !std::env::args().any(|argument| argument.starts_with("--test-threads")) {
