@@ -18,6 +18,7 @@ const ALONE: &[&str] = &[
     "dlock-chaos/redis_failover",
     "dlock-chaos/short",
     "dlock-cli/fleet",
+    "dlock-cli/sick_nodes",
     "dlock-cli/terminal",
     "dlock-cloud-tests/",
     "dlock-conformance/broken_backends",
