@@ -122,10 +122,11 @@ impl Backend {
                 answer
             }
             Some(Flaw::OutageIsPermanent) => {
-                let answer = self.inner.acquire(&sent).await;
-                if answer.is_err() && self.has_failed.swap(true, Ordering::SeqCst) {
+                if self.has_failed.load(Ordering::SeqCst) {
                     return Err(Error::new(ErrorKind::Unexpected, "the client could not connect again"));
                 }
+                let answer = self.inner.acquire(&sent).await;
+                self.has_failed.fetch_or(answer.is_err(), Ordering::SeqCst);
                 answer
             }
             Some(Flaw::SleepsAfterAnOutage) => {
