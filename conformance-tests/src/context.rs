@@ -1,9 +1,10 @@
 //! [`CaseContext`]: the harness, keys and helper functions of a case.
 
-pub(crate) use crate::delay::{OrFail, PATIENCE, STALL, STEADY, check_time, eventually, in_time, retry, within};
+pub(crate) use crate::delay::{Must, OrFail, PATIENCE, STALL, STEADY, check_time, eventually, in_time, retry, within};
 pub(crate) use crate::waiter::{Granted, Waiting, wait_for, wait_through_faults};
 
 use crate::delay::failed;
+use crate::failure::Failure;
 use crate::proxy::Requests;
 use crate::{Fault, Harness, Proxy};
 use dlock_core::{
@@ -20,9 +21,6 @@ use tokio::task::JoinError;
 pub(crate) const NOTICED: Duration = Duration::from_millis(250);
 /// The time limit of a call that has to time out. A healthy call may exceed it too, so a case must [`retry`] such a call.
 pub(crate) const OP_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The beginning of the message for a call or a case that never ends.
-pub(crate) const HANGS: &str = "the backend hangs";
 
 pub(crate) type Client = Arc<dyn LockBackend>;
 
@@ -223,7 +221,7 @@ pub(crate) async fn sleep(duration: Duration) {
 pub(crate) async fn answered<T, F: Future<Output = Result<T>>>(name: &str, call: impl FnOnce() -> F) -> Result<T> {
     let limit = crate::execution::limit() / 3;
     let answer = tokio::time::timeout(limit, call()).await;
-    answer.unwrap_or_else(|_| panic!("{HANGS}: {name} did not return within {limit:.0?}"))
+    answer.unwrap_or_else(|_| Failure::Hangs(format!("{name} did not return within {limit:.0?}")).raise())
 }
 
 /// How long a request is repeated if it fails as `Unavailable`. Only a short time limit or a short TTL, which limits a session's

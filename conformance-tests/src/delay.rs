@@ -1,15 +1,17 @@
 //! The time limits of the cases.
 //!
+//! A case fails in one of two ways. A panic means a wrong result, and is final. [`late`] means that a time limit has run out, which a
+//! starved machine may have caused. All waits and all calls that must succeed go through this module, so no case has to tell the two apart.
+//!
 //! Most waits are not about time: [`within`], [`eventually`] and [`retry`] only tell an event from one that does not happen. A promise
-//! about time is checked by [`in_time`] or [`check_time`], whose failures begin with [`DELAY`].
+//! about time is checked by [`in_time`] or [`check_time`].
 
 use crate::context::{now, sleep};
+use crate::failure::Failure;
 use dlock_core::{Error, ErrorKind, LostCause, Result};
 use futures_util::FutureExt;
 use std::time::Duration;
 
-/// Begins the message of a case that has missed a promised time. A test runner may repeat such a case alone.
-pub(crate) const DELAY: &str = "[delay] ";
 /// The limit of each request and each wait that is not about time.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 /// How much later than promised an event may happen, because the machine or the store may stall. A case must be built so that a mistake
@@ -18,10 +20,15 @@ pub(crate) const STALL: Duration = Duration::from_secs(2);
 /// The shortest TTL or time limit that must not run out by accident.
 pub(crate) const STEADY: Duration = Duration::from_secs(3);
 
+/// Ends the case because a time limit has run out.
+pub(crate) fn late(message: String) -> ! {
+    Failure::Late(message).raise()
+}
+
 /// Returns the output of a future, or fails the test case after `limit`. `what` names the future in the failure message.
 pub(crate) async fn within<T>(limit: Duration, what: &str, future: impl Future<Output = T>) -> T {
     let output = tokio::time::timeout(limit, future).await;
-    output.unwrap_or_else(|_| panic!("did not happen within {limit:?}: {what}"))
+    output.unwrap_or_else(|_| late(format!("did not happen within {limit:?}: {what}")))
 }
 
 /// Returns the output of a future that must end within `promised`.
@@ -35,7 +42,9 @@ pub(crate) async fn in_time<T>(promised: Duration, what: &str, future: impl Futu
 /// Fails the test case if something took longer than `promised` plus [`STALL`].
 pub(crate) fn check_time(took: Duration, promised: Duration, what: &str) {
     let limit = promised + STALL;
-    assert!(took <= limit, "{DELAY}{what} took {took:.1?}, and at most {limit:.1?} is allowed");
+    if took > limit {
+        late(format!("{what} took {took:.1?}, and at most {limit:.1?} is allowed"));
+    }
 }
 
 /// Calls `done` until it returns `true`. Fails the test case if a call that begins after `limit` still returns `false`.
@@ -46,7 +55,9 @@ pub(crate) async fn eventually(limit: Duration, what: &str, mut done: impl Async
         if done().await {
             return;
         }
-        assert!(waited < limit, "did not happen within {limit:?}: {what}");
+        if waited >= limit {
+            late(format!("did not happen within {limit:?}: {what}"));
+        }
         // `done` usually sends a request. Without growing pauses, the wait for an expiry would take a whole CPU.
         sleep((waited / 8).clamp(Duration::from_millis(2), Duration::from_millis(100))).await;
     }
@@ -65,21 +76,49 @@ pub(crate) async fn retry<T>(what: &str, mut call: impl AsyncFnMut() -> Result<T
     }
 }
 
-/// Returns [`DELAY`] if a lease has outlasted its TTL, and otherwise an empty text.
-pub(crate) fn mark(cause: Option<LostCause>) -> &'static str {
-    if cause == Some(LostCause::Expired) { DELAY } else { "" }
-}
-
 /// Fails the case with the error of a call that had to succeed.
 pub(crate) fn failed(what: &str, error: &Error) -> ! {
-    panic!("{what} failed with {:?}: {}", error.kind(), error.chain())
+    fail_with(format!("{what} failed with {:?}: {}", error.kind(), error.chain()), error)
+}
+
+/// Fails the case with the loss of a lock that had to stay valid.
+pub(crate) fn lost(what: &str, cause: LostCause) -> ! {
+    fail_with(format!("{what}: {cause}"), &Error::lost(cause))
+}
+
+/// Fails the case with this message. The error says whether a time limit has run out.
+pub(crate) fn fail_with(message: String, error: &Error) -> ! {
+    let has_timed_out = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::TimedOut);
+    if has_timed_out || error.lost_cause() == Some(LostCause::Expired) {
+        late(message);
+    }
+    panic!("{message}")
+}
+
+/// Checks that a wait for a held lock has ended with `TimedOut`. A short wait is `Unavailable` if the store's answer takes even longer.
+pub(crate) fn expect_timed_out(error: &Error) {
+    if error.kind() != ErrorKind::TimedOut {
+        failed("a wait that must end with TimedOut", error);
+    }
+}
+
+/// The result of a call that must succeed.
+pub(crate) trait Must<T> {
+    /// Returns the value, or fails the case. `what` names the call.
+    fn must(self, what: &str) -> T;
+}
+
+impl<T> Must<T> for Result<T> {
+    fn must(self, what: &str) -> T {
+        self.unwrap_or_else(|error| failed(what, &error))
+    }
 }
 
 /// A call that must succeed.
 pub(crate) trait OrFail<T>: Future<Output = Result<T>> + Sized {
     /// Returns the result of the call, or fails the case. `what` names the call.
     fn or_fail(self, what: impl AsRef<str>) -> impl Future<Output = T> {
-        self.map(move |result| result.unwrap_or_else(|error| failed(what.as_ref(), &error)))
+        self.map(move |result| result.must(what.as_ref()))
     }
 }
 
@@ -91,17 +130,24 @@ mod tests {
     use std::future::{pending, ready};
     use std::panic::AssertUnwindSafe;
 
-    async fn failure(check: impl Future<Output = ()> + Send) -> String {
-        *AssertUnwindSafe(check).catch_unwind().await.expect_err("a failure").downcast().expect("a message")
+    async fn is_late(check: impl Future<Output = ()> + Send) -> bool {
+        let panic = AssertUnwindSafe(check).catch_unwind().await.expect_err("a failure");
+        matches!(Failure::of(&*panic), Failure::Late(_))
     }
 
     #[tokio::test]
-    async fn only_a_missed_promise_is_a_delay() {
+    async fn only_a_time_limit_makes_a_case_late() {
         check_time(STEADY + STALL, STEADY, "a");
-        assert!(failure(async { check_time(PATIENCE, STEADY, "a") }).await.starts_with(DELAY));
-        assert!(!failure(within(Duration::ZERO, "a", pending())).await.starts_with(DELAY));
-        let timed_out = ready(Err(Error::new(ErrorKind::Unavailable, "no answer in time")));
-        assert!(!failure(timed_out.or_fail("a")).await.starts_with(DELAY));
+        assert!(is_late(async { check_time(PATIENCE, STEADY, "a") }).await);
+        assert!(is_late(within(Duration::ZERO, "a", pending())).await);
+        for (error, expected) in [
+            (Error::new(ErrorKind::Unavailable, "no answer in time"), true),
+            (Error::lost(LostCause::Expired), true),
+            (Error::lost(LostCause::Revoked), false),
+            (Error::new(ErrorKind::Corrupt, "no answer in time"), false),
+        ] {
+            assert_eq!(is_late(ready(Err(error.clone())).or_fail("a")).await, expected, "{error}");
+        }
     }
 
     #[tokio::test]

@@ -1,11 +1,16 @@
 //! [`Execution`]: runs cases, each with its own runtime and a time limit.
 
-use crate::context::{CaseContext, HANGS, answered};
+use crate::context::{CaseContext, answered};
+use crate::delay::fail_with;
+use crate::failure::Failure;
+use crate::runner::is_set;
 use crate::schedule::Turn;
-use crate::unchecked::{Gap, Notes, Stopped};
+use crate::starvation::Starvation;
+use crate::unchecked::{Gap, Notes};
 use crate::{Case, CaseResult, Harness, Outcome};
-use dlock_core::Capabilities;
+use dlock_core::{Cancel, Capabilities};
 use futures_util::StreamExt;
+use std::io::Write;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -16,6 +21,8 @@ use tokio::sync::OnceCell;
 const LIMIT: Duration = Duration::from_secs(200);
 /// After this many cases have hung, the remaining cases fail without running, because each would wait for its own limit.
 const MOST_HANGS: usize = 3;
+/// After this many cases have failed twice, no further case is repeated, because the run has failed anyway.
+const MOST_FAILED_REPEATS: usize = 3;
 
 /// One run of the suite.
 #[derive(Debug)]
@@ -25,7 +32,43 @@ pub(crate) struct Execution {
     prefix: String,
     started: AtomicU32,
     hangs: AtomicUsize,
+    failed_repeats: AtomicUsize,
     shows_keys: Arc<OnceCell<bool>>,
+    /// After this has fired, no case is repeated.
+    stop: Cancel,
+    measure: fn(&mut dyn FnMut()) -> Starvation,
+}
+
+/// One run of a case.
+struct Try {
+    /// Why the case does not apply, or why it has failed.
+    ended: Result<Option<(Gap, String)>, Failure>,
+    notes: Notes,
+    starvation: Starvation,
+}
+
+impl Try {
+    fn outcome(self, case: &Case) -> Outcome {
+        let ignored = |gap: Option<(Gap, String)>| match gap {
+            Some((gap, why)) => Outcome::Ignored(format!("{}{why}", gap.prefix())),
+            None => Outcome::Passed,
+        };
+        let calls = self.notes.failed_call().unwrap_or(case.calls());
+        match self.ended {
+            Ok(missing) => ignored(missing.or_else(|| self.notes.gap())),
+            Err(Failure::Stopped) => ignored(self.notes.gap()),
+            Err(why @ Failure::Hangs(_)) => Outcome::Failed(format!(
+                "{why}\ncall under test: {calls}\nevery call must end within its request's `op_timeout`"
+            )),
+            Err(Failure::Wrong(why) | Failure::Late(why)) if why.starts_with(NO_CLIENT) => Outcome::Failed(why),
+            Err(why) => {
+                let (owed, cause) = case.explanation();
+                Outcome::Failed(format!(
+                    "{why}\ncall under test: {calls}\nwhat the backend must do: {owed}\nusual cause: {cause}"
+                ))
+            }
+        }
+    }
 }
 
 /// The time limit of a case. `DLOCK_CONFORMANCE_LIMIT` sets another one, in seconds.
@@ -35,63 +78,83 @@ pub(crate) fn limit() -> Duration {
 }
 
 impl Execution {
-    pub(crate) fn new(harness: Arc<dyn Harness>) -> Self {
-        let prefix = format!("{}t{:09x}", harness.key_prefix(), rand::random::<u64>() >> 28);
-        Self { harness, prefix, started: AtomicU32::new(0), hangs: AtomicUsize::new(0), shows_keys: Arc::default() }
+    pub(crate) fn new(harness: Arc<dyn Harness>, stop: Cancel) -> Self {
+        Self {
+            prefix: format!("{}t{:09x}", harness.key_prefix(), rand::random::<u64>() >> 28),
+            harness,
+            started: AtomicU32::new(0),
+            hangs: AtomicUsize::new(0),
+            failed_repeats: AtomicUsize::new(0),
+            shows_keys: Arc::default(),
+            stop,
+            measure: Starvation::during,
+        }
     }
 
     /// Connects a client, and returns its capabilities.
     pub(crate) fn capabilities(&self) -> Result<Capabilities, String> {
         let harness = self.harness.clone();
-        on_own_thread(limit(), Notes::default(), async move || connect(&harness).await.capabilities())
+        match on_own_thread(limit(), Notes::default(), async move || connect(&harness).await.capabilities()) {
+            Ok(capabilities) => Ok(capabilities),
+            Err(Failure::Late(why)) => Err(why),
+            Err(why) => Err(why.to_string()),
+        }
     }
 
-    /// Runs a case, and measures how long it takes.
-    pub(crate) fn test(&self, case: &Case, _turn: Turn) -> CaseResult {
+    /// Runs a case. If a time limit runs out while the machine is starved, runs the case once more, alone.
+    ///
+    /// A caller without a turn must keep other cases away from the store.
+    pub(crate) fn test(&self, case: &Case, turn: Option<Turn>) -> CaseResult {
         let start = Instant::now();
-        let outcome = self.run(case);
-        CaseResult { case: case.name, outcome, took: start.elapsed() }
+        let result = |outcome| CaseResult { case: case.name, outcome, took: start.elapsed() };
+        if self.hangs.load(Ordering::Relaxed) >= MOST_HANGS {
+            return result(Outcome::Failed("not run, because earlier cases did not end".to_owned()));
+        }
+        let mut tried = self.try_once(case);
+        if let Err(why) = &tried.ended
+            && why.is_about_time()
+            && tried.starvation.is_high()
+            && self.may_repeat()
+        {
+            let _alone = turn.map(Turn::alone);
+            // Other cases may have failed twice during the wait for the turn.
+            if self.may_repeat() {
+                report_repetition(case, why, tried.starvation);
+                tried = self.try_once(case);
+                self.failed_repeats.fetch_add(tried.ended.is_err().into(), Ordering::Relaxed);
+            }
+        }
+        if let Err(Failure::Hangs(_)) = tried.ended {
+            self.hangs.fetch_add(1, Ordering::Relaxed);
+        }
+        result(tried.outcome(case))
     }
 
-    pub(crate) fn run(&self, case: &Case) -> Outcome {
-        if self.hangs.load(Ordering::Relaxed) >= MOST_HANGS {
-            return Outcome::Failed("not run, because earlier cases did not end".to_owned());
-        }
+    fn may_repeat(&self) -> bool {
+        self.failed_repeats.load(Ordering::Relaxed) < MOST_FAILED_REPEATS
+            && !self.stop.is_fired()
+            && !is_set("DLOCK_CONFORMANCE_STRICT")
+    }
+
+    fn try_once(&self, case: &Case) -> Try {
         let case = *case;
-        let harness = self.harness.clone();
-        let prefix = format!("{}{:03x}", self.prefix, self.started.fetch_add(1, Ordering::Relaxed));
-        let notes = Notes::default();
-        let shows_keys = self.shows_keys.clone();
         let limit = if case.is_slow() || case.runs_alone() { 2 * limit() } else { limit() };
-        let ended = on_own_thread(limit, notes.clone(), async move || {
-            let capabilities = connect(&harness).await.capabilities();
-            let missing = case.missing(&capabilities, harness.faults());
-            if missing.is_none() {
-                (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys)).await;
-            }
-            missing
+        let notes = Notes::default();
+        let mut ended = Ok(None);
+        let starvation = (self.measure)(&mut || {
+            let harness = self.harness.clone();
+            let prefix = format!("{}{:03x}", self.prefix, self.started.fetch_add(1, Ordering::Relaxed));
+            let shows_keys = self.shows_keys.clone();
+            ended = on_own_thread(limit, notes.clone(), async move || {
+                let capabilities = connect(&harness).await.capabilities();
+                let missing = case.missing(&capabilities, harness.faults());
+                if missing.is_none() {
+                    (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys)).await;
+                }
+                missing
+            });
         });
-        let ignored = |gap: Option<(Gap, String)>| {
-            gap.map_or(Outcome::Passed, |(gap, why)| Outcome::Ignored(format!("{}{why}", gap.prefix())))
-        };
-        let calls = notes.failed_call().unwrap_or(case.calls());
-        match ended {
-            Ok(missing) => ignored(missing.or_else(|| notes.gap())),
-            Err(why) if why == STOPPED => ignored(notes.gap()),
-            Err(why) if why.starts_with(HANGS) => {
-                self.hangs.fetch_add(1, Ordering::Relaxed);
-                Outcome::Failed(format!(
-                    "{why}\ncall under test: {calls}\nevery call must end within its request's `op_timeout`"
-                ))
-            }
-            Err(why) if why.starts_with(NO_CLIENT) => Outcome::Failed(why),
-            Err(why) => {
-                let (owed, cause) = case.explanation();
-                Outcome::Failed(format!(
-                    "{why}\ncall under test: {calls}\nwhat the backend must do: {owed}\nusual cause: {cause}"
-                ))
-            }
-        }
+        Try { ended, notes, starvation }
     }
 
     /// Removes the holders and waiters that the cases have left in the store.
@@ -115,41 +178,118 @@ impl Execution {
 }
 
 const NO_CLIENT: &str = "the harness can't connect a client";
-/// Stands for the message of a case that has ended itself with [`stop`](crate::unchecked::stop).
-const STOPPED: &str = "the case was stopped";
+
+fn report_repetition(case: &Case, why: &Failure, starvation: Starvation) {
+    let why = why.to_string();
+    let line = format!(
+        "repeating {} alone, because threads waited for a CPU during {:.0}% of its first try: {}\n",
+        case.name,
+        100.0 * starvation.0,
+        why.lines().next().unwrap_or_default()
+    );
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}
 
 async fn connect(harness: &Arc<dyn Harness>) -> crate::context::Client {
     let client = answered("Harness::client", || harness.client()).await;
-    client.unwrap_or_else(|error| panic!("{NO_CLIENT}: {}", error.chain()))
+    client.unwrap_or_else(|error| fail_with(format!("{NO_CLIENT}: {}", error.chain()), &error))
 }
 
-/// Runs `work` on a new thread and runtime. Returns its panic message, or a message that it hangs.
+/// Runs `work` on a new thread and runtime.
 ///
 /// A backend may block its thread for ever, so the calling thread keeps the time. The future of a case is not `Send`.
 fn on_own_thread<T: Send + 'static>(
     limit: Duration,
     notes: Notes,
     work: impl AsyncFnOnce() -> T + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T, Failure> {
     /// How long the tasks of a case may take to end.
     const SHUTDOWN: Duration = Duration::from_secs(5);
-    let hangs = move || format!("{HANGS}: the case did not end within {limit:?}");
-    let (sender, receiver) = mpsc::channel();
-    std::thread::spawn(move || {
+    let hangs = move |how: &str| Failure::Hangs(format!("the case did not end within {limit:?}{how}"));
+    let run = move || {
         notes.enter();
+        let of_workers = notes.clone();
         let mut builder = tokio::runtime::Builder::new_multi_thread();
-        let runtime = builder.worker_threads(2).enable_all().on_thread_start(move || notes.enter()).build();
-        let ended = runtime.map_err(|error| format!("no runtime: {error}")).and_then(|runtime| {
-            let in_time = async { tokio::time::timeout(limit, work()).await.map_err(|_| hangs()) };
-            let ended = std::panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(in_time)));
-            // A failed case may leave tasks running.
-            runtime.shutdown_timeout(SHUTDOWN);
-            ended.unwrap_or_else(|panic| {
-                let text = panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref().copied());
-                Err(text.unwrap_or(if panic.is::<Stopped>() { STOPPED } else { "it panicked" }).to_owned())
+        let runtime = builder.worker_threads(2).enable_all().on_thread_start(move || of_workers.enter()).build();
+        let runtime = runtime.map_err(|error| Failure::Wrong(format!("no runtime: {error}")))?;
+        let in_time = async { tokio::time::timeout(limit, work()).await.map_err(|_| hangs("")) };
+        let ended = std::panic::catch_unwind(AssertUnwindSafe(|| runtime.block_on(in_time)));
+        let ended = match ended.unwrap_or_else(|panic| Err(Failure::of(&*panic))) {
+            // The case may have waited in vain for a task that has found a wrong result.
+            Err(why) if why.is_about_time() => Err(notes.first_panic().unwrap_or(why)),
+            ended => ended,
+        };
+        // A failed case may leave tasks running.
+        runtime.shutdown_timeout(SHUTDOWN);
+        ended
+    };
+    let (sender, receiver) = mpsc::channel();
+    std::thread::spawn(move || sender.send(run()));
+    receiver.recv_timeout(limit + 2 * SHUTDOWN).unwrap_or_else(|_| Err(hangs(", and blocks its thread")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::delay::late;
+    use dlock_core::LockBackend;
+    use dlock_core::memory::Memory;
+    use futures_util::future::LocalBoxFuture;
+
+    #[derive(Debug)]
+    struct Empty;
+
+    #[async_trait::async_trait]
+    impl Harness for Empty {
+        async fn client(&self) -> dlock_core::Result<Arc<dyn LockBackend>> {
+            Ok(Arc::new(Memory::new()))
+        }
+    }
+
+    fn waits<const PERCENT: u8>(work: &mut dyn FnMut()) -> Starvation {
+        work();
+        Starvation(f64::from(PERCENT) / 100.0)
+    }
+
+    /// Returns the outcome of a case, and the number of its tries.
+    fn test<const PERCENT: u8>(run: fn(CaseContext) -> LocalBoxFuture<'static, ()>) -> (Outcome, u32) {
+        let execution = Execution { measure: waits::<PERCENT>, ..Execution::new(Arc::new(Empty), Cancel::new()) };
+        let case = Case { name: "own::case", requirements: &[], flags: &[], run };
+        (execution.test(&case, Some(Turn::wait(&case))).outcome, execution.started.into_inner())
+    }
+
+    fn late_at_first(context: CaseContext) -> LocalBoxFuture<'static, ()> {
+        if context.prefix().ends_with("000") {
+            late("a release".to_owned());
+        }
+        Box::pin(async {})
+    }
+
+    #[test]
+    fn late_case_is_repeated_only_on_a_starved_machine() {
+        assert_eq!(test::<50>(late_at_first), (Outcome::Passed, 2));
+        let (outcome, tries) = test::<5>(late_at_first);
+        assert!(outcome.is_delay() && tries == 1, "{outcome:?}");
+    }
+
+    #[test]
+    fn case_that_is_late_twice_has_failed() {
+        let (outcome, tries) = test::<100>(|_| late("a release".to_owned()));
+        assert!(outcome.is_delay() && tries == 2, "{outcome:?}");
+    }
+
+    #[test]
+    fn wrong_result_is_never_repeated_even_if_the_case_only_sees_a_delay() {
+        let direct = test::<100>(|_| panic!("two holders"));
+        let in_a_task = test::<100>(|_| {
+            Box::pin(async {
+                let _ = tokio::spawn(async { panic!("two holders") }).await;
+                late("the task's answer".to_owned())
             })
         });
-        let _ = sender.send(ended);
-    });
-    receiver.recv_timeout(limit + 2 * SHUTDOWN).unwrap_or_else(|_| Err(format!("{}, and blocks its thread", hangs())))
+        for (outcome, tries) in [direct, in_a_task] {
+            assert!(matches!(&outcome, Outcome::Failed(why) if why.starts_with("two holders")), "{outcome:?}");
+            assert_eq!(tries, 1);
+        }
+    }
 }

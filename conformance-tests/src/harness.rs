@@ -91,6 +91,12 @@ pub trait Harness: Debug + Send + Sync + 'static {
         String::new()
     }
 
+    /// Returns how many cases may run at the same time, from 1 to 16. The default is 16. Return less if the server and the driver would
+    /// otherwise use up the machine's CPUs. The argument `--test-threads` overrides this number.
+    fn cases_at_once(&self) -> usize {
+        crate::schedule::AT_ONCE
+    }
+
     /// Ends a client without releasing anything, as if its process had crashed.
     async fn crash(&self, client: Arc<dyn LockBackend>) {
         drop(client);

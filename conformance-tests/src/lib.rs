@@ -27,8 +27,11 @@
 //!
 //! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is ignored if the
 //! backend lacks a feature, or if the case could not check its requirement. The end of the run then says what the harness lacks. A failing
-//! case reports what another client saw, the call under test, the requirement and the usual cause. Its message begins with `[delay]` if
-//! something happened later than the backend promises. Requests and waits that are not about time may take 30 s.
+//! case reports what another client saw, the call under test, the requirement and the usual cause.
+//!
+//! A wrong result fails its case for good. If only a time limit has run out, the message begins with `[delay]`. Requests and waits that
+//! are not about time may take 30 s. If threads have waited for a CPU during a tenth of such a case, the suite says so on standard error,
+//! and repeats the case once, alone. If that happens often, lower [`Harness::cases_at_once`].
 //!
 //! | | |
 //! |---|---|
@@ -37,6 +40,7 @@
 //! | `DLOCK_CONFORMANCE_QUICK=1` | skips slow cases |
 //! | `DLOCK_CONFORMANCE_GROUPS=lease,tokens` | skips all but these groups or cases |
 //! | `DLOCK_CONFORMANCE_SLOW=expiry` | runs the slow cases of these groups in quick mode too |
+//! | `DLOCK_CONFORMANCE_STRICT=1` | repeats no case |
 //! | `DLOCK_CONFORMANCE_JSON=report.json` | writes a report |
 //! | `DLOCK_CONFORMANCE_LIMIT=600` | gives each case this many seconds instead of 200, and a slow case twice as many |
 //!
@@ -51,12 +55,14 @@ mod cases;
 mod context;
 mod delay;
 mod execution;
+mod failure;
 mod harness;
 pub mod proxy;
 mod refusals;
 mod report;
 mod runner;
 mod schedule;
+mod starvation;
 mod unchecked;
 mod waiter;
 mod worker;

@@ -1,7 +1,7 @@
 //! [`check`]: runs the suite and returns the results as data.
 
-use crate::delay::DELAY;
 use crate::execution::Execution;
+use crate::failure::DELAY;
 use crate::schedule::{self, Turn};
 use crate::{Case, Harness, cases};
 use dlock_core::Cancel;
@@ -25,7 +25,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Whether the case has failed only because something happened later than promised. It may pass on a machine that is less busy.
+    /// Whether the case has failed only because a time limit has run out. It may pass on a machine that is less busy.
     pub fn is_delay(&self) -> bool {
         matches!(self, Outcome::Failed(why) if why.starts_with(DELAY))
     }
@@ -115,13 +115,14 @@ pub fn check_until(
     on_end: impl Fn(&CaseResult) + Sync,
 ) -> Report {
     let cases: Vec<_> = cases().into_iter().filter(|case| case.name.contains(filter)).collect();
-    let execution = Execution::new(harness);
+    let at_once = harness.cases_at_once().clamp(1, AT_ONCE);
+    let execution = Execution::new(harness, stop.clone());
     let mut order = cases.clone();
     schedule::sort(&mut order);
     let next = Mutex::new(order.iter());
     let tested = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..at_once {
             scope.spawn(|| {
                 loop {
                     let case = next.lock().unwrap_or_else(PoisonError::into_inner).next();
@@ -130,7 +131,7 @@ pub fn check_until(
                     if stop.is_fired() {
                         return;
                     }
-                    let ended = unrequested(case, filter).unwrap_or_else(|| execution.test(case, turn));
+                    let ended = unrequested(case, filter).unwrap_or_else(|| execution.test(case, Some(turn)));
                     on_end(&ended);
                     tested.lock().unwrap_or_else(PoisonError::into_inner).push(ended);
                 }
@@ -156,7 +157,7 @@ fn unrequested(case: &Case, filter: &str) -> Option<CaseResult> {
 /// Runs one case. This function blocks, so call it outside a runtime. Don't run another case on the same store at the same time,
 /// because some cases restart or overload the store.
 pub fn run_case(case: &Case, harness: &Arc<dyn Harness>) -> Outcome {
-    Execution::new(harness.clone()).run(case)
+    Execution::new(harness.clone(), Cancel::new()).test(case, None).outcome
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 
 use crate::execution::Execution;
 use crate::report::{Outcome, Report};
-use crate::schedule::{self, AT_ONCE, Turn, is_named};
+use crate::schedule::{self, Turn, is_named};
 use crate::unchecked::Gap;
 use crate::{Case, Harness, cases, worker};
-use dlock_core::Capabilities;
+use dlock_core::{Cancel, Capabilities};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -23,7 +23,9 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
         return worker::work(made, &order.to_string_lossy());
     }
     let mut arguments = Arguments::from_args();
-    arguments.test_threads.get_or_insert(AT_ONCE);
+    if let Ok(harness) = &made {
+        arguments.test_threads.get_or_insert(harness.cases_at_once().max(1));
+    }
     let tested = Arc::new(Mutex::new(Report { backend: backend.to_owned(), cases: Vec::new() }));
     let mut skipped = Vec::new();
     let trials = match made {
@@ -124,7 +126,7 @@ fn trials(
     skipped: &mut Vec<(Gap, String)>,
 ) -> Result<Vec<Trial>, String> {
     let faults = harness.faults();
-    let execution = Arc::new(Execution::new(harness));
+    let execution = Arc::new(Execution::new(harness, Cancel::new()));
     let capabilities = execution.capabilities()?;
     let level = Level::read()?;
     let mut cases = cases();
@@ -135,7 +137,7 @@ fn trials(
         let execution = execution.clone();
         let tested = tested.clone();
         let trial = Trial::ignorable_test(case.name, move || {
-            let ended = execution.test(&case, Turn::wait(&case));
+            let ended = execution.test(&case, Some(Turn::wait(&case)));
             let outcome = ended.outcome.clone();
             tested.lock().unwrap_or_else(PoisonError::into_inner).cases.push(ended);
             match outcome {
@@ -163,6 +165,6 @@ fn without_server(how_to_get: &str) -> Vec<Trial> {
     cases().iter().map(|case| trial(case.name)).collect()
 }
 
-fn is_set(variable: &str) -> bool {
+pub(crate) fn is_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| value == "1")
 }

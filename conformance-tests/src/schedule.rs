@@ -112,7 +112,16 @@ pub(crate) struct Turn(());
 
 impl Turn {
     pub(crate) fn wait(case: &Case) -> Self {
-        let pace = Pace::of(case);
+        Self::with_pace(Pace::of(case))
+    }
+
+    /// Ends this turn, and waits for one in which no other case runs.
+    pub(crate) fn alone(self) -> Self {
+        drop(self);
+        Self::with_pace(Pace::Alone)
+    }
+
+    fn with_pace(pace: Pace) -> Self {
         let mut queue = locked(&QUEUE);
         let number = queue.arrived;
         queue.arrived += 1;

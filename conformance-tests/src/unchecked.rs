@@ -1,10 +1,11 @@
 //! [`Notes`]: what a running case reports besides its failure, and [`Gap`]: why a case has no result.
 
+use crate::failure::Failure;
 use dlock_core::locked;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 
 /// Why a case is ignored. If a case has several reasons, the last one in this list counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,12 +42,20 @@ thread_local! {
 pub(crate) struct Notes {
     gap: Arc<Mutex<Option<(Gap, String)>>>,
     failed_call: Arc<OnceLock<String>>,
+    first_panic: Arc<OnceLock<Failure>>,
 }
 
 impl Notes {
     /// Makes the functions of this module report to this value, if they run on this thread.
     pub(crate) fn enter(&self) {
+        static HOOK: Once = Once::new();
+        HOOK.call_once(note_panics);
         CURRENT.set(self.clone());
+    }
+
+    /// The first panic on any thread of the case, even if nobody has awaited its task.
+    pub(crate) fn first_panic(&self) -> Option<Failure> {
+        self.first_panic.get().cloned()
     }
 
     pub(crate) fn gap(&self) -> Option<(Gap, String)> {
@@ -57,6 +66,14 @@ impl Notes {
     pub(crate) fn failed_call(&self) -> Option<&str> {
         self.failed_call.get().map(String::as_str)
     }
+}
+
+fn note_panics() {
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        let _ = CURRENT.try_with(|notes| notes.borrow().first_panic.set(Failure::of(panic.payload())));
+        print(panic);
+    }));
 }
 
 fn note(gap: Gap, reason: String) {
@@ -78,19 +95,16 @@ pub(crate) fn not_checked(advice: impl Into<String>) {
     note(Gap::NotChecked, advice.into());
 }
 
-/// What [`stop`] unwinds with.
-pub(crate) struct Stopped;
-
 /// Like [`not_checked`], but ends the case.
 pub(crate) fn stop(advice: &str) -> ! {
     not_checked(advice);
-    std::panic::resume_unwind(Box::new(Stopped))
+    Failure::Stopped.raise()
 }
 
 /// Like [`ignore`], but ends the case.
 pub(crate) fn does_not_apply(reason: &str) -> ! {
     ignore(reason);
-    std::panic::resume_unwind(Box::new(Stopped))
+    Failure::Stopped.raise()
 }
 
 /// Names the call under test, just before the case fails.

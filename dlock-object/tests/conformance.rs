@@ -137,6 +137,11 @@ impl Harness for Bucket {
         connect(&self.gateway.route(&self.url)).await
     }
 
+    /// Azure's test server is single-threaded.
+    fn cases_at_once(&self) -> usize {
+        if self.kind == ObjectServerKind::Azure { 4 } else { 16 }
+    }
+
     fn faults(&self) -> &'static [Fault] {
         let is_quick = std::env::var_os("DLOCK_CONFORMANCE_QUICK").is_some_and(|value| value == "1");
         match self.kind {
@@ -250,10 +255,6 @@ fn run_all() -> ExitCode {
         if kind == ObjectServerKind::Minio {
             suite.args(["--skip", "record_store::swap_needs_the_current_version"]);
             suite.args(["--skip", "notes::swap_writes_only_over_the_expected_note"]);
-        }
-        // Azure's test server is single-threaded, and too slow to run many cases at once.
-        if kind == ObjectServerKind::Azure && !std::env::args().any(|argument| argument.starts_with("--test-threads")) {
-            suite.args(["--test-threads", "4"]);
         }
         all_passed &= suite.status().unwrap().success();
     }

@@ -1,7 +1,7 @@
 //! Cases for passwords and certificates.
 
 use crate::case::declare;
-use crate::context::{CaseContext, Client, OP_TIMEOUT, PATIENCE, within};
+use crate::context::{CaseContext, Client, Must, OP_TIMEOUT, PATIENCE, within};
 use dlock_core::{Error, ErrorKind, Result};
 
 /// How long connecting may take. The harness may start a server for each client.
@@ -45,7 +45,7 @@ async fn wrong_password_is_unauthorized_and_not_shown(context: CaseContext) {
 async fn right_password_is_not_shown(context: CaseContext) {
     let password = random_password();
     let client = within(SERVER_START, "connecting", context.harness.client_with_password(&password, &password)).await;
-    let client = client.unwrap_or_else(|error| panic!("the right password was refused: {}", error.chain()));
+    let client = client.must("connecting with the right password");
     check_text(&format!("{client:?} | {client:#?}"), &password);
     // The call may fail, because the server may have stopped already.
     let request = context.request("a").with_op_timeout(OP_TIMEOUT);

@@ -4,7 +4,7 @@ use super::inject::{SOON, retry};
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
+    CaseContext, Client, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
     in_time, inspect, is_unused, joined, now, release, sleep, wait_for, within,
 };
 use crate::proxy::Direction;
@@ -63,13 +63,13 @@ async fn dropped_acquire_leaves_nothing(context: CaseContext) {
         let polls = usize::try_from(round % 4).expect("a small number");
         let delay = Duration::from_micros(rand::random_range(0..1500));
         let ended = drop_after(polls, delay, one.lock(&key).acquire()).await;
-        drop(ended.map(|guard| guard.expect("acquire")));
+        drop(ended.map(|guard| guard.must("acquire")));
         if let Some(lease) = holder {
             release(&lease).await;
         }
         let next = two.lock(&key).wait_at_most(PATIENCE).acquire();
         let guard = within(SOON, "the lock is free after a call was dropped", next).await;
-        guard.expect("acquire").release().or_fail("release").await;
+        guard.must("acquire").release().or_fail("release").await;
     }
     // A call sends no request before its future is polled.
     drop(one.lock(&key).acquire());
@@ -113,7 +113,7 @@ async fn dropped_guard_releases_the_lock(context: CaseContext) {
         drop(one.lock(&key).acquire().or_fail("acquire").await);
         let next = two.lock(&key).wait_at_most(PATIENCE).acquire();
         let guard = in_time(context.hand_over_limit(), "the lock is free after its guard was dropped", next).await;
-        guard.expect("acquire").release().or_fail("release").await;
+        guard.must("acquire").release().or_fail("release").await;
     }
     let guard = one.lock(&key).acquire().or_fail("acquire").await;
     std::thread::spawn(move || drop(guard)).join().expect("a guard is dropped on a thread without a runtime");
@@ -135,7 +135,7 @@ async fn closed_client_leaves_nothing(context: CaseContext) {
     assert_eq!(guard.lost_cause(), Some(LostCause::Released), "the lock of a closed client");
     let refused = one.lock(&held).try_acquire().await.expect_err("a closed client acquired a lock");
     assert_eq!(refused.kind(), ErrorKind::Closed, "{}", refused.chain());
-    one.close().await.expect("a second close");
+    one.close().await.must("a second close");
     let next = two.lock(&held).try_acquire().or_fail("try_acquire").await;
     next.expect("the lock of a closed client is still held").release().or_fail("release").await;
     other.release().or_fail("release").await;

@@ -3,8 +3,8 @@
 use super::waiting::Crowd;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, in_time, inspect, joined, now, release, renew,
-    sleep, wait_through_faults, waiters, within,
+    CaseContext, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, in_time, inspect, joined, now, release,
+    renew, sleep, wait_through_faults, waiters, within,
 };
 use crate::unchecked::not_checked;
 use dlock_core::{Lease, Locks, Wake};
@@ -88,7 +88,7 @@ async fn hundreds_of_waiters_get_the_lock(context: CaseContext) {
                 let guard = loop {
                     match lock.acquire().await {
                         Err(error) if error.is_retryable() => {}
-                        acquired => break acquired.expect("a waiter of the crowd gets the lock"),
+                        acquired => break acquired.must("a waiter of the crowd"),
                     }
                 };
                 guard.release().or_fail("release").await;

@@ -6,7 +6,7 @@ use super::variants::{CROWDED, Origin, expect_stored, key_of, modes, permit, riv
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_now, check_time, eventually,
+    CaseContext, Client, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_now, check_time, eventually,
     expect_held, expect_holders, in_time, inspect, list, now, release, renew, renew_unless_expired, sleep, wait_for,
     waiters, within,
 };
@@ -149,7 +149,7 @@ impl Neighbour {
             }
             _ => client.try_acquire(&request).await,
         };
-        match (self, attempt.expect("the request of another client")) {
+        match (self, attempt.must("the request of another client")) {
             (Neighbour::Withdraws, _) => client.withdraw(&request).or_fail("withdraw").await,
             (Neighbour::Renews, Attempt::Acquired(lease)) => drop(renew(&lease).await),
             (Neighbour::Releases | Neighbour::Waits, Attempt::Acquired(lease)) => drop(release(&lease).await),

@@ -6,6 +6,7 @@ use crate::context::{
     CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, STALL, eventually, expect_holders, is_unused, now, sleep,
     within,
 };
+use crate::delay::late;
 use crate::proxy::{Action, Proxy, Requests, Rule};
 use crate::unchecked::testing;
 use dlock_core::{Acquire, Cancel, Error, ErrorKind, Lease, Lock, LockGuard, LockKey, Release, Request, Result};
@@ -175,7 +176,9 @@ pub(crate) async fn for_first_requests(
                 None if nth == 0 => "no request with the lock's key came through the proxy".to_owned(),
                 None => return,
             };
-            assert!(!is_last, "{failure}");
+            if is_last {
+                late(failure);
+            }
             sleep(NOTICED).await;
         }
     }

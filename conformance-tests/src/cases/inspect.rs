@@ -4,7 +4,7 @@ use super::inject::retry;
 use super::lease::expect_loss;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
+    CaseContext, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held,
     expect_holders, in_time, inspect, is_unused, joined, list, now, only_holder, release, renew, sleep, wait_for,
     waiters, within,
 };
@@ -270,7 +270,7 @@ async fn list_is_complete_while_other_locks_change(context: CaseContext) {
     // Call `list` once per kind of change. New and released locks shift the pages in opposite directions, and could cancel out.
     for change in ["acquired", "released"] {
         let mut list = two.list(context.prefix());
-        let mut listed = vec![list.next().await.expect("list shows nothing").expect("list").key];
+        let mut listed = vec![list.next().await.expect("list shows nothing").must("list").key];
         if change == "acquired" {
             // In a sorted list, these keys come near the start.
             for number in 0..7 {
@@ -282,7 +282,7 @@ async fn list_is_complete_while_other_locks_change(context: CaseContext) {
             }
         }
         while let Some(info) = list.next().await {
-            listed.push(info.expect("list").key);
+            listed.push(info.must("list").key);
         }
         for number in (0..MANY).filter(|number| change == "acquired" || number % 2 == 0) {
             let key = context.key(&format!("{number:03}"));
@@ -314,7 +314,7 @@ async fn list_waits_for_a_slow_caller(context: CaseContext) {
     sleep(LocksBuilder::OP_TIMEOUT + NOTICED).await;
     for (mut listed, rest) in paused {
         listed.extend(rest.collect::<Vec<_>>().await);
-        let listed: Vec<_> = listed.into_iter().map(|info| info.expect("list with a pause").key).collect();
+        let listed: Vec<_> = listed.into_iter().map(|info| info.must("list with a pause").key).collect();
         assert_eq!(listed.len(), leases.len(), "with a pause, list shows {listed:?}");
     }
     for lease in &leases {

@@ -6,7 +6,7 @@ use crate::context::{
     CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, expect_held,
     expect_holders, in_time, inspect, joined, now, only_holder, release, renew, sleep, wait_for, within,
 };
-use crate::delay::{DELAY, mark};
+use crate::delay::late;
 use crate::proxy::{Action, Requests};
 use dlock_core::{Attempt, Clock, Error, ErrorKind, Lease, Lifetime, LostCause, Moment, Release, Ttl};
 use futures_util::future::join_all;
@@ -80,12 +80,6 @@ async fn long_lease_lasts_for_its_whole_ttl(context: CaseContext) {
     release(&long).await;
 }
 
-async fn renew_in_time(lease: &Arc<dyn Lease>) {
-    if let Err(error) = renew(lease).await {
-        panic!("{}a renewal failed: {}", mark(error.lost_cause()), error.chain());
-    }
-}
-
 async fn renewed_lease_outlives_three_ttls(context: CaseContext) {
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &context.request_for("a", context.steady_ttl())).await;
@@ -93,12 +87,14 @@ async fn renewed_lease_outlives_three_ttls(context: CaseContext) {
     while now() < end {
         sleep(lease.ttl() / 8).await;
         let sent = now();
-        renew_in_time(&lease).await;
+        renew(&lease).or_fail("a renewal").await;
         let left = lease.deadline().at().since(sent);
         assert!(left > lease.ttl() / 2, "after a renewal, only {left:.1?} of the TTL of {:?} are left", lease.ttl());
         let attempt = two.try_acquire(&context.request("a")).or_fail("try_acquire").await;
-        let mark = if now() >= lease.deadline().at() { DELAY } else { "" };
-        assert!(matches!(attempt, Attempt::Held(_)), "{mark}another client got the lock, although it was renewed");
+        if now() >= lease.deadline().at() {
+            late("a lease expired between two renewals".to_owned());
+        }
+        assert!(matches!(attempt, Attempt::Held(_)), "another client got the lock, although it was renewed");
     }
     assert_eq!(release(&lease).await, Release::Released, "the release of a renewed lease");
 }
@@ -107,7 +103,7 @@ async fn lock_of_a_dead_holder_is_free_after_many_renewals(context: CaseContext)
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &context.request_for("a", context.steady_ttl())).await;
     for _ in 0..30 {
-        renew_in_time(&lease).await;
+        renew(&lease).or_fail("a renewal").await;
     }
     let renewed = now();
     let next = wait_for(&two, &context.request("a")).granted("the lease expires").await;

@@ -3,8 +3,8 @@
 use super::inject::{SOON, queued_call};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, joined, now, only_holder,
-    release, retry, sleep, wait_for, waiters, within,
+    CaseContext, Must, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, joined, now,
+    only_holder, release, retry, sleep, wait_for, waiters, within,
 };
 use dlock_core::{ErrorKind, HolderId, Lock, LockGuard, Result};
 use futures_util::poll;
@@ -32,7 +32,7 @@ async fn start(lock: &Lock) -> JoinHandle<Result<LockGuard>> {
 }
 
 async fn granted(call: JoinHandle<Result<LockGuard>>, what: &str) -> LockGuard {
-    joined(within(PATIENCE, what, call).await).unwrap_or_else(|error| panic!("acquire failed: {}", error.chain()))
+    joined(within(PATIENCE, what, call).await).must("acquire")
 }
 
 async fn expired_lease_is_not_passed_on(context: CaseContext) {
@@ -154,7 +154,7 @@ async fn task_that_is_not_polled_blocks_others_only_briefly(context: CaseContext
     assert!(poll!(not_polled.as_mut()).is_pending(), "the lock is held, but acquire did not wait");
     let next = start(&lock).await;
     let mut others = JoinSet::new();
-    others.spawn(async move { joined(next.await).expect("acquire").release().or_fail("release").await });
+    others.spawn(async move { joined(next.await).must("acquire").release().or_fail("release").await });
     others.spawn(async move { other.acquire().or_fail("acquire").await.release().or_fail("release").await });
     context.queued(two.backend(), "a", 2).await;
     guard.release().or_fail("release").await;

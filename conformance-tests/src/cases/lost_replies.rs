@@ -7,7 +7,7 @@ use crate::context::{
     CaseContext, Client, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, in_time, inspect, now,
     only_holder, release, wait_for, waiters, within,
 };
-use crate::delay::{failed, mark};
+use crate::delay::{failed, lost};
 use crate::proxy::{Action, Requests};
 use dlock_core::{Acquire, Attempt, Effect, ErrorKind, Lifetime, Locks, Release};
 use futures_util::future::join_all;
@@ -311,8 +311,9 @@ async fn held_lock_survives_lost_renewals(context: CaseContext) {
         let what = "the lock is renewed, and the reply to one renewal is lost";
         eventually(PATIENCE + guard.ttl(), what, is_renewed).await;
         locks.clock().sleep_until(granted).await;
-        let cause = guard.lost_cause();
-        assert!(guard.is_valid(), "{}the reply to one renewal was lost, and so was the lock: {cause:?}", mark(cause));
+        if !guard.is_valid() {
+            lost("the reply to one renewal was lost, and so was the lock", guard.lost().await);
+        }
         expect_held(&direct, &context.request(&part)).await;
         release_guard(guard).await;
     }))

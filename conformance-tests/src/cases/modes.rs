@@ -2,9 +2,10 @@
 
 use crate::case::declare;
 use crate::context::{
-    CaseContext, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held, expect_holders, inspect, joined,
-    list, now, only_holder, release, renew, sleep, wait_for, within,
+    CaseContext, Must, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held, expect_holders, inspect,
+    joined, list, now, only_holder, release, renew, sleep, wait_for, within,
 };
+use crate::delay::failed;
 use dlock_core::{Attempt, ErrorKind, Mode, Request, Wake};
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -146,7 +147,7 @@ async fn readers_behind_a_writer_that_gives_up_get_the_lock(context: CaseContext
         context.hand_over_limit(),
         "a reader's wait after the writer before it had given up",
     );
-    joined(within(PATIENCE, "acquire ends after it was cancelled", writing).await).expect("acquire");
+    joined(within(PATIENCE, "acquire ends after it was cancelled", writing).await).must("acquire");
     release(&next.lease).await;
     release(&first).await;
 }
@@ -364,7 +365,7 @@ async fn limit_of_permits_can_change_after_the_holders_expired(context: CaseCont
         match two.try_acquire(&permit(&context, 3)).await {
             Ok(Attempt::Acquired(lease)) => break lease,
             Err(error) if error.kind() != ErrorKind::InvalidConfig && !error.is_retryable() => {
-                panic!("try_acquire failed: {}", error.chain())
+                failed("try_acquire", &error)
             }
             _ => {}
         }

@@ -3,10 +3,10 @@
 use super::inject::{RECOVERY, for_each_request, guard_of, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, expect_held,
+    CaseContext, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, expect_held,
     expect_holders, in_time, joined, now, release, sleep, wait_for, wait_through_faults, within,
 };
-use crate::delay::DELAY;
+use crate::delay::{failed, late, lost};
 use crate::proxy::{Action, Direction, Proxy, Requests};
 use crate::unchecked::{not_checked, testing};
 use dlock_core::{Attempt, Clock, Effect, ErrorKind, Lifetime, LocksBuilder, LostCause, Release, Result};
@@ -266,7 +266,7 @@ async fn clients_survive_a_restart_of_the_server(context: CaseContext) {
             return;
         }
     }
-    panic!("{DELAY}each restart took about as long as the lease lasts");
+    late("each restart took about as long as the lease lasts".to_owned());
 }
 
 /// Returns `false` if a slow restart made the holder lose the lock .
@@ -295,7 +295,9 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
         if !is_valid && restart > ttl / 3 {
             return false;
         }
-        assert!(is_valid, "a restart of {restart:.1?} cost a lock with a TTL of {ttl:?}: {:?}", guard.lost_cause());
+        if !is_valid {
+            lost(&format!("a restart of {restart:.1?} cost a lock with a TTL of {ttl:?}"), guard.lost().await);
+        }
         if waiting.is_finished() {
             match joined(waiting.await) {
                 Ok(next) => panic!(
@@ -303,7 +305,7 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
                     next.token(),
                     guard.token()
                 ),
-                Err(error) => panic!("a restart of {restart:.1?} made a waiter fail: {}", error.chain()),
+                Err(error) => failed(&format!("a wait during a restart of {restart:.1?}"), &error),
             }
         }
         guard.release().or_fail("release").await;
@@ -314,7 +316,7 @@ async fn survives_a_restart(context: &CaseContext, part: &str, ttl: Duration) ->
         assert!(is_plausible, "the holder lost its lock in a restart, but the guard reported another cause: {cause}");
     }
     let next = joined(within(PATIENCE, "the waiter gets the lock after a restart", waiting).await);
-    next.expect("acquire").release().or_fail("release").await;
+    next.must("acquire").release().or_fail("release").await;
     true
 }
 

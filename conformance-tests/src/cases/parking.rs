@@ -3,8 +3,8 @@
 use super::inject::{Round, for_each_request, guard_of, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_again, acquire_now, eventually, expect_held,
-    in_time, is_unused, now, only_holder, release, sleep, wait_for, within,
+    CaseContext, Client, Must, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_again, acquire_now, eventually,
+    expect_held, in_time, is_unused, now, only_holder, release, sleep, wait_for, within,
 };
 use crate::proxy::{Action, Proxy, Requests};
 use crate::unchecked::ignore;
@@ -67,18 +67,18 @@ async fn finished_job_keeps_the_lock_without_its_client(context: CaseContext) {
     if !other.can_park() {
         return assert_eq!(job("done").try_acquire().await.expect_err("at_least").kind(), ErrorKind::Unsupported);
     }
-    job("done").try_run(async |_| ()).await.expect("try_run").expect("the lock is free");
-    job("failed").run(async |held| held.cancel_at_least()).await.expect("run");
-    drop(job("dropped").acquire().await.expect("acquire"));
-    let _in_scope = job("closed").acquire().await.expect("acquire");
-    locks.close().await.expect("close");
+    job("done").try_run(async |_| ()).await.must("try_run").expect("the lock is free");
+    job("failed").run(async |held| held.cancel_at_least()).await.must("run");
+    drop(job("dropped").acquire().await.must("acquire"));
+    let _in_scope = job("closed").acquire().await.must("acquire");
+    locks.close().await.must("close");
     assert!(is_unused(&other, &context.key("failed")).await, "a failed job has kept its lock");
     for key in ["done", "dropped", "closed"] {
         expect_held(&other, &context.request(key)).await;
         let holder = only_holder(&other, &context.key(key)).await;
         assert!(holder.is_finished_job() || !context.capabilities.shows.label, "the label is {:?}", holder.label);
         assert!(
-            other.break_lock(&context.key(key), &holder.id).await.expect("break_lock"),
+            other.break_lock(&context.key(key), &holder.id).await.must("break_lock"),
             "a finished job can't be broken"
         );
         release(&acquire_now(&other, &context.request(key)).await).await;
@@ -91,7 +91,7 @@ async fn finished_job_keeps_the_lock_for_its_time(context: CaseContext) {
     let least = context.expiry_limit(ttl) + Duration::from_secs(1);
     let before = now();
     let lock = context.locks().await.lock(context.name("a")).ttl(ttl).at_least(least);
-    let token = lock.run(async |held| held.token()).await.expect("run");
+    let token = lock.run(async |held| held.token()).await.must("run");
     let next = wait_for(&other, &context.request("a"));
     let limit = context.expiry_limit(least + context.capabilities.ttl.step);
     let next = in_time(limit, "the lock of a finished job ends", next.granted("the waiter gets the lock")).await;
@@ -107,13 +107,13 @@ async fn finished_job_keeps_the_lock_for_its_time(context: CaseContext) {
 async fn ticket_is_adopted_once_and_waiters_stay_behind(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let clients = [context.locks().await, context.locks().await];
-    let mut guard = clients[0].lock(context.name("a")).acquire().await.expect("acquire");
+    let mut guard = clients[0].lock(context.name("a")).acquire().await.must("acquire");
     let waiting = wait_for(&other, &context.request("a"));
     context.queued(&other, "a", 1).await;
     let mut used = Vec::new();
     for adopters in [&[0, 0, 1][..], &[0], &[1]] {
         let token = guard.token();
-        let ticket = guard.into_ticket(LONG).await.expect("into_ticket");
+        let ticket = guard.into_ticket(LONG).await.must("into_ticket");
         for old in &used {
             let error = clients[1].adopt(old).await.expect_err("a used ticket took the lock of a later ticket");
             assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
@@ -133,7 +133,7 @@ async fn ticket_is_adopted_once_and_waiters_stay_behind(context: CaseContext) {
         used = vec![ticket];
     }
     let token = guard.token();
-    guard.release().await.expect("release");
+    guard.release().await.must("release");
     let next = waiting.granted("the waiter gets the lock after the adopter").await.lease;
     assert!(next.token() > token, "the token of the waiter is not larger than the adopter's");
     release(&next).await;
@@ -144,21 +144,21 @@ async fn renewed_ticket_outlives_its_first_time(context: CaseContext) {
     let locks = context.locks().await;
     let short = context.steady_ttl();
     let ticket = async |key| {
-        let guard = locks.lock(context.name(key)).acquire().await.expect("acquire");
-        guard.into_ticket(short).await.expect("into_ticket")
+        let guard = locks.lock(context.name(key)).acquire().await.must("acquire");
+        guard.into_ticket(short).await.must("into_ticket")
     };
     let renewed = ticket("renewed").await;
-    locks.renew_ticket(&renewed, LONG).await.expect("renew_ticket");
+    locks.renew_ticket(&renewed, LONG).await.must("renew_ticket");
     let expired = ticket("expired").await;
     let is_free = async || is_unused(&other, &context.key("expired")).await;
     eventually(context.expiry_limit(short) + PATIENCE, "the lock of a ticket ends", is_free).await;
     // Each client has its own estimate of the store's clock, so the adopter may see the end later.
-    let is_free = async || !locks.inspect(&context.name("expired")).await.expect("inspect").is_held();
+    let is_free = async || !locks.inspect(&context.name("expired")).await.must("inspect").is_held();
     eventually(PATIENCE, "the adopter sees that the lock of a ticket has ended", is_free).await;
     let error = locks.adopt(&expired).await.expect_err("a ticket was adopted after its time");
     assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
     sleep(context.hand_over_limit()).await;
-    locks.adopt(&renewed).await.expect("a renewed ticket is adopted").release().await.expect("release");
+    locks.adopt(&renewed).await.expect("a renewed ticket is adopted").release().await.must("release");
 }
 
 async fn late_calls_of_a_parked_lease_change_nothing(context: CaseContext) {
@@ -166,12 +166,12 @@ async fn late_calls_of_a_parked_lease_change_nothing(context: CaseContext) {
     let other = context.client().await;
     let request = context.request("a");
     let lease = acquire_now(&client, &request).await;
-    let parked = lease.park(&context.request("a")).await.expect("park").expect("the lease was held");
+    let parked = lease.park(&context.request("a")).await.must("park").expect("the lease was held");
     let _ = lease.renew(now() + PATIENCE).await;
     release(&lease).await;
     assert_eq!(only_holder(&other, &context.key("a")).await.id, parked.holder);
     let adopted =
-        other.adopt(&context.request("a"), &parked).await.expect("adopt").expect("a late call has ended a parked lock");
+        other.adopt(&context.request("a"), &parked).await.must("adopt").expect("a late call has ended a parked lock");
     release(&adopted).await;
     assert!(is_unused(&other, &context.key("a")).await, "the release of an adopted lock has left something behind");
 }
@@ -204,12 +204,12 @@ async fn unanswered_calls_can_be_repeated(context: CaseContext) {
 async fn dropped_calls_leave_nothing(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let locks: Locks = context.locks().await;
-    let acquire = async |key| locks.lock(context.name(key)).acquire().await.expect("acquire");
+    let acquire = async |key| locks.lock(context.name(key)).acquire().await.must("acquire");
     // A store in memory answers at the first poll.
     if let std::task::Poll::Ready(ticket) = poll!(Box::pin(acquire("ticket").await.into_ticket(LONG))) {
-        drop(locks.adopt(&ticket.expect("into_ticket")).await.expect("adopt"));
+        drop(locks.adopt(&ticket.must("into_ticket")).await.must("adopt"));
     }
-    let ticket = acquire("adoption").await.into_ticket(LONG).await.expect("into_ticket");
+    let ticket = acquire("adoption").await.into_ticket(LONG).await.must("into_ticket");
     drop(poll!(Box::pin(locks.adopt(&ticket))));
     // An adopter that is dropped while it waits for the steps leaves the ticket valid.
     if let Err(error) = locks.adopt(&ticket).await {
@@ -224,7 +224,7 @@ async fn dropped_calls_leave_nothing(context: CaseContext) {
         let is_free = async || is_unused(&other, &context.key(key)).await;
         eventually(PATIENCE, &format!("the lock is free after a dropped {key}"), is_free).await;
     }
-    within(PATIENCE, "close", locks.close()).await.expect("close");
+    within(PATIENCE, "close", locks.close()).await.must("close");
     assert!(is_unused(&other, &context.key("job")).await, "a job that never ran has kept its lock");
 }
 
@@ -241,14 +241,14 @@ async fn finished_job_ends_at_its_time(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let locks = context.locks().await;
     let least = Duration::from_secs(4);
-    let job = async |key| locks.lock(context.name(key)).at_least(least).acquire().await.expect("acquire");
+    let job = async |key| locks.lock(context.name(key)).at_least(least).acquire().await.must("acquire");
     let (tried, awaited) = (job("tried").await, job("awaited").await);
     let over = now() + least;
     // This waiter has seen the job only while it was running.
     let waiting = wait_for(&other, &context.request("awaited"));
     context.queued(&other, "awaited", 1).await;
     for guard in [tried, awaited] {
-        guard.release().await.expect("release");
+        guard.release().await.must("release");
     }
     let limit = over + job_lateness(&context, least);
     sleep(limit.since(now())).await;
@@ -267,7 +267,7 @@ async fn finished_job_ends_at_its_time_after_a_restart(context: CaseContext) {
     }
     let least = Duration::from_secs(6);
     let job = context.locks().await.lock(context.name("a")).at_least(least);
-    let over = job.run(async |_| now() + least).await.expect("run");
+    let over = job.run(async |_| now() + least).await.must("run");
     sleep(least * 2 / 3).await;
     context.harness.restart().await.expect("the harness restarts the server");
     let next = context.client().await;
@@ -286,10 +286,10 @@ async fn finished_job_is_kept_after_a_short_outage(context: CaseContext) {
         proxy.heal().await;
     };
     let (released, ()) = within(PATIENCE, "the release ends after the outage", join(guard.release(), outage)).await;
-    released.expect("the client has given up while its lease was valid");
+    released.must("a release during an outage that is shorter than the lease");
     let holder = only_holder(&direct, &context.key("a")).await;
     assert!(holder.is_finished_job() || !context.capabilities.shows.label, "the label is {:?}", holder.label);
-    direct.break_lock(&context.key("a"), &holder.id).await.expect("break_lock");
+    direct.break_lock(&context.key("a"), &holder.id).await.must("break_lock");
 }
 
 /// Runs `call`. When it loses a reply, the store is away for `time`.
@@ -344,8 +344,8 @@ async fn failed_adoption_leaves_nothing(context: CaseContext) {
     }
     let owner = context.locks().await;
     for_each_request(&context, &proxy, &[Action::LoseReply], async |round| {
-        let guard = owner.lock(round.name()).acquire().await.expect("acquire");
-        let ticket = guard.into_ticket(LONG).await.expect("into_ticket");
+        let guard = owner.lock(round.name()).acquire().await.must("acquire");
+        let ticket = guard.into_ticket(LONG).await.must("into_ticket");
         with_outage(round, &proxy, 2 * OP_TIMEOUT, locks.adopt(&ticket))
             .await
             .map_or_else(|error| round.check_error(&error), drop);
@@ -360,13 +360,13 @@ async fn ticket_does_not_drop_at_least(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let locks = context.locks().await;
     let job = locks.lock(context.name("a")).at_least(LONG);
-    let error = job.acquire().await.expect("acquire").into_ticket(LONG).await.expect_err("a ticket has lost at_least");
+    let error = job.acquire().await.must("acquire").into_ticket(LONG).await.expect_err("a ticket has lost at_least");
     assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{}", error.chain());
     eventually(PATIENCE, "a refused ticket frees the lock", async || is_unused(&other, &context.key("a")).await).await;
-    let guard = job.acquire().await.expect("acquire");
+    let guard = job.acquire().await.must("acquire");
     guard.cancel_at_least();
-    let ticket = guard.into_ticket(LONG).await.expect("into_ticket");
-    locks.adopt(&ticket).await.expect("adopt").release().await.expect("release");
+    let ticket = guard.into_ticket(LONG).await.must("into_ticket");
+    locks.adopt(&ticket).await.must("adopt").release().await.must("release");
 }
 
 async fn label_does_not_make_a_holder_parked(context: CaseContext) {
@@ -374,11 +374,11 @@ async fn label_does_not_make_a_holder_parked(context: CaseContext) {
     let locks = context.locks().await;
     for label in ["[ticket] OPS-12", "[finished] backup"] {
         let election = locks.election(context.name("a"));
-        let leadership = election.campaign(label).await.expect("campaign");
+        let leadership = election.campaign(label).await.must("campaign");
         let holder = only_holder(&other, &context.key("a")).await;
         assert!(!holder.is_ticket() && !holder.is_finished_job(), "a running holder is shown as {:?}", holder.label);
-        let address = election.leader().await.expect("leader").expect("a leader").address;
+        let address = election.leader().await.must("leader").expect("a leader").address;
         assert!(address == label || !context.capabilities.shows.label, "the address {label:?} has become {address:?}");
-        leadership.resign().await.expect("resign");
+        leadership.resign().await.must("resign");
     }
 }

@@ -3,7 +3,8 @@
 use super::variants::{CROWDED, key_of, mixes_limits, permit};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OrFail, PATIENCE, acquire_now, check_time, expect_held, now, release, sleep, wait_for, within,
+    CaseContext, Must, NOTICED, OrFail, PATIENCE, acquire_now, check_time, expect_held, now, release, sleep, wait_for,
+    within,
 };
 use crate::unchecked::does_not_apply;
 use dlock_core::{Locks, locked};
@@ -118,7 +119,7 @@ async fn limit_changes_under_load(context: CaseContext) {
         for turn in 0..ROLLOUTS.len() * 2 {
             let limit = ROLLOUTS[((turn + task % 2) / 2) % ROLLOUTS.len()];
             let guard = locks.lock(context.name("a")).permits(limit).acquire();
-            let guard = within(PATIENCE, "each task gets a permit", guard).await.expect("acquire");
+            let guard = within(PATIENCE, "each task gets a permit", guard).await.must("acquire");
             let limits = {
                 let mut inside = locked(&inside);
                 inside.push((task, limit));

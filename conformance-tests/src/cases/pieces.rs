@@ -3,9 +3,10 @@
 use super::inject::{SOON, for_each_request};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, PATIENCE, STALL, STEADY, acquire_now, eventually, expect_held, inspect, is_unused, only_holder,
+    CaseContext, Must, PATIENCE, STALL, STEADY, acquire_now, eventually, expect_held, inspect, is_unused, only_holder,
     release, sleep, within,
 };
+use crate::delay::expect_timed_out;
 use crate::proxy::{Action, Direction};
 use crate::unchecked::ignore;
 use dlock_core::{Cancel, ErrorKind, Held, Locks, LostCause};
@@ -40,21 +41,21 @@ async fn all_locks_are_held_or_none(context: CaseContext) {
     let [a, b, c] = ["a", "b", "c"].map(|key| locks.lock(context.name(key)));
     let all = locks.all([c, a.clone().shared(), b.shared(), a]);
     let lease = acquire_now(&other, &context.request("b")).await;
-    assert!(all.try_acquire().await.expect("try_acquire").is_none(), "all locks were granted, although one is held");
+    assert!(all.try_acquire().await.must("try_acquire").is_none(), "all locks were granted, although one is held");
     let error = all.clone().wait_at_most(STEADY).acquire().await.expect_err("one lock is held");
-    assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
+    expect_timed_out(&error);
     for key in ["a", "c"] {
         assert!(is_unused(&other, &context.key(key)).await, "a call that failed has kept the lock {key}");
     }
     release(&lease).await;
-    let guard = all.acquire().await.expect("acquire");
+    let guard = all.acquire().await.must("acquire");
     for (key, mode) in [("a", "exclusive"), ("b", "shared"), ("c", "exclusive")] {
         let holder = only_holder(&other, &context.key(key)).await;
         let held = guard.get(&context.name(key)).expect("the lock of a key");
         assert_eq!((holder.id, holder.token.unwrap_or(held.token())), (held.holder(), held.token()));
         assert!(holder.mode.is_none_or(|shown| shown.to_string() == mode), "{key} is not {mode}");
     }
-    guard.release().await.expect("release");
+    guard.release().await.must("release");
     assert!(is_unused(&other, &context.key("c")).await, "a released lock is still held");
 }
 
@@ -69,7 +70,7 @@ async fn opposite_orders_do_not_deadlock(context: CaseContext) {
                 sleep(Duration::from_millis(5)).await;
                 *in_use.lock().expect("a flag") = false;
             };
-            all.run(transfer).await.expect("run");
+            all.run(transfer).await.must("run");
         }
     });
     within(2 * PATIENCE, "calls that name their locks in different orders end", join_all(transfers)).await;
@@ -87,13 +88,13 @@ async fn many_locks_are_taken_together(context: CaseContext) {
         context.queued(&other, "k20", 1).await;
         release(&lease).await
     };
-    let guard = within(2 * PATIENCE, "all locks are granted", join(all.acquire(), free_it)).await.0.expect("acquire");
+    let guard = within(2 * PATIENCE, "all locks are granted", join(all.acquire(), free_it)).await.0.must("acquire");
     assert!(guard.token(&context.name("k20")) > Some(lease.token()), "the token is not larger than the last holder's");
     for part in &parts {
         let held = guard.get(&context.name(part)).expect("the lock of a key");
         assert_eq!(only_holder(&other, &context.key(part)).await.id, held.holder(), "the holder of {part}");
     }
-    guard.release().await.expect("release");
+    guard.release().await.must("release");
     for part in &parts {
         assert!(is_unused(&other, &context.key(part)).await, "{part} is still held");
     }
@@ -104,7 +105,7 @@ async fn loss_of_one_lock_is_the_loss_of_all(context: CaseContext) {
     let all = context.locks().await.all([context.name("a"), context.name("b")]).ttl(context.ttl(6_000));
     let work = all.run(async |held| {
         let holder = held.get(&context.name("b")).expect("the lock of a key").holder();
-        assert!(other.break_lock(&context.key("b"), &holder).await.expect("break_lock"));
+        assert!(other.break_lock(&context.key("b"), &holder).await.must("break_lock"));
         std::future::pending::<()>().await;
     });
     let error = within(PATIENCE, "the work is stopped after one lock was broken", work).await.expect_err("a lost lock");
@@ -166,15 +167,15 @@ async fn permits_change_in_two_rollouts(context: CaseContext) {
     let old = locks.lock(context.name("old")).permits(2);
     let new = locks.lock(context.name("new")).permits(3);
     let both = locks.all([&old, &new]);
-    let before = old.acquire().await.expect("the old version");
-    let between = both.acquire().await.expect("the first rollout");
-    assert!(both.try_acquire().await.expect("try_acquire").is_none(), "the first rollout exceeds the old limit");
-    before.release().await.expect("release");
-    let after = [new.acquire().await.expect("the second rollout"), new.acquire().await.expect("the second rollout")];
-    assert!(both.try_acquire().await.expect("try_acquire").is_none(), "the second rollout exceeds the new limit");
-    between.release().await.expect("release");
+    let before = old.acquire().await.must("the old version");
+    let between = both.acquire().await.must("the first rollout");
+    assert!(both.try_acquire().await.must("try_acquire").is_none(), "the first rollout exceeds the old limit");
+    before.release().await.must("release");
+    let after = [new.acquire().await.must("the second rollout"), new.acquire().await.must("the second rollout")];
+    assert!(both.try_acquire().await.must("try_acquire").is_none(), "the second rollout exceeds the new limit");
+    between.release().await.must("release");
     for guard in after {
-        guard.release().await.expect("release");
+        guard.release().await.must("release");
     }
 }
 
@@ -183,9 +184,9 @@ async fn broken_leader_is_stopped_and_campaigns_again(context: CaseContext) {
     let election =
         |locks: &Locks| locks.election(context.name("a")).ttl(context.ttl(6_000)).poll_every(Duration::from_millis(50));
     let mut changes = election(&observer).changes();
-    assert_eq!(changes.next().await.expect("the present leader").expect("leader"), None);
+    assert_eq!(changes.next().await.expect("the present leader").must("leader"), None);
     let mut next_leader = async || loop {
-        if let Some(leader) = changes.next().await.expect("a change").expect("leader") {
+        if let Some(leader) = changes.next().await.expect("a change").must("leader") {
             assert!(!context.capabilities.shows.label || leader.address.starts_with("host"), "{leader:?}");
             break leader;
         }
@@ -195,11 +196,11 @@ async fn broken_leader_is_stopped_and_campaigns_again(context: CaseContext) {
         let first = next_leader().await;
         let second = tokio::spawn(election(&candidates).campaign("host 2"));
         context.queued(observer.backend(), "a", 1).await;
-        assert!(observer.break_lock(&context.name("a"), &first.holder).await.expect("break_lock"));
-        let second = crate::context::joined(second.await).expect("campaign");
+        assert!(observer.break_lock(&context.name("a"), &first.holder).await.must("break_lock"));
+        let second = crate::context::joined(second.await).must("campaign");
         assert_eq!(next_leader().await.holder, second.holder());
         context.queued(observer.backend(), "a", 1).await;
-        second.resign().await.expect("resign");
+        second.resign().await.must("resign");
         let again = next_leader().await;
         assert!(again.address == first.address && again.token >= first.token, "{again:?} follows {first:?}");
     };
@@ -221,17 +222,17 @@ async fn scope_takes_its_own_lock_again(context: CaseContext) {
     let scope = locks.scope();
     let [a, b] = ["a", "b"].map(|key| locks.lock(context.name(key)));
     let (outer, twin) = within(PATIENCE, "two calls of one scope", join(scope.acquire(&a), scope.acquire(&a))).await;
-    let inner = scope.try_acquire(a.clone().shared()).await.expect("try_acquire").expect("a reader inside a writer");
-    assert!(locks.scope().try_acquire(&a).await.expect("try_acquire").is_none(), "another scope got the lock");
+    let inner = scope.try_acquire(a.clone().shared()).await.must("try_acquire").expect("a reader inside a writer");
+    assert!(locks.scope().try_acquire(&a).await.must("try_acquire").is_none(), "another scope got the lock");
     for guard in [outer, twin] {
-        guard.expect("acquire").release().await.expect("release");
+        guard.must("acquire").release().await.must("release");
     }
     expect_held(&other, &context.request("a")).await;
-    inner.release().await.expect("release");
+    inner.release().await.must("release");
     assert!(is_unused(&other, &context.key("a")).await, "the last guard has not released the lock");
-    let reader = scope.acquire(b.clone().shared()).await.expect("acquire");
+    let reader = scope.acquire(b.clone().shared()).await.must("acquire");
     assert_eq!(scope.acquire(b).await.expect_err("an upgrade").kind(), ErrorKind::InvalidConfig);
-    reader.release().await.expect("release");
+    reader.release().await.must("release");
 }
 
 /// With the prefix, the announcements of the scopes are among the keys of this case.
@@ -246,11 +247,11 @@ async fn one_scope_of_a_cycle_gets_the_error(context: CaseContext) {
     }
     let clients = [with_own_prefix(&context).await, with_own_prefix(&context).await];
     let scopes = clients.each_ref().map(Locks::scope);
-    let first = scopes[0].acquire("a").await.expect("acquire");
-    let second = scopes[1].acquire(clients[1].lock("b").shared()).await.expect("acquire");
+    let first = scopes[0].acquire("a").await.must("acquire");
+    let second = scopes[1].acquire(clients[1].lock("b").shared()).await.must("acquire");
     let waits = [(&scopes[0], first, "b"), (&scopes[1], second, "a")].map(async |(scope, held, wanted)| {
         let acquired = scope.run(wanted, async |_| ()).await;
-        held.release().await.expect("release");
+        held.release().await.must("release");
         acquired
     });
     let ended = within(PATIENCE, "a cycle of two scopes ends", join_all(waits)).await;
@@ -263,10 +264,10 @@ async fn one_scope_of_a_cycle_gets_the_error(context: CaseContext) {
 
 async fn extended_max_hold_keeps_the_lock(context: CaseContext) {
     let limit = STALL;
-    let guard = context.locks().await.lock(context.name("a")).max_hold(limit).acquire().await.expect("acquire");
-    guard.extend_max_hold(2 * limit).expect("extend_max_hold");
+    let guard = context.locks().await.lock(context.name("a")).max_hold(limit).acquire().await.must("acquire");
+    guard.extend_max_hold(2 * limit).must("extend_max_hold");
     let extended = guard.valid_until();
-    guard.extend_max_hold(Duration::ZERO).expect("extend_max_hold");
+    guard.extend_max_hold(Duration::ZERO).must("extend_max_hold");
     assert_eq!(guard.valid_until(), extended, "max_hold has moved back");
     let before = crate::context::now();
     assert_eq!(within(PATIENCE, "max_hold ends", guard.lost()).await, LostCause::MaxHold);
@@ -300,7 +301,7 @@ async fn finished_work_on_many_busy_locks_is_no_loss(context: CaseContext) {
         let others =
             within(PATIENCE, "the work ends", work).await.expect("work whose locks were valid is reported as lost");
         for task in others {
-            crate::context::joined(within(PATIENCE, "the other client gets its locks", task).await).expect("run");
+            crate::context::joined(within(PATIENCE, "the other client gets its locks", task).await).must("run");
         }
     }
 }
@@ -347,11 +348,11 @@ async fn broken_leader_whose_body_has_returned_is_done(context: CaseContext) {
     let lead = election.run("host", async |held| {
         // If the store reports the break at once, this body is dropped, and the second term counts.
         if first_holder.set(held.holder()).is_ok() {
-            assert!(other.break_lock(held.key(), &held.holder()).await.expect("break_lock"));
+            assert!(other.break_lock(held.key(), &held.holder()).await.must("break_lock"));
         }
         *terms.lock().expect("a counter") += 1;
     });
-    within(PATIENCE, "a leader whose body has returned stops campaigning", lead).await.expect("run");
+    within(PATIENCE, "a leader whose body has returned stops campaigning", lead).await.must("run");
     assert_eq!(*terms.lock().expect("a counter"), 1, "how often the body has returned");
 }
 
@@ -369,7 +370,7 @@ async fn unpolled_wait_for_all_keeps_nothing(context: CaseContext) {
     })
     .await;
     release(&lease).await;
-    within(PATIENCE, "the call goes on", acquire).await.expect("acquire").release().await.expect("release");
+    within(PATIENCE, "the call goes on", acquire).await.must("acquire").release().await.must("release");
 }
 
 async fn finished_job_of_a_scope_is_no_deadlock(context: CaseContext) {
@@ -379,9 +380,9 @@ async fn finished_job_of_a_scope_is_no_deadlock(context: CaseContext) {
         return ignore("the case needs labels, parked locks, and keys outside the harness's prefix");
     }
     let scopes = clients.each_ref().map(Locks::scope);
-    let own = scopes[0].acquire("own").await.expect("acquire");
-    let wanted = scopes[1].acquire("b").await.expect("acquire");
-    scopes[0].run(clients[0].lock("job").at_least(Duration::from_secs(4)), async |_| ()).await.expect("run");
+    let own = scopes[0].acquire("own").await.must("acquire");
+    let wanted = scopes[1].acquire("b").await.must("acquire");
+    scopes[0].run(clients[0].lock("job").at_least(Duration::from_secs(4)), async |_| ()).await.must("run");
     let after_the_job = async {
         let ran = scopes[1].run("job", async |_| ()).await;
         wanted.release().await.and(ran)

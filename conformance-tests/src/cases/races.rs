@@ -5,8 +5,8 @@ use super::parking::parks_behind;
 use super::variants::{key_of, modes, permit, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, expect_holders, in_time, inspect, now,
-    release, renew, wait_for, wait_through_faults,
+    CaseContext, Client, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, expect_holders, in_time, inspect,
+    now, release, renew, wait_for, wait_through_faults,
 };
 use crate::proxy::{Action, Direction, Proxy};
 use dlock_core::{Attempt, Lifetime, Mode};
@@ -46,7 +46,7 @@ async fn one_of_two_competing_requests_succeeds(context: CaseContext) {
             let competes = direct.try_acquire(&second);
             let attempts = interrupted(&round.arm(), client.try_acquire(&first), competes).await;
             for attempt in <[_; 2]>::from(attempts) {
-                if let Attempt::Acquired(lease) = attempt.expect("try_acquire") {
+                if let Attempt::Acquired(lease) = attempt.must("try_acquire") {
                     leases.push(lease);
                 }
             }
@@ -221,7 +221,7 @@ async fn waiter_that_gives_up_during_a_hand_over_passes_the_lock_on(context: Cas
             deliver(&rule).await;
             waiting
         });
-        if let Attempt::Acquired(lease) = attempt.expect("acquire") {
+        if let Attempt::Acquired(lease) = attempt.must("acquire") {
             release(&lease).await;
         }
         let what = format!("the hand-over past a waiter that gave up during a release ({})", round.fault());

@@ -7,7 +7,7 @@ use super::variants::CROWDED;
 use crate::Fault;
 use crate::any_store::AnyVersion;
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, OrFail, acquire_now, in_time, joined, now, release, sleep};
+use crate::context::{CaseContext, Must, NOTICED, OrFail, acquire_now, in_time, joined, now, release, sleep};
 use dlock_core::HolderId;
 use dlock_core::record::{Change, Entry, Record, SwapOutcome, Waiter};
 use futures_util::TryStreamExt;
@@ -284,7 +284,7 @@ async fn waiter_is_woken_by_a_grant_at_any_time(context: CaseContext) {
         let is_woken = async {
             tokio::select! {
                 () = subscription.notified() => {}
-                woken = store.wait_for_change(&key, &id, Some(&since), 2 * LIMIT) => woken.expect("wait_for_change"),
+                woken = store.wait_for_change(&key, &id, Some(&since), 2 * LIMIT) => woken.must("wait_for_change"),
             }
         };
         let mut is_woken = std::pin::pin!(is_woken);

@@ -4,9 +4,9 @@ use super::attempts::{Attempted, Writes};
 use super::inject::SOON;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, OrFail, PATIENCE, STEADY, answered, eventually, expect_held, is_unused, retry, sleep, within,
+    CaseContext, Must, OrFail, PATIENCE, STEADY, answered, eventually, expect_held, is_unused, retry, sleep, within,
 };
-use crate::delay::mark;
+use crate::delay::lost;
 use crate::harness::UNNAMED_REFUSAL;
 use crate::unchecked::{blame, stop};
 use dlock_core::{Error, ErrorKind, JobOutcome, Locks};
@@ -104,7 +104,7 @@ async fn holder_and_job_outlast_a_brief_refusal(context: CaseContext) {
         let holds = async {
             has_begun.notified().await;
             let ttl = context.supported_ttl(3 * STEADY);
-            let guard = locks.lock(context.name("held")).ttl(ttl).acquire().await.expect("a free lock");
+            let guard = locks.lock(context.name("held")).ttl(ttl).acquire().await.must("a free lock");
             // A renewal is due after a third of the TTL, and so in the middle of the refusal.
             sleep((ttl / 3).saturating_sub(REFUSAL / 2)).await;
             let until = during(&context, refusal, async {
@@ -115,14 +115,14 @@ async fn holder_and_job_outlast_a_brief_refusal(context: CaseContext) {
             .await;
             tokio::select! {
                 biased;
-                cause = guard.lost() => panic!("{}a holder lost its lock {when} for {REFUSAL:?}: {cause}", mark(Some(cause))),
+                cause = guard.lost() => lost(&format!("a holder lost its lock {when} for {REFUSAL:?}"), cause),
                 _ = within(ttl + PATIENCE, "a holder renews its lease after a refusal", guard.renewed(until)) => {}
             }
             guard
         };
         let ((), guard) = tokio::join!(runs, holds);
         expect_held(&other, &context.request("held")).await;
-        guard.release().await.expect("the release of a valid lock");
+        guard.release().await.must("the release of a valid lock");
         if has_notes {
             let next = job(&context.builder(other.clone()).build().expect("a client"));
             let outcome = retry("Job::run", async || next.run(async |_| Ok::<_, Error>(())).await);

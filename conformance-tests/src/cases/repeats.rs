@@ -3,8 +3,8 @@
 use super::inject::{SOON, for_each_request, release_after_fault, retry};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders, in_time,
-    inspect, is_unused, now, only_holder, release, renew, sleep, within,
+    CaseContext, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_held, expect_holders,
+    in_time, inspect, is_unused, now, only_holder, release, renew, sleep, within,
 };
 use crate::proxy::Action;
 use dlock_core::{Attempt, ErrorKind, Lease, Release};
@@ -27,7 +27,7 @@ async fn withdrawal_does_not_affect_other_requests(context: CaseContext) {
         let withdrawn = context.request("withdrawn");
         let wanted = context.request(&format!("wanted{number}"));
         let (withdrawal, lease) = tokio::join!(client.withdraw(&withdrawn), acquire_now(&client, &wanted));
-        withdrawal.expect("withdraw");
+        withdrawal.must("withdraw");
         release(&lease).await;
     }
 }

@@ -1,7 +1,7 @@
 //! [`Row`], and the other helpers for cases that call a record store directly.
 
 use crate::any_store::{AnyRecordStore, AnyVersion};
-use crate::context::{CaseContext, Client, NOTICED, OrFail, PATIENCE, acquire_now, now, sleep};
+use crate::context::{CaseContext, Client, Must, NOTICED, OrFail, PATIENCE, acquire_now, now, sleep};
 use dlock_core::LockKey;
 use dlock_core::record::{Change, Record, SwapOutcome};
 use std::time::Duration;
@@ -72,7 +72,7 @@ impl Row {
 }
 
 pub(super) async fn store(context: &CaseContext) -> AnyRecordStore {
-    context.harness.record_store().await.expect("the harness connects a record store")
+    context.harness.record_store().await.must("Harness::record_store")
 }
 
 pub(super) async fn read(store: &AnyRecordStore, key: &LockKey) -> Option<(Record, AnyVersion)> {

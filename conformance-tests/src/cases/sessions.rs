@@ -4,9 +4,10 @@ use super::inject::{SOON, for_first_requests, retry};
 use super::variants::{CROWDED, key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_holders, in_time, inspect,
-    is_unused, joined, list, now, release, sleep, wait_for, waiters, within,
+    CaseContext, Client, Must, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_holders, in_time,
+    inspect, is_unused, joined, list, now, release, sleep, wait_for, waiters, within,
 };
+use crate::delay::late;
 use crate::proxy::{Action, Requests};
 use crate::{Fault, Proxy};
 use dlock_core::{ErrorKind, Lock, LockGuard, Locks, LostCause, Mode};
@@ -54,7 +55,9 @@ async fn hold(context: &CaseContext, locks: &Locks, part: &str) -> LockGuard {
 async fn break_valid_lock(context: &CaseContext, locks: &Locks, breaker: &Client, mut guard: LockGuard) -> LockGuard {
     let end = now() + PATIENCE;
     while !guard.is_valid() {
-        assert!(now() < end, "after a fault, the client keeps losing locks that no client has broken");
+        if now() >= end {
+            late("after a fault, the client keeps losing locks that no client has broken".to_owned());
+        }
         guard = hold(context, locks, &format!("again{}", guard.holder())).await;
         sleep(NOTICED).await;
     }
@@ -98,7 +101,7 @@ async fn holder_notices_a_break_at_any_time(context: CaseContext) {
         } else {
             lock.acquire().await
         };
-        let guard = guard.expect("acquire");
+        let guard = guard.must("acquire");
         if before != Before::Nothing {
             sleep(NOTICED).await;
         }

@@ -1,7 +1,10 @@
 //! Cases in which a healthy store must grant the lock with any legal settings, and in which a failed wait must name its true cause.
 
 use crate::case::declare;
-use crate::context::{CaseContext, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, joined, release, sleep, within};
+use crate::context::{
+    CaseContext, Must, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, joined, release, sleep, within,
+};
+use crate::delay::expect_timed_out;
 use crate::proxy::Direction;
 use dlock_core::ErrorKind;
 use futures_util::poll;
@@ -27,7 +30,7 @@ async fn waiter_with_a_large_margin_gets_the_lock(context: CaseContext) {
     context.queued(&holder, "a", 1).await;
     let entries = crate::context::waiters(&holder, &context.key("a")).await;
     release(&lease).await;
-    let guard = joined(within(PATIENCE, "a waiter with a margin gets the lock", waiting).await).expect("acquire");
+    let guard = joined(within(PATIENCE, "a waiter with a margin gets the lock", waiting).await).must("acquire");
     assert!(guard.is_valid(), "a waiter got a lock that its margin had already ended");
     assert!(entries.iter().all(|entry| *entry == guard.holder()), "a waiter with a margin had to queue a second time");
     guard.release().or_fail("release").await;
@@ -39,10 +42,10 @@ async fn wait_of_zero_is_one_attempt_on_a_slow_connection(context: CaseContext) 
     let lock = locks.lock(context.name("a")).wait_at_most(Duration::ZERO);
     locks.lock(context.name("once")).run(async |_| ()).or_fail("acquire").await;
     proxy.delay(Direction::Down, NOTICED + NOTICED / 5);
-    let guard = lock.acquire().await.expect("a wait of zero gets a free lock");
+    let guard = lock.acquire().await.must("a wait of zero for a free lock");
     proxy.heal().await;
     let error = lock.acquire().await.expect_err("a lock that is held was granted again");
-    assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
+    expect_timed_out(&error);
     guard.release().or_fail("release").await;
 }
 
@@ -89,7 +92,7 @@ async fn contention_is_not_reported_as_an_outage(context: CaseContext) {
     }
     for result in within(PATIENCE, "all waits end", readers.join_all()).await {
         let error = result.expect_err("a reader got a lock that a writer holds");
-        assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
+        expect_timed_out(&error);
     }
     locks.close().or_fail("close").await;
     release(&lease).await;

@@ -5,8 +5,8 @@ use super::parking::parks_behind;
 use super::variants::key_of;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, Granted, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held, joined, now,
-    only_holder, release, renew, renew_unless_expired, sleep, wait_for,
+    CaseContext, Client, Granted, Must, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held, joined,
+    now, only_holder, release, renew, renew_unless_expired, sleep, wait_for,
 };
 use crate::proxy::Direction;
 use dlock_core::{Attempt, Lease, Lifetime};
@@ -103,7 +103,7 @@ async fn validity_ends_before_the_next_grant_on_a_slow_connection(context: CaseC
             waiting.granted("the waiter gets the lock on a slow connection").await.lease
         } else if reply == Reply::Adoption {
             let parked = acquire_now(&direct, &context.request(key)).await.park(&context.request(key)).await;
-            let parked = parked.expect("park").expect("the lease is valid");
+            let parked = parked.must("park").expect("the lease is valid");
             let request = context.request_for(key, ttl);
             retry("adopt", async || slow.adopt(&request, &parked).await).await.expect("the lock is parked")
         } else {

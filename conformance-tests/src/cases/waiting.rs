@@ -3,11 +3,11 @@
 use super::inject::{RECOVERY, SOON, queued_call, release_guard};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STALL, STEADY, Waiting, acquire_now, check_time,
+    CaseContext, Client, Must, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STALL, STEADY, Waiting, acquire_now, check_time,
     eventually, expect_held, expect_holders, in_time, joined, now, release, renew, retry, sleep, wait_for,
     wait_through_faults, waiters, within,
 };
-use crate::delay::DELAY;
+use crate::delay::expect_timed_out;
 use dlock_core::{Attempt, ErrorKind, Lease, LockKey, Mode, Request};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -121,7 +121,7 @@ async fn limited_wait_ends_in_time_and_leaves_nothing(context: CaseContext) {
         let took = now().since(start);
         let error = waited.expect_err("a lock that is held was granted again");
         assert!(took >= limit, "a wait with a limit of {limit:?} ended after {took:?}");
-        assert_eq!(error.kind(), ErrorKind::TimedOut, "{}", error.chain());
+        expect_timed_out(&error);
     }
     let is_gone = async || waiters(one.backend(), &context.key("a")).await.is_empty();
     eventually(SOON, "a waiter that gave up is gone from the queue", is_gone).await;
@@ -253,11 +253,8 @@ async fn brief_failures_do_not_end_a_long_wait(context: CaseContext) {
     let (next, ended) = joined(in_time(limit, "the waiter gets the lock after brief failures", waiting).await);
     // A waiter that gives up a whole `outage` after the last failure has kept the rule, but its recovery has taken too long.
     let was_slow = cuts.iter().all(|cut| ended < *cut || ended.since(*cut) >= RECOVERY);
-    let mark = if was_slow { DELAY } else { "" };
-    let next = next.unwrap_or_else(|error| {
-        panic!("{mark}a connection broke only briefly, but it ended a wait: {}", error.chain())
-    });
-    release_guard(next).await;
+    assert!(next.is_ok() || was_slow, "a connection broke only briefly, but it ended a wait: {next:?}");
+    release_guard(next.must("a wait whose connection broke only briefly")).await;
 }
 
 async fn wait_continues_after_an_outage(context: CaseContext) {
@@ -275,7 +272,7 @@ async fn wait_continues_after_an_outage(context: CaseContext) {
     sleep(2 * OP_TIMEOUT).await;
     release(&lease).await;
     let next = joined(within(PATIENCE, "the first waiter gets the lock after an outage", waiting).await);
-    let next = next.unwrap_or_else(|error| panic!("an outage of 3 s ended a wait: {}", error.chain()));
+    let next = next.must("a wait during an outage of 3 s");
     let token = next.token();
     release_guard(next).await;
     if let Some(behind) = behind {
@@ -373,7 +370,7 @@ async fn new_waiters_do_not_extend_the_lease_of_a_dead_holder(context: CaseConte
             sleep(ttl / 8).await;
             request.cancel().fire();
         });
-        if let Attempt::Acquired(next) = attempt.expect("acquire") {
+        if let Attempt::Acquired(next) = attempt.must("acquire") {
             release(&next).await;
         }
         assert!(now() < granted + ttl + PATIENCE, "a dead holder's lease does not expire while new waiters arrive");

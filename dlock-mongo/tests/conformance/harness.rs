@@ -60,6 +60,11 @@ impl Harness for Mongo {
         Ok(backend(connect(&self.url).await?))
     }
 
+    /// With the default, the server and the unoptimized driver need two whole cores.
+    fn cases_at_once(&self) -> usize {
+        6
+    }
+
     fn faults(&self) -> &'static [Fault] {
         &[
             Fault::Restart,

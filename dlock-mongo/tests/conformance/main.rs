@@ -16,7 +16,7 @@ use dlock_conformance::run;
 use dlock_fixtures::{MongoOptions, MongoServer, is_full};
 use harness::Mongo;
 use libtest_mimic::{Arguments, Trial};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 const ONLY: &str = "DLOCK_MONGO_TEST_ONLY";
 
@@ -63,18 +63,6 @@ fn own_tests() -> ExitCode {
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
 
-/// With the usual number of cases at once, the server and the unoptimized driver need two whole cores. Beside another program, the cases
-/// with faults then miss their short time limits.
-fn suite_passes(name: &str, start: fn() -> Vec<MongoServer>) -> bool {
-    if std::env::args().any(|argument| argument.starts_with("--test-threads")) {
-        let make = || MongoServer::program().map(|_| Mongo::on(start()));
-        return run(&format!("mongo ({name})"), make) == ExitCode::SUCCESS;
-    }
-    let mut suite = Command::new(std::env::current_exe().unwrap());
-    suite.arg("--test-threads=6").args(std::env::args_os().skip(1)).env(ONLY, name);
-    suite.status().unwrap().success()
-}
-
 fn main() -> ExitCode {
     if let Ok(url) = std::env::var(harness::URL) {
         return run("mongo", || Ok(Mongo::at(url)));
@@ -86,7 +74,8 @@ fn main() -> ExitCode {
     let is_wanted = |name, is_short| only.as_ref().map_or(is_short || is_full(), |only| only == name);
     let mut status = if is_wanted("own", true) { own_tests() } else { ExitCode::SUCCESS };
     let mut suite = |name, is_short, start: fn() -> Vec<MongoServer>| {
-        if is_wanted(name, is_short) && !suite_passes(name, start) {
+        let make = || MongoServer::program().map(|_| Mongo::on(start()));
+        if is_wanted(name, is_short) && run(&format!("mongo ({name})"), make) != ExitCode::SUCCESS {
             status = ExitCode::FAILURE;
         }
     };

@@ -8,6 +8,7 @@ use crate::case::declare;
 use crate::context::{
     CaseContext, Client, PATIENCE, check_time, eventually, inspect, joined, list, now, release, renew,
 };
+use crate::delay::{fail_with, late};
 use crate::unchecked::blame;
 use dlock_core::backend::Parked;
 use dlock_core::{
@@ -134,10 +135,15 @@ struct Model<'a> {
 
 impl Model<'_> {
     fn fail(&self, mistake: &str) -> ! {
+        panic!("{}", self.blame_last_step(mistake));
+    }
+
+    /// Returns the message of a failure.
+    fn blame_last_step(&self, mistake: &str) -> String {
         let steps = &self.steps[self.steps.len().saturating_sub(12)..];
         let last = steps.last().map_or("", String::as_str);
         blame(last);
-        panic!("{mistake}. Last step: {last}\nthe steps so far:\n  {}", steps.join("\n  "));
+        format!("{mistake}. Last step: {last}\nthe steps so far:\n  {}", steps.join("\n  "))
     }
 
     fn check(&self, is_right: bool, mistake: &str) {
@@ -147,7 +153,10 @@ impl Model<'_> {
     }
 
     fn succeeded<T>(&self, result: Result<T>) -> T {
-        result.unwrap_or_else(|error| self.fail(&format!("a call failed with no injected fault: {}", error.chain())))
+        result.unwrap_or_else(|error| {
+            let mistake = format!("a call failed with no injected fault: {}", error.chain());
+            fail_with(self.blame_last_step(&mistake), &error)
+        })
     }
 
     fn note(&mut self, action: &str, entry: &Entry) {
@@ -198,7 +207,7 @@ impl Model<'_> {
     }
 
     async fn returned(&self, call: JoinHandle<Result<Attempt>>, otherwise: &str) -> Result<Attempt> {
-        joined(tokio::time::timeout(PATIENCE, call).await.unwrap_or_else(|_| self.fail(otherwise)))
+        joined(tokio::time::timeout(PATIENCE, call).await.unwrap_or_else(|_| late(self.blame_last_step(otherwise))))
     }
 
     async fn step(&mut self) {
