@@ -254,7 +254,7 @@ fn run_all() -> ExitCode {
         }
         if kind == ObjectServerKind::Minio {
             suite.args(["--skip", "record_store::swap_needs_the_current_version"]);
-            suite.args(["--skip", "notes::swap_writes_only_over_the_expected_note"]);
+            suite.args(["--skip", "notes::swap_that_expects_a_note_creates_none"]);
         }
         all_passed &= suite.status().unwrap().success();
     }

@@ -3,13 +3,13 @@
 use super::notes::{text_of, write};
 use super::purging::{Purging, idle};
 use super::row::{Row, read};
-use super::variants::{expect_stored, key_of, modes};
+use super::variants::{expect_stored, key_of, modes, needs_a_rival};
 use crate::Fault;
 use crate::any_store::AnyVersion;
 use crate::context::{
     CaseContext, Client, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, inspect, joined, now, release, retry, sleep,
 };
-use crate::unchecked::testing;
+use crate::unchecked::{not_checked, testing};
 use dlock_core::backend::Parked;
 use dlock_core::record::{Change, SwapOutcome};
 use dlock_core::{Attempt, Effect, Error, ErrorKind, Lifetime, LockKey, Release, Request, Result, Ttl, drift};
@@ -295,7 +295,12 @@ impl Writes {
                 let request = lasting(request, PARKED);
                 // A store with sessions may keep the holder's id.
                 let shows_label = self.context.capabilities.shows.label;
-                let is_stored = self.changes(call, lease.clone()).await.map(move |has| has.filter(|_| shows_label));
+                let is_visible = shows_label || self.context.capabilities.lifetime == Lifetime::Lease;
+                if !is_visible {
+                    not_checked("whether a refused park has changed the store; show labels in inspect");
+                }
+                let is_stored =
+                    self.changes(call, lease.clone()).await.map(move |has| if is_visible { has } else { None });
                 self.add(call, is_stored.boxed_local(), async move {
                     Ok(Answer::done_if(lease.park(&request).await?.is_some(), "None for a valid lease"))
                 });
@@ -344,7 +349,9 @@ impl Writes {
         let renewed = lease.clone();
         let is_stored = async move {
             assert_eq!(renewed.deadline().cause(), None, "a refused renewal ended the lease");
-            expect_stored(&context, &other, &context.key("renew"), &renewed, "a refused renewal").await;
+            if !needs_a_rival(&context) {
+                expect_stored(&context, &other, &context.key("renew"), &renewed, "a refused renewal").await;
+            }
             None
         };
         self.add("renew", is_stored.boxed_local(), async move {

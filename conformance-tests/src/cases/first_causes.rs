@@ -65,7 +65,7 @@ async fn queue_keeps_its_order_when_a_number_gets_another_digit(context: CaseCon
         pass_a_power_of_ten(&context, [&one, &two]).await;
     }
     if !context.capabilities.shows.waiters {
-        return;
+        return not_checked("the order of more than ten waiters; show the waiters in inspect");
     }
     // A store may also count the entries of each lock, from 0 or from 1.
     let key = context.key("counted");

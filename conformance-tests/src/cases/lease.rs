@@ -1,6 +1,7 @@
 //! Checks how long a lease lasts, and what renewals and releases do to it.
 
 use super::inject::{MOST_REQUESTS, release_after_fault, retry};
+use super::variants::remaining_of;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, expect_held,
@@ -72,8 +73,7 @@ async fn long_lease_lasts_for_its_whole_ttl(context: CaseContext) {
     let next = wait_for(&two, &context.short_request("a")).granted("the lease expires").await;
     check_not_early(&lease, sent, &next);
     expect_held(&two, &context.request("hours")).await;
-    if context.capabilities.shows.remaining {
-        let remaining = only_holder(&two, &context.key("hours")).await.remaining.unwrap_or_default();
+    if let Some(remaining) = remaining_of(&only_holder(&two, &context.key("hours")).await) {
         assert!(remaining > hours.mul_f64(0.9), "a lease of {hours:?} has {remaining:.1?} left after two seconds");
     }
     release(&next.lease).await;

@@ -13,6 +13,7 @@ declare! {
     notes:
     read_sees_the_swaps_of_other_clients Lasting [];
     swap_writes_only_over_the_expected_note Lasting [];
+    swap_that_expects_a_note_creates_none Lasting [];
     one_of_many_swaps_succeeds Lasting [];
     any_text_is_kept_unchanged Lasting [];
     names_that_differ_in_any_byte_are_different_notes Lasting [];
@@ -128,9 +129,14 @@ async fn swap_writes_only_over_the_expected_note(context: CaseContext) {
         present = read(&two, &name).await;
         expect_text("another client's read_note", present.as_ref().map(|note| note.text.as_str()), text);
     }
-    // A client that has read a note finds none after a loss of data.
+}
+
+/// A client that has read a note finds none after a loss of data.
+async fn swap_that_expects_a_note_creates_none(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let present = write(&one, &context.key("a"), None, "old").await;
     let missing = context.key("b");
-    assert!(!swap(&two, &missing, present.as_ref(), "new").await, "a swap expected a note, and succeeded without one");
+    assert!(!swap(&two, &missing, Some(&present), "new").await, "a swap expected a note, and succeeded without one");
     assert_eq!(read(&one, &missing).await, None, "a refused swap has created a note");
 }
 

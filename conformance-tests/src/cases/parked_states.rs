@@ -2,7 +2,7 @@
 
 use super::inject::{for_first_requests, retry};
 use super::parking::parks_behind;
-use super::variants::key_of;
+use super::variants::{key_of, remaining_of};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, in_time, inspect, is_unused,
@@ -260,7 +260,7 @@ async fn lock_is_kept_for_the_longest_declared_time(context: CaseContext) {
     break_all(&two, &context.key("a")).await;
     assert_eq!(holder.id, parked.holder, "another client sees another holder (left)");
     let error = now().since(began) + context.expiry_limit(context.short_ttl()) + longest / 1000;
-    if let Some(remaining) = holder.remaining {
+    if let Some(remaining) = remaining_of(&holder) {
         assert!(remaining.abs_diff(longest) <= error, "a lock that was parked for {longest:?} has {remaining:?} left");
     }
 }

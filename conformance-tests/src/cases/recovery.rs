@@ -2,7 +2,7 @@
 
 use super::inject::{RECOVERY, Round, SOON, deliver, for_first_requests, release_after_fault, retry};
 use super::tokens::clock_passes;
-use super::variants::{Origin, expect_stored, key_of, modes, permit, rival};
+use super::variants::{Origin, expect_stored, key_of, modes, permit, remaining_of, rival};
 use crate::Fault;
 use crate::case::declare;
 use crate::context::{
@@ -254,7 +254,9 @@ async fn every_change_survives_a_restart(context: CaseContext) {
         let holders = inspect(&three, &key).await.holders;
         let shown: Vec<_> = holders.iter().map(|holder| (holder.id.clone(), holder.token)).collect();
         assert_eq!(shown, [(lease.holder(), Some(lease.token()))], "a restart changed the holders (left) of {key}");
-        if let (Some(stored), Lifetime::Lease) = (holders[0].remaining, context.capabilities.lifetime) {
+        if context.capabilities.lifetime == Lifetime::Lease
+            && let Some(stored) = remaining_of(&holders[0])
+        {
             let lost = lease.ttl().saturating_sub(now().since(renewed) + stored);
             assert!(
                 lost <= context.capabilities.lateness,

@@ -2,14 +2,16 @@
 
 use super::attempts::{Attempted, Writes};
 use super::inject::SOON;
+use super::variants::needs_a_rival;
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Must, OrFail, PATIENCE, STEADY, answered, eventually, expect_held, is_unused, retry, sleep, within,
+    CaseContext, Must, OrFail, PATIENCE, STEADY, acquire_now, answered, eventually, expect_held, is_unused, now,
+    release, retry, sleep, wait_through_faults, within,
 };
-use crate::delay::lost;
+use crate::delay::{failed, lost};
 use crate::harness::UNNAMED_REFUSAL;
-use crate::unchecked::{blame, stop};
-use dlock_core::{Error, ErrorKind, JobOutcome, Locks};
+use crate::unchecked::{blame, stop, testing};
+use dlock_core::{Attempt, Error, ErrorKind, JobOutcome, Locks};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use std::panic::AssertUnwindSafe;
@@ -75,7 +77,58 @@ async fn each_write_takes_effect_or_fails(context: CaseContext) {
                 errors.first().expect("every write took effect, so Harness::refuse_writes made the store refuse none");
             panic!("no error contains {refusal:?} from Harness::refusals; the first one is: {}", error.chain());
         }
+        if needs_a_rival(&context) {
+            testing(|| Some("`renew`".to_owned()), rival_checks_a_renewal(&context, refusal)).await;
+            testing(|| Some("`prolong`".to_owned()), rival_checks_a_prolongation(&context, refusal)).await;
+        }
     }
+}
+
+/// If the holder trusts a refused renewal, a rival must not get the lock before the new deadline.
+#[allow(clippy::future_not_send, reason = "a case runs on one thread")]
+async fn rival_checks_a_renewal(context: &CaseContext, refusal: &str) {
+    let [client, rival] = context.clients().await;
+    // Half of this TTL is far more than the time for which an expiry may go unnoticed.
+    let ttl = context.supported_ttl(STEADY.max(4 * (context.capabilities.lateness + context.hand_over_limit())));
+    let lease = acquire_now(&client, &context.request_for("renewed", ttl)).await;
+    let granted = lease.deadline().at();
+    sleep(ttl / 2).await;
+    let renewed = during(context, refusal, async { lease.renew(now() + ttl / 4).await }).await;
+    if lease.deadline().at() <= granted {
+        match renewed {
+            Err(error) if error.kind() == ErrorKind::LeaseLost => failed("a refused renewal", &error),
+            _ => return,
+        }
+    }
+    let waiting = wait_through_faults(&rival, &context.request("renewed"));
+    let next = waiting.granted_within(context.expiry_limit(ttl) + PATIENCE, "the lease expires").await;
+    let overlap = lease.deadline().at().since(next.at);
+    let when = describe(refusal);
+    assert!(overlap.is_zero(), "{when}, renew extended the deadline, so two clients held the lock for {overlap:.1?}");
+    release(&next.lease).await;
+}
+
+/// If a refused `prolong` reports success, a rival must not get the lock after the earlier time.
+#[allow(clippy::future_not_send, reason = "a case runs on one thread")]
+async fn rival_checks_a_prolongation(context: &CaseContext, refusal: &str) {
+    let [client, rival] = context.clients().await;
+    if !client.can_park() {
+        return;
+    }
+    let ttl = context.steady_ttl();
+    let lease = acquire_now(&client, &context.request("prolonged")).await;
+    let parked = lease.park(&context.request_for("prolonged", ttl)).or_fail("park").await;
+    let parked = parked.expect("park did not park a valid lease");
+    let longer = context.impatient_request("prolonged");
+    let Ok(true) = during(context, refusal, client.prolong(&longer, &parked)).await else { return };
+    sleep(context.expiry_limit(ttl)).await;
+    let request = context.request("prolonged");
+    let attempt = retry("try_acquire", async || rival.try_acquire(&request).await).await;
+    let when = describe(refusal);
+    assert!(
+        matches!(attempt, Attempt::Held(_)),
+        "{when}, prolong reported success, but the lock ended at its old time"
+    );
 }
 
 async fn holder_and_job_outlast_a_brief_refusal(context: CaseContext) {

@@ -9,6 +9,7 @@ use crate::context::{
 };
 use crate::delay::late;
 use crate::proxy::{Action, Requests};
+use crate::unchecked::ignore;
 use crate::{Fault, Proxy};
 use dlock_core::{ErrorKind, Lock, LockGuard, Locks, LostCause, Mode};
 use futures_util::future::join_all;
@@ -23,6 +24,7 @@ declare! {
     clean_up_deletes_the_entries_that_are_not_in_use Slow [Session];
     session_ends_if_its_clean_up_keeps_failing Slow [Session, Can(Proxy), QuickExpiry];
     every_call_copes_with_an_ended_session [Session, Can(EndSession)];
+    close_ends_the_session_and_its_entries [Session];
 }
 
 fn lock(context: &CaseContext, locks: &Locks, part: &str, mode: Mode) -> Lock {
@@ -258,6 +260,18 @@ async fn every_call_copes_with_an_ended_session(context: CaseContext) {
             assert!(error.is_retryable(), "close failed after the end of the session: {}", error.chain());
         }
     }
+}
+
+/// The lease is neither released nor dropped, and its TTL outlasts the case. So only the end of the session can free the lock.
+async fn close_ends_the_session_and_its_entries(context: CaseContext) {
+    let [client, other] = context.clients().await;
+    if client.name() == "move" {
+        return ignore("one of the two stores may have no sessions");
+    }
+    let lease = acquire_now(&client, &context.request("a")).await;
+    client.close().await.must("close");
+    let what = "SessionStore::end, which close calls, deletes the session's entries";
+    eventually(SOON.min(lease.ttl() / 2), what, async || is_unused(&other, &context.key("a")).await).await;
 }
 
 /// All requests that name the lock fail, but keep-alives succeed.

@@ -3,6 +3,7 @@
 use super::inject::{deliver, for_first_requests, interrupted, retry};
 use super::parking::{parking_client, parks_behind, with_outage};
 use super::races::patient_client;
+use super::variants::remaining_of;
 use crate::case::declare;
 use crate::context::{CaseContext, Client, OP_TIMEOUT, OrFail, acquire_again, inspect, only_holder};
 use crate::proxy::{Action, Proxy};
@@ -59,7 +60,7 @@ async fn expect_long(direct: &Client, request: &Request, parked: &Parked, what: 
     else {
         panic!("{what} has taken the lock from the ticket: {holders:?}");
     };
-    let remaining = holder.remaining;
+    let remaining = remaining_of(holder);
     assert!(remaining.is_none_or(|time| time > LONG / 2), "{what} has left the ticket {remaining:.0?} of {LONG:?}");
     direct.break_lock(request.key(), &parked.holder).or_fail("break_lock").await;
 }

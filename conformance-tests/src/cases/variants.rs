@@ -1,7 +1,8 @@
 //! The modes of a lease, and the ways to get one. A backend often has separate code for each variant, so many cases try them all.
 
 use crate::context::{CaseContext, Client, NOTICED, acquire_now, inspect, now, release, retry, sleep, wait_for};
-use dlock_core::{Attempt, ErrorKind, Lease, Lifetime, LockKey, Mode, Request};
+use crate::unchecked::not_checked;
+use dlock_core::{Attempt, ErrorKind, HolderInfo, Lease, Lifetime, LockKey, Mode, Request};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
@@ -106,8 +107,20 @@ impl Origin {
     }
 }
 
-/// Checks that the store keeps a lease at least until the holder's deadline. If `inspect` does not show the remaining time, checks only
-/// that the lease exists.
+/// Whether only another client's grant shows when a lease ends.
+pub(crate) fn needs_a_rival(context: &CaseContext) -> bool {
+    context.capabilities.lifetime == Lifetime::Lease && !context.capabilities.shows.remaining
+}
+
+/// Returns the time that a holder has left. If `inspect` does not show it, the case counts as not checked.
+pub(crate) fn remaining_of(holder: &HolderInfo) -> Option<Duration> {
+    if holder.remaining.is_none() {
+        not_checked("how long the store keeps a lease that outlasts the case; show `remaining` in inspect");
+    }
+    holder.remaining
+}
+
+/// Checks that the store keeps a lease at least until the holder's deadline.
 pub(crate) async fn expect_stored(
     context: &CaseContext,
     client: &Client,
@@ -118,7 +131,12 @@ pub(crate) async fn expect_stored(
     let deadline = lease.deadline().at();
     let holder = inspect(client, key).await.holders.into_iter().find(|holder| holder.id == lease.holder());
     let trusted = deadline.since(now());
-    let stored = holder.map_or(Duration::ZERO, |holder| holder.remaining.unwrap_or(trusted));
+    let stored = match holder {
+        None => Duration::ZERO,
+        // The entry lasts as long as its session, whose end other cases check with a rival.
+        Some(holder) if context.capabilities.lifetime == Lifetime::Session => holder.remaining.unwrap_or(trusted),
+        Some(holder) => remaining_of(&holder).unwrap_or(trusted),
+    };
     assert!(
         trusted.is_zero() || !stored.is_zero() && trusted <= stored + context.capabilities.lateness,
         "after {after}, the holder of {key} trusts its lease for {trusted:.1?}, but the store keeps it for {stored:.1?}"

@@ -42,7 +42,7 @@ flaws! {
     StepSetsItsTime, StepReadsThenWrites, StepNotStored,
     AdoptsAFreeLock, ParksAFreeLock, AdoptionNeverInDoubt, ParkingNeverInDoubt, ParksForADayAtMost,
     // Notes.
-    NoteCreationOverwrites, NotesComparedWithoutCase, NoteReadThenWritten, NotesCutAt4K, NoteInThePlaceOfItsLock,
+    NoteCreationOverwrites, MissingNoteMatchesAny, NotesComparedWithoutCase, NoteReadThenWritten, NotesCutAt4K, NoteInThePlaceOfItsLock,
     NotesBelongToTheirClient, NoteExpiresWithItsLock, RestartLosesNotes, NoteNeverInDoubt, NoteSwapIsResent,
     FailedNoteReadFindsNothing, FailedNoteListIsEmpty, DroppedNoteReadMixesReplies, NotesAreCached, WrittenNotesAreCached,
     // Purging.
@@ -79,6 +79,7 @@ flaws! {
     BrokenConnectionNotInDoubt, SleepsAfterARestart, RenewalIgnoresItsLimit, FailedTryLeavesAWaiter, RetryMovesToTheEnd,
     // Refused writes.
     RefusedNoteIsWritten, RefusedBreakFindsNobody, RefusedProlongSucceeds, RefusedWriteLeavesATrace, HarnessRefusesNothing,
+    RefusedRenewalSucceedsUnseen, RefusedProlongSucceedsUnseen,
     // A check in one request, and an action without a condition in the next.
     CreateReadsThenWrites, IdleRecordReadsThenWrites, TakesIdleLockInTwoSteps, TakesExpiredLockInTwoSteps, JoinsReadersInTwoSteps,
     BatchReadsThenWrites, ProlongChecksThenWrites,
@@ -92,7 +93,7 @@ flaws! {
     // Sessions.
     NewSessionValidFromReply, KeepAliveValidFromReply, NewLeaseOutlivesItsSession, SessionEndNotNoticed, HeldEntryNotWatched, CancelledWaitEndsTheWatch,
     GrantDetachesTheEntry, EndedWaiterHolds, EndedWaiterFails, SessionTtlCapped, ErrorEndsTheWatch, RestartEndsWatches,
-    NoCleanUp, CleanUpOfOtherSessions, EndedSessionIsUnexpected, RevisionsSortedAsText,
+    NoCleanUp, CleanUpOfOtherSessions, EndedSessionIsUnexpected, EndLeavesTheSession, RevisionsSortedAsText,
     // The store on a TCP server. These come last.
     NoTimeLimits, NeverInDoubt, ConnectionKeptAfterATimeout, SwapIsResent, BrokenConnectionKept, ClosedConnectionIsNoRecord,
     WaitForTheConnectionHasNoLimit, BrokenConnectionIsAConflict, FailedReadUsesTheLastCopy, FailedScanIsEmpty, ValuesCutAt16K,
@@ -111,6 +112,11 @@ impl Flaw {
             self,
             IdleRecordReadsThenWrites | TakesIdleLockInTwoSteps | TakesExpiredLockInTwoSteps | JoinsReadersInTwoSteps
         )
+    }
+
+    /// Whether the backend with this bug shows no remaining time in `inspect`, which is allowed.
+    pub(crate) fn hides_remaining(self) -> bool {
+        matches!(self, Flaw::RefusedRenewalSucceedsUnseen | Flaw::RefusedProlongSucceedsUnseen)
     }
 
     /// Whether this bug belongs to the store on a TCP server.
@@ -138,6 +144,7 @@ impl Flaw {
                 | NoCleanUp
                 | CleanUpOfOtherSessions
                 | EndedSessionIsUnexpected
+                | EndLeavesTheSession
                 | RevisionsSortedAsText
         )
     }

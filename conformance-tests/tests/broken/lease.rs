@@ -104,6 +104,10 @@ impl Lease for Broken {
                 self.extend();
                 return Ok(());
             }
+            Some(Flaw::RefusedRenewalSucceedsUnseen) if self.store.check_refusal().is_err() => {
+                self.extend();
+                return Ok(());
+            }
             Some(Flaw::UnansweredRenewalExtends) if renewed.as_ref().is_err_and(Error::is_retryable) => self.extend(),
             Some(Flaw::RenewalValidFromReply) if renewed.is_ok() => self.extend(),
             _ => {}

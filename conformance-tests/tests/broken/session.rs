@@ -386,6 +386,9 @@ impl LockBackend for SessionBackend {
 
     async fn close(&self) -> Result<()> {
         self.sessions.lock().await.clear();
+        if self.link.flaw != Some(Flaw::EndLeavesTheSession) {
+            self.link.server.end(self.link.client);
+        }
         Ok(())
     }
 

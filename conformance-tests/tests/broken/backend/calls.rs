@@ -22,7 +22,9 @@ impl LockBackend for Backend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
+        let mut capabilities = self.inner.capabilities();
+        capabilities.shows.remaining &= !self.flaw.is_some_and(Flaw::hides_remaining);
+        capabilities
     }
 
     fn clock(&self) -> Clock {
@@ -246,7 +248,7 @@ impl LockBackend for Backend {
                 self.inner.break_lock(request.key(), &other.id).await?;
             }
         }
-        if self.has(Flaw::RefusedProlongSucceeds) {
+        if self.has(Flaw::RefusedProlongSucceeds) || self.has(Flaw::RefusedProlongSucceedsUnseen) {
             return self.inner.prolong(request, parked).await.or(Ok(true));
         }
         Ok(self.has(Flaw::ProlongNotStored)

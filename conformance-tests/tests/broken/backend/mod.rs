@@ -323,6 +323,7 @@ impl Backend {
         let longest = info.holders.iter().filter_map(|holder| holder.remaining).max();
         for holder in &mut info.holders {
             match self.flaw {
+                Some(flaw) if flaw.hides_remaining() => holder.remaining = None,
                 Some(Flaw::WrongHolderShown) => holder.id = HolderId::random(),
                 Some(Flaw::WrongTokenShown) => holder.token = Some(FencingToken(1)),
                 Some(Flaw::RemainingOfTheLastHolder) => holder.remaining = longest,

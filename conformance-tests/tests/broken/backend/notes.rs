@@ -50,6 +50,7 @@ impl NoteStore for Backend {
         let folded = |note: &Option<Note>| note.as_ref().map(|note| note.text.to_lowercase());
         let ignores_condition = match self.flaw {
             Some(Flaw::NoteCreationOverwrites) => expected.is_none(),
+            Some(Flaw::MissingNoteMatchesAny) => notes.read_note(name).await?.is_none(),
             Some(Flaw::NotesComparedWithoutCase) => folded(&notes.read_note(name).await?) == folded(&expected),
             Some(Flaw::NoteReadThenWritten) => notes.read_note(name).await? == expected,
             _ => false,
