@@ -70,7 +70,7 @@ enum Task {
     MinimumRust,
     /// Compile each published package with the oldest versions of its dependencies that it allows
     LowerBounds(lower_bounds::LowerBounds),
-    /// Find dead links and dead anchors in the Markdown pages, and check the manual's length
+    /// Find dead links and dead anchors in the Markdown pages, and check the length of the guides
     Pages {
         /// Also check the pages that `cargo doc` has written
         #[arg(long)]

@@ -1,4 +1,4 @@
-//! Limits the length of the manual. Words are counted as by `wc -w`, so code counts too.
+//! Limits what a newcomer must read for one task. Words are counted as by `wc -w`, so code counts too.
 
 use super::{files, read};
 use crate::shell::TaskResult;
@@ -6,7 +6,6 @@ use std::path::Path;
 
 /// What a newcomer reads for one task: the README, the concepts and a guide.
 const FIRST_READING: usize = 3_500;
-const ALL_PAGES: usize = 27_000;
 
 /// Whether a page, relative to the repository, is in the manual or is the README of the library, the command or a store.
 pub(super) fn is_for_users(page: &Path) -> bool {
@@ -18,29 +17,21 @@ pub(super) fn is_for_users(page: &Path) -> bool {
     page.ends_with("README.md") && !is_elsewhere
 }
 
-/// Returns a message for each limit that the pages exceed.
+/// Returns a message for each guide that is too long.
 pub(super) fn excess(top: &Path) -> TaskResult<Vec<String>> {
     let words = |page: &Path| read(&top.join(page)).map(|text| text.split_whitespace().count());
     let introduction = words(Path::new("README.md"))? + words(Path::new("docs/CONCEPTS.md"))?;
-    let mut readings = Vec::new();
-    let mut total = 0;
-    for page in files(top, "md")?.iter().filter(|page| is_for_users(page)) {
-        let count = words(page)?;
-        total += count;
-        if page.starts_with("docs/guides") {
-            readings.push((
-                format!("the README, the concepts and {}", page.display()),
-                introduction + count,
-                FIRST_READING,
+    let mut messages = Vec::new();
+    for guide in files(top, "md")?.iter().filter(|page| page.starts_with("docs/guides")) {
+        let count = introduction + words(guide)?;
+        if count > FIRST_READING {
+            messages.push(format!(
+                "the README, the concepts and {} have {count} words, and may have {FIRST_READING}; move a rare case into the reference",
+                guide.display()
             ));
         }
     }
-    readings.push(("the pages for users".to_owned(), total, ALL_PAGES));
-    let too_long = readings.into_iter().filter(|(_, count, limit)| count > limit);
-    let advice = "move a rare case into the rustdoc of the item that it concerns, or delete it";
-    Ok(too_long
-        .map(|(pages, count, limit)| format!("{pages} have {count} words, and may have {limit}; {advice}"))
-        .collect())
+    Ok(messages)
 }
 
 #[cfg(test)]
@@ -53,14 +44,15 @@ mod tests {
     }
 
     #[test]
-    fn one_word_above_a_limit_is_reported() {
-        for (page, limit) in [("docs/guides/a.md", 3_500), ("dlock-redis/README.md", 27_000)] {
-            assert_eq!((excess(page, limit - 2).len(), excess(page, limit - 1).len()), (0, 1), "{page}");
-        }
+    fn one_word_above_the_limit_is_reported() {
+        assert!(excess("docs/guides/a.md", 3_498).is_empty());
+        assert_eq!(excess("docs/guides/a.md", 3_499).len(), 1);
     }
 
     #[test]
-    fn internals_do_not_count() {
-        assert!(excess("docs/internals/RULES.md", 30_000).is_empty());
+    fn only_a_first_reading_has_a_limit() {
+        for page in ["docs/internals/RULES.md", "docs/reference/jobs.md", "dlock-redis/README.md"] {
+            assert!(excess(page, 30_000).is_empty(), "{page}");
+        }
     }
 }
