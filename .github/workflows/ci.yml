@@ -40,6 +40,8 @@ jobs:
             arguments: xtask compat a3f40433
           - name: release 5c2d6800
             arguments: xtask compat 5c2d6800
+          - name: release 9a961fdc
+            arguments: xtask compat 9a961fdc
           - name: minimum Rust versions
             arguments: xtask minimum-rust
           - name: oldest dependencies

@@ -1,7 +1,7 @@
 //! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in both orders.
 
 use super::client::Client;
-use super::{jobs, moves, notes, parked, permits, spawned, steps};
+use super::{crontab, jobs, moves, notes, parked, permits, spawned, steps};
 use crate::shell::TaskResult;
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("shared locks", Needs::Locks, |one, other, key| two_holders(one, other, key, &["--shared"], &[])),
     ("permits", Needs::Locks, |one, other, key| two_holders(one, other, key, &["--permits=2"], &["--permits=2"])),
     ("number of permits changes", Needs::Locks, permits::number_changes),
+    ("numbers of permits mix", Needs::Orders, permits::numbers_mix),
     ("ls and show", Needs::Locks, ls_and_show),
     ("break", Needs::Locks, break_lock),
     ("killed holder", Needs::Locks, killed_holder),
@@ -32,6 +33,8 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("failed and killed runs are repeated", Needs::Jobs, jobs::failed_and_killed_runs_are_repeated),
     ("spawned jobs run each period once", Needs::SpawnedJobs, spawned::each_period_runs_once),
     ("spawned job takes over a killed run", Needs::SpawnedJobs, spawned::killed_run_is_taken_over),
+    ("pause and retry", Needs::Orders, jobs::pause_and_retry),
+    ("crontab keeps its key and its pause", Needs::Orders, crontab::line_keeps_its_key_and_its_pause),
     ("move out of the store", Needs::Moves, moves::out_of_the_store),
     ("move into the store", Needs::Moves, moves::into_the_store),
     ("notes move out of the store", Needs::Jobs, moves::notes_out_of_the_store),
@@ -55,6 +58,8 @@ pub(super) enum Needs {
     /// Steps under a ticket, which came with jobs.
     Steps,
     SpawnedJobs,
+    /// Pauses, retries, crontabs and mixed permits, which came with the same release.
+    Orders,
 }
 
 impl Needs {
@@ -67,6 +72,7 @@ impl Needs {
             Self::SpawnedJobs if !old.replica().exists() => {
                 Some("the earlier release's command has no replica beside it")
             }
+            Self::Orders if code(&["cron", "--help"])? != Some(0) => Some("the earlier release lacks this feature"),
             Self::Steps if Self::Jobs.lack(old)?.is_some() => Some("the earlier release has no steps"),
             Self::Steps => Self::Parking.lack(old)?,
             Self::Parking if code(&["acquire", "--help"])? != Some(0) => Some("the earlier release parks no locks"),

@@ -2,6 +2,7 @@
 
 use super::checks::HELD;
 use crate::shell::{TaskResult, at, interrupted};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -84,7 +85,7 @@ impl Client {
             .map_err(|error| format!("{} `dlock {subcommand} {key}`: {error}", self.name))
     }
 
-    fn new_file(&self) -> TaskResult<tempfile::NamedTempFile> {
+    pub(super) fn new_file(&self) -> TaskResult<tempfile::NamedTempFile> {
         tempfile::NamedTempFile::new_in(&self.folder).map_err(|error| error.to_string())
     }
 
@@ -99,6 +100,13 @@ impl Client {
         let mut command = Command::new(self.replica());
         command.args([key, self.name, work]).env("DLOCK_URL", &self.url).stdin(Stdio::piped()).stdout(file);
         Ok(Run { child: command.spawn().map_err(at(&self.replica()))?, token_file })
+    }
+
+    /// Starts a replica of `dlock cron`.
+    pub(super) fn cron(&self, crontab: &Path) -> TaskResult<Run> {
+        let (file, token_file) = self.new_file()?.into_parts();
+        let child = self.command(&["cron"]).arg(crontab).stdout(file).stderr(Stdio::null()).spawn();
+        Ok(Run { child: child.map_err(at(&self.program))?, token_file })
     }
 
     pub(super) fn start(&self, key: &str, options: &[&str]) -> TaskResult<Run> {
@@ -167,6 +175,12 @@ impl Run {
 
     pub(super) fn release(mut self) -> TaskResult {
         self.stop()
+    }
+
+    /// Sends SIGTERM, and waits for a clean end.
+    pub(super) fn terminate(&mut self) -> TaskResult {
+        kill_process(Pid::from_child(&self.child), Signal::TERM).map_err(|error| error.to_string())?;
+        self.wait(0)
     }
 
     pub(super) fn stop(&mut self) -> TaskResult {

@@ -95,3 +95,18 @@ pub(super) fn failed_and_killed_runs_are_repeated(one: &Client, other: &Client, 
     let history = [("failed", one), ("never_ended", other), ("succeeded", one), ("succeeded", other)];
     expect_history([one, other], key, &history)
 }
+
+pub(super) fn pause_and_retry(one: &Client, other: &Client, key: &str) -> TaskResult {
+    const WAITS_FOR_AN_OPERATOR: i32 = 77;
+    let only_attempt = ["run", "--once-for=1", "--attempts=1", key, "--", "true"];
+    fail(one, key, "--once-for=1")?;
+    other.expect(WAITS_FOR_AN_OPERATOR, &only_attempt)?;
+    one.expect(0, &["retry", key])?;
+    // The other release rewrites the orders, and must keep the retry.
+    other.expect(0, &["pause", key])?;
+    one.expect(HELD, &["run", "--history", key, "--", "true"])?;
+    one.expect(WAITS_FOR_AN_OPERATOR, &only_attempt)?;
+    one.expect(0, &["resume", key])?;
+    other.expect(0, &only_attempt)?;
+    expect_skip(one, key, "--once-for=1")
+}

@@ -2,6 +2,7 @@
 
 mod checks;
 mod client;
+mod crontab;
 mod jobs;
 mod moves;
 mod notes;

@@ -1,6 +1,6 @@
 //! The number of permits changes beside clients of the earlier release.
 
-use super::checks::ensure;
+use super::checks::{HELD, ensure};
 use super::client::Client;
 use crate::shell::TaskResult;
 
@@ -35,4 +35,17 @@ pub(super) fn number_changes(one: &Client, other: &Client, key: &str) -> TaskRes
     let ran = old.output(&["run", "--try", "--permits=4", key, "--", "true"])?.status.success();
     ensure(!ran, || "the earlier release took a third of 2 permits".to_owned())?;
     waiters.into_iter().chain([lower]).try_for_each(super::client::Run::release)
+}
+
+/// Both releases accept another number than the holders', and keep the smallest one.
+pub(super) fn numbers_mix(one: &Client, other: &Client, key: &str) -> TaskResult {
+    let smaller = one.hold(key, &["--permits=2"])?;
+    let larger = other.hold(key, &["--permits=3"])?;
+    one.expect(HELD, &["run", "--try", "--permits=3", key, "--", "true"])?;
+    let mut waiters = [other.start(key, &["--permits=3"])?, one.start(key, &["--permits=3"])?];
+    one.sees_waiters(key, 2)?;
+    smaller.release()?;
+    waiters.iter_mut().try_for_each(|waiter| waiter.granted().map(drop))?;
+    other.expect(HELD, &["run", "--try", "--permits=4", key, "--", "true"])?;
+    waiters.into_iter().chain([larger]).try_for_each(super::client::Run::release)
 }

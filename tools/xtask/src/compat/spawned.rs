@@ -6,7 +6,7 @@ use super::jobs::{expect_history, expect_skip};
 use crate::shell::TaskResult;
 
 /// Waits until the replicas have begun this many runs in all.
-fn wait_for_runs(replicas: &[&Run], count: usize) -> TaskResult {
+pub(super) fn wait_for_runs(replicas: &[&Run], count: usize) -> TaskResult {
     let runs = || replicas.iter().map(|replica| replica.lines().len()).sum::<usize>();
     wait_for(&format!("spawned jobs begin {count} runs"), || Ok((runs() >= count).then_some(())))
 }
