@@ -10,6 +10,7 @@
 //! crate tests the backend. `docs/internals/BACKENDS.md` in the repository is the guide.
 
 pub(crate) mod admission;
+mod arc;
 pub(crate) mod cancel;
 pub(crate) mod capabilities;
 pub(crate) mod fork;

@@ -1,13 +1,11 @@
 //! [`Config`]: a client's settings as read from a configuration file.
 
-use crate::reading::duration::parse_duration;
 use crate::{LockBackend, Locks, LocksBuilder, Result, StoreUrl};
-use serde::{Deserialize, Deserializer};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A client's settings as read from a configuration file. Only the URL is required. All other settings override the URL
-/// parameters with the same names. Write durations as text, such as `30s`, or as a number of seconds.
+/// A client's settings as read from a configuration file. Write a plain URL, or a table in which only `url` is required. The other
+/// settings override the URL parameters with the same names. Write durations as text, such as `30s`, or as a number of seconds.
 ///
 /// ```
 /// # use dlock_core as dlocks;
@@ -17,43 +15,32 @@ use std::time::Duration;
 /// assert!(serde_json::from_str::<Config>(r#"{ "url": "memory:", "tll": "10s" }"#).is_err());
 /// # Ok::<(), serde_json::Error>(())
 /// ```
-#[derive(Clone, Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
     /// The URL of the store.
     pub url: StoreUrl,
     /// See [`LocksBuilder::prefix`].
-    #[serde(default)]
     pub prefix: Option<String>,
     /// See [`LocksBuilder::ttl`].
-    #[serde(default, deserialize_with = "duration")]
     pub ttl: Option<Duration>,
     /// See [`LocksBuilder::op_timeout`].
-    #[serde(default, deserialize_with = "duration")]
     pub op_timeout: Option<Duration>,
     /// See [`LocksBuilder::outage`].
-    #[serde(default, deserialize_with = "duration")]
     pub outage: Option<Duration>,
     /// See [`LocksBuilder::wait_through_outages`].
-    #[serde(default)]
     pub wait_through_outages: Option<bool>,
     /// See [`LocksBuilder::local_window`].
-    #[serde(default, deserialize_with = "duration")]
     pub local_window: Option<Duration>,
     /// See [`LocksBuilder::label`].
-    #[serde(default)]
     pub label: Option<String>,
     /// Whether the client and its connections run on a thread of their own: see [`LocksBuilder::own_thread`].
-    #[serde(default)]
     pub own_thread: Option<bool>,
     /// Whether the client connects only when it is first used, so that a service can start while the store is down. Until it is
     /// connected, each call tries to connect, and returns the error if that fails.
-    #[serde(default)]
     pub lazy: Option<bool>,
     /// Has no effect.
     #[doc(hidden)]
-    #[serde(default)]
     pub local_queue: Option<bool>,
 }
 
@@ -126,19 +113,4 @@ impl Config {
         settings.prefix = self.prefix.unwrap_or_default();
         builder
     }
-}
-
-/// Reads a text such as `30s`, or a number of seconds.
-fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged, expecting = "a duration such as \"30s\"")]
-    enum Written {
-        Text(String),
-        Seconds(f64),
-    }
-    let parsed = Option::deserialize(deserializer)?.map(|written| match written {
-        Written::Text(text) => parse_duration(&text),
-        Written::Seconds(seconds) => parse_duration(&seconds.to_string()),
-    });
-    parsed.transpose().map_err(serde::de::Error::custom)
 }

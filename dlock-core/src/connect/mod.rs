@@ -1,6 +1,7 @@
 //! Creates a client from a URL.
 
 pub(crate) mod config;
+mod config_file;
 pub(crate) mod diagnosis;
 mod driver;
 pub(crate) mod hosts;
