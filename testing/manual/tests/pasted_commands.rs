@@ -88,8 +88,11 @@ impl Reader {
         let page = self.read(page);
         let mut printed = String::new();
         for Block { introduction, language, code } in blocks(&page) {
-            if introduction.contains("Put this into `src/main.rs`") {
-                self.save_program(code);
+            if introduction.contains("Put the first program into `src/main.rs`") {
+                self.save_program(blocks(&page)[0].code);
+            }
+            if introduction.contains("In the clone") {
+                printed += &self.paste(&format!("(cd ~/dlock\n{code})"));
             } else if language == "sh" {
                 printed += &self.paste(code);
             }
@@ -110,7 +113,10 @@ fn assert_in_order(printed: &str, lines: &[&str]) {
 fn commands_of_the_readme_and_the_guide_work_when_pasted() {
     let reader = Reader::new();
     let printed = reader.follow("README.md");
-    assert_in_order(&printed, &["only one of us runs this", "test result: ok", "deploying", "adding a line"]);
+    assert_in_order(
+        &printed,
+        &["the sum is 6", "test result: ok", "adding a line", "deploying", "only one of us runs this"],
+    );
 
     // The README's project must have all that the guide needs.
     reader.save_program(blocks(&reader.read("docs/guides/run-a-job.md"))[0].code);

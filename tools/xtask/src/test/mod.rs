@@ -96,6 +96,7 @@ impl Test {
             selects_any(&[store.package, "dlocks", "dlock-cli", "dlock-cloud-tests", "dlock-fixtures"])
                 || store.name == "redis" && selects_any(&["dlock-chaos", "dlock-conformance"])
                 || ["redis", "postgres"].contains(&store.name) && selects_any(&["dlock-web-service"])
+                || ["redis", "etcd", "zk", "dynamo"].contains(&store.name) && selects_any(&["counter"])
                 || store.name == "etcd" && selects_any(&["dlock-conformance"])
         };
         Store::each().filter(is_used).collect()
