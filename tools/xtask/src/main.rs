@@ -97,7 +97,7 @@ enum Task {
 fn main() -> ExitCode {
     shell::handle_interrupts();
     let result = match Cli::parse().task {
-        Task::Test(options) => test::test(&options),
+        Task::Test(options) => test::test(options),
         Task::Install(options) => install::install(&options),
         Task::Servers(options) => servers::servers(&options),
         #[cfg(feature = "bench")]

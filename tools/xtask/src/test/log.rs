@@ -38,6 +38,8 @@ pub(super) struct Log {
     pub(super) not_run: Vec<(String, String)>,
     /// The tests that had run for a minute and never ended.
     pub(super) unfinished: Vec<String>,
+    /// What the conformance suite has said about each case that it has repeated.
+    pub(super) repeated: Vec<String>,
     /// Whether the program began to run tests, and never printed their result.
     pub(super) lacks_result: bool,
     /// Whether the program runs the conformance suite.
@@ -102,6 +104,11 @@ impl Log {
             self.is_suite = true;
             self.other_level += count(counts, " not run at this level");
             self.not_checked += count(counts, " not checked");
+        } else if let Some(case) = line.strip_prefix("repeating ") {
+            self.repeated.push(case.to_owned());
+        } else if line.contains(" passed") && line.contains(" deselected in ") {
+            // The closing line of pytest.
+            self.passed += count(line, " passed");
         } else if let Some(rest) = line.strip_prefix("test ") {
             self.other_level += u64::from(rest.contains(" ... ignored, full"));
             match rest.strip_suffix(" has been running for over 60 seconds") {

@@ -1,18 +1,19 @@
 //! `cargo xtask test`: runs tests, doctests and examples with real servers.
 
 mod log;
-mod pace;
+mod plain;
 mod run;
 mod summary;
 mod versions;
+mod weight;
 mod workspace;
 
 use crate::install::{go, programs_of, provide};
 use crate::package::target_folder;
 use crate::shell::{TaskResult, cargo, path_with, root, xtask};
 use dlock_fixtures::{Store, program};
-use pace::Pace;
 use run::{Job, Runner};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -31,6 +32,12 @@ pub(crate) struct Test {
     /// Also run the long tests, further server versions, and the chaos tests of every store
     #[arg(long)]
     full: bool,
+    /// Leave out what plain `cargo test` runs
+    #[arg(long, conflicts_with = "full")]
+    after_cargo_test: bool,
+    /// Also check the Python package, which may install Debian packages as root
+    #[arg(long, conflicts_with = "package")]
+    python: bool,
     /// Don't repeat a test that was too slow
     #[arg(long)]
     strict: bool,
@@ -60,20 +67,23 @@ const NO_FURTHER_STORE: [&str; 2] = ["dlock-cli/two_stores", "dlock-sql/pgbounce
 const QUICK_GROUPS: &str =
     "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,any,batches,outages";
 /// The groups that every store runs at the short level, with their slow cases.
-const WHOLE_GROUPS: &str = "waiting,expiry,inspect,lost_replies,late_requests,refusals";
+const WHOLE_GROUPS: &str =
+    "waiting,expiry,inspect,lost_replies,late_requests,refusals,sessions::close_ends_the_session_and_its_entries";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
 /// These tests need a whole core for their renewals.
 const MANY_LEASES: &str = "ten_thousand_leases";
 /// The stores whose own Go clients run next to dlock at the full level.
 const HAVE_GO_CLIENTS: [&str; 3] = ["consul", "etcd", "kube"];
-/// The simulation of whole clients, and the variable with the length of its search.
+/// The simulation of whole clients, and the variable with the number of its seeds.
 const SIMULATION: &str = "simulation::clients";
-const SECONDS: &str = "DLOCK_SIMULATION_SECONDS";
+const SEEDS: &str = "DLOCK_SIMULATION_SEEDS";
+/// Keeps the conformance suite from repeating a case.
+const STRICT: &str = "DLOCK_CONFORMANCE_STRICT";
 /// Selects one of the deployments on which the suite of Redis runs.
 const REDIS_ONLY: &str = "DLOCK_REDIS_TEST_ONLY";
-/// The longest of the programs that run no suite. They start first, so that the run does not end with one of them alone.
-const LONG: [&str; 3] = ["crash", "operating", "costs"];
+/// Selects a part of the tests of MongoDB.
+const MONGO_ONLY: &str = "DLOCK_MONGO_TEST_ONLY";
 
 impl Test {
     fn selects(&self, name: &str) -> bool {
@@ -103,8 +113,14 @@ impl Test {
     }
 }
 
-pub(crate) fn test(options: &Test) -> TaskResult {
+pub(crate) fn test(mut options: Test) -> TaskResult {
     let start = Instant::now();
+    let mut already_run = BTreeMap::new();
+    if options.after_cargo_test {
+        options.exclude.extend(plain::WHOLE.map(str::to_owned));
+        already_run = plain::tests_of_the_command()?;
+    }
+    let options = &options;
     let workspace = Workspace::read(options)?;
     let stores = options.stores();
     let mut programs = programs_of(stores.iter().copied());
@@ -119,8 +135,12 @@ pub(crate) fn test(options: &Test) -> TaskResult {
     let built = selection.build(options)?;
 
     let mut jobs: Vec<_> = built.iter().flat_map(|built| jobs_of(built, options, &missing)).collect();
-    jobs.extend(selection.doctests().map(|doctests| Job::new("doctests", doctests, Pace::Alone)));
-    jobs.sort_by_key(|job| LONG.iter().position(|long| job.name.ends_with(long)).unwrap_or(LONG.len()));
+    jobs.extend(selection.doctests().map(|doctests| Job::new("doctests", doctests)));
+    if options.python {
+        let mut check = Command::new(root().join("bindings/python/check"));
+        check.arg("--built");
+        jobs.push(Job::new("dlock-python/check", check));
+    }
     let mut not_run =
         selection.left_out.iter().map(|package| format!("the package {package}: it needs protoc")).collect();
     jobs.extend(versions::jobs(&built, options, &mut not_run));
@@ -137,6 +157,12 @@ pub(crate) fn test(options: &Test) -> TaskResult {
         job.command.envs(environment.iter().cloned()).env("DLOCK_TEST_TEMPLATES", templates.path());
         // The test servers don't need the authorities of this machine, which each new client would parse.
         job.command.env_remove("AWS_CA_BUNDLE");
+        for test in already_run.get(&job.name).into_iter().flatten() {
+            job.with_exact_names().arg(format!("--skip={test}"));
+        }
+        if options.strict {
+            job.command.env(STRICT, "1");
+        }
     }
     let limit = Duration::from_secs(options.limit.unwrap_or(if options.full { 2_400 } else { 900 }));
     let preparation = start.elapsed();
@@ -152,37 +178,49 @@ pub(crate) fn test(options: &Test) -> TaskResult {
 
 /// Returns the jobs that run a test program.
 fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
-    let job = |suffix: &str, pace| Job::new(&format!("{}{suffix}", built.name), test_command(built, options), pace);
+    let job = |suffix: &str| Job::new(&format!("{}{suffix}", built.name), test_command(built, options));
     match built.name.as_str() {
         // This is a copy of dlock-conformance/memory.
         "dlock-plain-tests/memory" => Vec::new(),
         "dlock-core/unit" => {
-            let mut search = job("/simulation", Pace::Alone);
-            search.command.arg(SIMULATION).env(SECONDS, std::env::var_os(SECONDS).unwrap_or_else(|| "30".into()));
-            let mut others = job("", Pace::of(&built.name));
-            others.command.env_remove(SECONDS);
+            let mut search = job("/simulation");
+            search.command.arg(SIMULATION).env(SEEDS, std::env::var_os(SEEDS).unwrap_or_else(|| "600".into()));
+            let mut others = job("");
+            others.command.arg(format!("--skip={SIMULATION}"));
             vec![others, search]
+        }
+        // Many flaws show as a wait of 30 s, which a repetition would double.
+        "dlock-conformance/broken_backends" if !options.full => {
+            let mut once = job("");
+            once.command.env(STRICT, "1");
+            vec![once]
+        }
+        "dlock-mongo/conformance" if !options.full && std::env::var_os(MONGO_ONLY).is_none() => {
+            let [mut suite, mut own] = ["", "/own"].map(job);
+            suite.command.env(MONGO_ONLY, "replica-set");
+            own.command.env(MONGO_ONLY, "own");
+            vec![suite, own]
         }
         // A cluster runs the same script as one server, so it leaves out the cases that wait.
         "dlock-redis/conformance" if !options.full && std::env::var_os(REDIS_ONLY).is_none() => {
-            let [mut single, mut cluster] = ["", "/cluster"].map(|suffix| job(suffix, Pace::Suite));
+            let [mut single, mut cluster] = ["", "/cluster"].map(job);
             single.command.env(REDIS_ONLY, "single");
             cluster.command.env(REDIS_ONLY, "cluster").env("DLOCK_CONFORMANCE_QUICK", "1");
             vec![single, cluster]
         }
         // Waiting scopes search for deadlocks at intervals, so their statements would grow with the load.
         "dlock-sql/statements" if options.full => {
-            let mut alone = job("", Pace::Alone);
+            let mut alone = job("").alone();
             alone.command.arg("--test-threads=1");
             vec![alone]
         }
         "dlock-sql/store" if options.full => {
-            let (mut others, mut alone) = (job("", Pace::Normal), job("/many-leases", Pace::Alone));
+            let (mut others, mut alone) = (job(""), job("/many-leases").alone());
             others.command.arg(format!("--skip={MANY_LEASES}"));
             alone.command.arg(MANY_LEASES);
             vec![others, alone]
         }
-        name => vec![job("", Pace::of(name))],
+        _ => vec![job("")],
     }
 }
 
@@ -193,7 +231,7 @@ fn jobs_of(built: &Built, options: &Test, missing: &[&str]) -> Vec<Job> {
     }
     let example = |name: &str, mut command: Command| {
         command.current_dir(root());
-        Job::new(name, command, Pace::Normal)
+        Job::new(name, command)
     };
     if !name.ends_with(EXAMPLE_FOR_EACH_STORE) {
         return vec![example(name, Command::new(path))];
@@ -240,19 +278,19 @@ fn further_jobs(options: &Test, missing: &[&str]) -> Vec<Job> {
     if options.selects_package("dlocks") {
         // Some tests check the error for a store whose feature is disabled.
         let without_features = cargo_test(&["-p", "dlocks", "--no-default-features"]);
-        jobs.push(Job::new("dlocks/without-features", without_features, Pace::Alone));
+        jobs.push(Job::new("dlocks/without-features", without_features).alone());
         let outside = cargo_test(&["--manifest-path", "examples/outside-backend/Cargo.toml"]);
-        jobs.push(Job::new("dlocks/outside-backend", outside, Pace::Alone));
+        jobs.push(Job::new("dlocks/outside-backend", outside).alone());
     }
     if options.selects_package("dlock-sql") && !missing.contains(&"postgres") {
         let drivers = cargo_test(&["--locked", "--manifest-path", "examples/fence-drivers/Cargo.toml"]);
-        jobs.push(Job::new("dlock-sql/fence-drivers", drivers, Pace::Alone));
+        jobs.push(Job::new("dlock-sql/fence-drivers", drivers).alone());
     }
     if options.selects_package("dlock-chaos") && !missing.contains(&"protoc") {
         let mut faults = xtask(&["faults", "--minutes", "1", "local"]);
         let stores = dlock_fixtures::STORES.iter().filter(|store| is_available(store, missing));
         faults.args(stores.filter(|store| store.name != "etcd-3" || go().is_ok()).map(|store| store.name));
-        jobs.push(Job::new("dlock-chaos/every-store", faults, Pace::Alone));
+        jobs.push(Job::new("dlock-chaos/every-store", faults).alone());
     }
     jobs
 }

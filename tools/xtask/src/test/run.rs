@@ -1,7 +1,7 @@
 //! [`Runner`]: runs test programs side by side, each with a time limit and a log.
 
 use super::log::{Log, MAIN};
-use super::pace::Pace;
+use super::weight::Weight;
 use crate::shell::{TaskResult, at, interrupted};
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::fs::File;
@@ -14,26 +14,32 @@ use std::time::{Duration, Instant};
 pub(super) struct Job {
     pub(super) name: String,
     pub(super) command: Command,
-    pace: Pace,
+    weight: Weight,
 }
 
 impl Job {
-    pub(super) fn new(name: &str, command: Command, pace: Pace) -> Self {
-        Self { name: name.to_owned(), command, pace }
+    pub(super) fn new(name: &str, command: Command) -> Self {
+        Self { name: name.to_owned(), command, weight: Weight::of(name) }
+    }
+
+    /// Lets nothing run beside the program.
+    pub(super) fn alone(self) -> Self {
+        Self { weight: Weight::ALONE, ..self }
+    }
+
+    /// Makes the program compare the whole names of tests. It accepts that argument only once.
+    pub(super) fn with_exact_names(&mut self) -> &mut Command {
+        if !self.command.get_args().any(|argument| argument == "--exact") {
+            self.command.arg("--exact");
+        }
+        &mut self.command
     }
 
     /// Makes the program run only the tests that were late, one after the other.
     fn narrow(&mut self, log: &Log) {
         let tests: Vec<_> = log.failures.iter().map(|failure| failure.test.as_str()).collect();
-        let failed_to_start = tests.iter().any(|test| [MAIN, "harness::connects"].contains(test));
-        if failed_to_start || Path::new(self.command.get_program()).ends_with("cargo") {
-            return;
-        }
-        self.command.arg("--test-threads=1");
-        if log.is_suite {
-            self.command.env("DLOCK_CONFORMANCE_GROUPS", tests.join(","));
-        } else {
-            self.command.arg("--exact").args(tests);
+        if !tests.contains(&MAIN) && !Path::new(self.command.get_program()).ends_with("cargo") {
+            self.with_exact_names().arg("--test-threads=1").args(tests);
         }
     }
 }
@@ -92,14 +98,14 @@ impl Runner {
     /// Runs all jobs, even if some fail.
     ///
     /// A test that ran beside another program runs a second time, alone, if it has marked its failure as a delay. No other failure has a
-    /// second try.
+    /// second try. The conformance suite repeats its own cases.
     pub(super) fn run(&self, jobs: Vec<Job>) -> TaskResult<Vec<JobResult>> {
         std::fs::create_dir_all(&self.logs).map_err(at(&self.logs))?;
         let mut results = Vec::new();
         for (mut job, first) in self.run_once(jobs, "log")? {
             let name = job.name.clone();
             let mut second = None;
-            if first.was_only_late && !self.is_strict && job.pace != Pace::Alone {
+            if first.was_only_late && !self.is_strict && !first.log.is_suite && job.weight != Weight::ALONE {
                 println!("{name}: the tests that were late run again alone");
                 job.narrow(&first.log);
                 second = self.run_once(vec![job], "second.log")?.pop().map(|(_, second)| second);
@@ -110,15 +116,15 @@ impl Runner {
     }
 
     fn run_once(&self, mut waiting: Vec<Job>, extension: &str) -> TaskResult<Vec<(Job, Try)>> {
-        waiting.sort_by_key(|job| job.pace);
+        waiting.sort_by_key(|job| std::cmp::Reverse(job.weight.seconds));
         let mut running: Vec<Running> = Vec::new();
         let mut ended = Vec::new();
         while !(running.is_empty() && waiting.is_empty()) {
             if interrupted() {
                 return Err("interrupted".to_owned());
             }
-            let paces: Vec<_> = running.iter().map(|one| one.job.pace).collect();
-            if let Some(index) = waiting.iter().position(|job| job.pace.fits_beside(&paces, self.cores)) {
+            let weights: Vec<_> = running.iter().map(|one| one.job.weight).collect();
+            if let Some(index) = waiting.iter().position(|job| job.weight.fits_beside(&weights, self.cores)) {
                 running.push(self.start(waiting.remove(index), extension)?);
             }
             for index in (0..running.len()).rev() {
@@ -174,7 +180,8 @@ impl Runner {
             println!("\nOutput of {}:\n{report}", job.name);
         }
         let counts = format!("{:4} passed {:4} ignored", log.passed, log.ignored);
-        println!("{mark:7}{:48}{counts} {:5.0} s, CPU {:4.0} s", job.name, took.as_secs_f64(), cpu_time.as_secs_f64());
+        let load = 100.0 * cpu_time.div_duration_f64(took);
+        println!("{mark:7}{:48}{counts} {:5.0} s, load {load:3.0}", job.name, took.as_secs_f64());
         Ok(Some(Try { failure, was_only_late, log, file: file.clone(), took, cpu_time }))
     }
 }
@@ -199,16 +206,14 @@ mod tests {
         let mut command = Command::new("sh");
         command.args(["-c", script]).current_dir(folder.path());
         let runner = Runner { logs: folder.path().to_owned(), limit, is_strict, cores: 2 };
-        (runner.run(vec![Job::new("a/b", command, Pace::Normal)]).unwrap().remove(0), folder)
+        (runner.run(vec![Job::new("a/b", command)]).unwrap().remove(0), folder)
     }
 
     const LIMIT: Duration = Duration::from_secs(300);
 
     /// A program that runs `first` at its first try. At its second try, it prints what it was asked to run, and runs `second`.
     fn two_tries(first: &str, second: &str) -> String {
-        format!(
-            "if test -e tried; then echo \"second $0 $* $DLOCK_CONFORMANCE_GROUPS\"; {second}; else touch tried; {first}; fi"
-        )
+        format!("if test -e tried; then echo \"second $0 $*\"; {second}; else touch tried; {first}; fi")
     }
 
     fn fails(test: &str, message: &str) -> String {
@@ -226,7 +231,7 @@ mod tests {
         let (result, _folder) = run(&two_tries(&fails("slow", "[delay] 3s"), "true"), false, LIMIT);
         assert_eq!((result.first.failure.as_deref(), &result.last().failure), (Some("slow"), &None));
         assert!(std::fs::read_to_string(&result.first.file).unwrap().contains("slow"));
-        assert!(second_log(&result).starts_with("second --test-threads=1 --exact slow"));
+        assert!(second_log(&result).starts_with("second --exact --test-threads=1 slow"));
     }
 
     #[test]
@@ -243,6 +248,7 @@ mod tests {
             (fails("slow", "did not happen within 1s: Unavailable"), false),
             (late.replace("exit 101", "kill -9 $$"), false),
             ("exit 1".to_owned(), false),
+            (format!("echo 'ignored cases: 0 not checked'; {late}"), false),
             (late, true),
         ] {
             let (result, _folder) = run(&two_tries(&first, "true"), is_strict, LIMIT);
@@ -251,26 +257,19 @@ mod tests {
     }
 
     #[test]
-    fn case_of_the_suite_that_was_late_runs_again_by_its_name() {
-        let late = format!("echo 'ignored cases: 0 not checked'; {}", fails("lease::a", "[delay] 3s"));
-        let (result, _folder) = run(&two_tries(&late, "true"), false, LIMIT);
-        assert!(second_log(&result).contains("--test-threads=1  lease::a"));
-    }
-
-    #[test]
-    fn suite_has_an_ordinary_program_beside_it_but_no_other_suite() {
+    fn long_program_starts_first_and_has_only_light_ones_beside_it() {
         let folder = TempDir::new().unwrap();
-        let job = |name, pace, script| {
+        let job = |name, seconds, load, script| {
             let mut command = Command::new("sh");
             command.args(["-ec", script]).current_dir(folder.path());
-            Job::new(name, command, pace)
+            Job { weight: Weight { seconds, load }, ..Job::new(name, command) }
         };
         let suite = "mkdir suite; until test -e ordinary; do sleep 0.02; done; rmdir suite";
         let jobs = vec![
-            job("crowd", Pace::Alone, "test -e ordinary; test ! -e suite"),
-            job("ordinary", Pace::Normal, "until test -e suite; do sleep 0.02; done; touch ordinary"),
-            job("one", Pace::Suite, suite),
-            job("other", Pace::Suite, suite),
+            job("crowd", 0, 200, "test -e ordinary; test ! -e suite"),
+            job("ordinary", 1, 50, "until test -e suite; do sleep 0.02; done; touch ordinary"),
+            job("one", 9, 100, suite),
+            job("other", 9, 100, suite),
         ];
         let runner = Runner { logs: folder.path().to_owned(), limit: LIMIT, is_strict: true, cores: 2 };
         let results = runner.run(jobs).unwrap();

@@ -1,6 +1,5 @@
 //! The further server versions that `cargo xtask test` tests, most of them only with `--full`.
 
-use super::pace::Pace;
 use super::run::Job;
 use super::workspace::Built;
 use super::{Test, test_command};
@@ -17,24 +16,29 @@ struct Version {
     install: fn() -> TaskResult<PathBuf>,
     /// The test programs that run once more with this server at the full level.
     tests: &'static [&'static str],
-    /// Those that also run at the short level, each with the groups of its suite or the names of its tests.
-    short: &'static [(&'static str, &'static [&'static str])],
+    /// Those of which a part also runs at the short level.
+    short: &'static [(&'static str, Part)],
+}
+
+enum Part {
+    /// These groups of the conformance suite.
+    Groups(&'static str),
+    Tests(&'static [&'static str]),
 }
 
 impl Version {
     /// The job that runs this program with the server, if it runs at this level.
     fn job(&self, built: &Built, options: &Test) -> Option<Job> {
-        let pace = Pace::of(&built.name);
         let mut command = test_command(built, options);
         if !options.full {
             let (_, parts) = self.short.iter().find(|(name, _)| *name == built.name)?;
-            match pace {
-                Pace::Suite => command.env("DLOCK_CONFORMANCE_GROUPS", parts.join(",")),
-                Pace::Normal | Pace::Alone => command.args(*parts),
+            match parts {
+                Part::Groups(groups) => command.env("DLOCK_CONFORMANCE_GROUPS", groups),
+                Part::Tests(tests) => command.args(*tests),
             };
         }
         let name = format!("{}@{}", built.name, self.name);
-        (self.tests.contains(&built.name.as_str()) && options.selects(&name)).then(|| Job::new(&name, command, pace))
+        (self.tests.contains(&built.name.as_str()) && options.selects(&name)).then(|| Job::new(&name, command))
     }
 }
 
@@ -45,14 +49,14 @@ const VERSIONS: &[Version] = &[
         install: || conda(&["mysql-server=8.4.2", "mysql-client=8.4.2"], "mysqld"),
         tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting", "dlock-sql/list", "dlock-sql/backlog"],
         short: &[
-            ("dlock-sql/mariadb", &["harness", "basics", "exclusion", "record_store", "notes"]),
-            ("dlock-sql/backlog", &["requests_that_gather_share_a_statement"]),
+            ("dlock-sql/mariadb", Part::Groups("harness,basics,exclusion,record_store,notes")),
+            ("dlock-sql/backlog", Part::Tests(&["requests_that_gather_share_a_statement"])),
             (
                 "dlock-sql/waiting",
-                &[
+                Part::Tests(&[
                     "the_server_orders_the_waiters_and_each_needs_one_connection",
                     "two_looping_clients_keep_their_order_without_a_warning",
-                ],
+                ]),
             ),
         ],
     },

@@ -159,6 +159,9 @@ impl Selection {
             }
         }
         targets.extend(self.has_firestore.then(|| "--bin=firestore-server".to_owned()));
+        if options.python {
+            targets.extend(["--lib", "--bins"].map(str::to_owned));
+        }
         targets.sort();
         targets.dedup();
         if targets.is_empty() {
