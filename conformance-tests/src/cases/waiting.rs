@@ -8,7 +8,7 @@ use crate::context::{
     wait_through_faults, waiters, within,
 };
 use crate::delay::expect_timed_out;
-use dlock_core::{Attempt, ErrorKind, Lease, LockKey, Mode, Request};
+use dlock_core::{Attempt, Lease, LockKey, Mode, Request};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
