@@ -1,6 +1,7 @@
 //! Compares what the programs believe with what the stores contain. A wrong belief counts even if no other client takes advantage of it.
 
 use super::model::{Hold, Model, Rule};
+use super::rules::Sighting;
 use super::settings::Stores;
 use super::world::{Url, World};
 use crate::{HolderId, LockKey, Moment, locked};
@@ -14,6 +15,14 @@ impl World {
         self.audit_breaks(&mut model);
         self.audit_tickets(&mut model);
         self.audit_waits(&mut model);
+        let mut sightings = std::mem::take(&mut locked(&self.table).sightings);
+        sightings.append(&mut locked(&self.server).sightings);
+        for Sighting { rule, violation } in sightings {
+            model.meet(rule);
+            if let Some(what) = violation {
+                model.violation(rule, what);
+            }
+        }
         while let Some((key, was_needed)) = locked(&self.table).purged.pop() {
             model.meet(Rule::OnlyUnusedRecordsArePurged);
             if was_needed {

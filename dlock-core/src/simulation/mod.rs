@@ -8,6 +8,7 @@
 //! | `call` | one use of the API: how patient its caller is, and how long it may take |
 //! | `work`, `scopes`, `jobs`, `schedules`, `deployments`, `tickets`, `elections` | what the programs do |
 //! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
+//! | `pressure` | a service with bursts of calls and short time limits, during an outage and after it |
 //! | `model` | judges what the programs have seen |
 //! | `audit` | compares that with what the stores contain, at every moment |
 //! | `progress` | checks that the clients renew, take and leave their locks in time |
@@ -16,7 +17,8 @@
 //!
 //! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to try, and
 //! `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`. It uses all cores, or
-//! `DLOCK_SIMULATION_THREADS`. A search goes beyond its limits until it has met each situation, and fails if it can't.
+//! `DLOCK_SIMULATION_THREADS`. A search goes beyond its limits until it has met each situation, and fails if it can't. Without
+//! `DLOCK_SIMULATION_SECONDS`, it tries the same seeds on every machine.
 
 mod audit;
 mod call;
@@ -32,6 +34,7 @@ mod network;
 mod notes;
 mod observer;
 mod phases;
+mod pressure;
 mod progress;
 mod purging;
 mod records;

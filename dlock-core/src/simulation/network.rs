@@ -23,6 +23,8 @@ pub(super) enum Condition {
     /// Requests and replies take up to some seconds.
     Slow,
     Refusing,
+    /// The store carries out each request, but the connection is reset before the reply.
+    Resetting,
     Silent,
     /// The store answers with an error that no backend knows.
     Maintenance,
@@ -126,7 +128,11 @@ impl Link {
                 if one_in(2) {
                     pending::<()>().await;
                 }
-                Err(Error::new(ErrorKind::Unavailable, "the connection was reset").with_effect(Effect::Unknown))
+                Err(reset())
+            }
+            Condition::Resetting => {
+                request();
+                Err(reset())
             }
             Condition::Slow => {
                 let slowness = || up_to(pick(&[1, 400, 1_000, 3_000]));
@@ -155,4 +161,8 @@ impl Link {
             request();
         });
     }
+}
+
+fn reset() -> Error {
+    Error::new(ErrorKind::Unavailable, "the connection was reset").with_effect(Effect::Unknown)
 }

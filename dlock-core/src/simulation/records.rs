@@ -3,13 +3,14 @@
 use super::gates::GateLocks;
 use super::network::Link;
 use super::notes::Notes;
+use super::rules::{Rule, Sighting};
 use crate::backend::NoteStore;
 use crate::memory::Memory;
 use crate::record::gate::{Gates, Take};
 use crate::record::{
     Change, ClockReading, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
-use crate::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Moment, Result, Ttl, locked};
+use crate::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Mode, Moment, Result, Ttl, locked};
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -36,6 +37,7 @@ pub(super) struct Table {
     now: StoreTime,
     /// The records that a purge has deleted, and whether each was still needed.
     pub(super) purged: Vec<(LockKey, bool)>,
+    pub(super) sightings: Vec<Sighting>,
     last_version: u64,
     /// How far the store's clock is ahead.
     pub(super) clock_step: Duration,
@@ -133,7 +135,29 @@ impl Table {
         self.put_at_gate(key, record)
     }
 
+    /// A write may grant the lock only to entries that were ahead of all waiters that it leaves in the queue.
+    fn check_order(&mut self, key: &LockKey, next: &Record) {
+        let Some((_, before)) = self.rows.get(key) else { return };
+        let place = |id: &HolderId| before.entries().position(|(entry, _)| entry.id == *id);
+        let Some(first_waiter) = next.queue.iter().filter_map(|waiter| place(&waiter.entry.id)).min() else { return };
+        let was_exclusive = before.holders.iter().any(|holder| holder.entry.mode == Mode::Exclusive);
+        let overtaker = next.holders.iter().find(|holder| match place(&holder.entry.id) {
+            Some(place) => place > first_waiter,
+            // Parking and adopting replace an exclusive holder (rule P1).
+            None => !(was_exclusive && holder.entry.mode == Mode::Exclusive),
+        });
+        let has_room = |mode: Mode| {
+            let allows = |other: Mode| mode.is_compatible_with(other) && next.holders.len() < other.permits();
+            allows(mode) && next.holders.iter().all(|holder| allows(holder.entry.mode))
+        };
+        if overtaker.is_some() || next.queue.iter().any(|waiter| has_room(waiter.entry.mode)) {
+            let violation = overtaker.map(|holder| format!("{:?} got {key} ahead of a waiter", holder.entry.label));
+            self.sightings.push(Sighting { rule: Rule::NobodyOvertakesAWaiter, violation });
+        }
+    }
+
     fn put_at_gate(&mut self, key: &LockKey, record: Record) -> u64 {
+        self.check_order(key, &record);
         self.changed.entry(key.clone()).or_insert(self.now);
         self.last_version += 1;
         self.written.insert(key.clone(), self.now);

@@ -12,9 +12,18 @@ macro_rules! rules {
     };
 }
 
+/// A store has seen the situation of a rule.
+#[derive(Debug)]
+pub(super) struct Sighting {
+    pub(super) rule: Rule,
+    pub(super) violation: Option<String>,
+}
+
 rules! {
     OneHolder: "a call wants a lock that has a valid holder",
     SmallestLimitCounts: "permits with different limits are held together",
+    NobodyOvertakesAWaiter: "a reader or a permit is queued, although the holders have room for it",
+    IdStaysInItsSession: "a call adds an entry in a second session",
     TokensGrow: "a key gets a further token",
     StoreKeepsValidLease: "a lease is extended",
     NewGuardIsValid: "a call returns a guard after a pause",

@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 /// luck of a few seeds fails it.
 const SEEDS_FOR_RARE_SITUATIONS: u64 = 1_000;
 
+/// It goes on in steps of this many seeds, so that the speed of its threads does not decide which seeds it tries.
+const FURTHER_SEEDS: u64 = 50;
+
 pub(super) struct Search {
     pub(super) seeds: Range<u64>,
     pub(super) time: Duration,
@@ -30,15 +33,26 @@ pub(super) struct Findings {
 impl Search {
     pub(super) fn run(&self) -> Findings {
         let began = Instant::now();
-        let findings = Mutex::new(Findings::default());
+        let mut findings = self.go_on(Findings::default(), |seed| seed < self.seeds.end && began.elapsed() < self.time);
+        while findings.tried < SEEDS_FOR_RARE_SITUATIONS && findings.broken.is_empty() && !findings.unmet().is_empty() {
+            let end = self.seeds.start + findings.tried + FURTHER_SEEDS;
+            findings = self.go_on(findings, |seed| seed < end);
+        }
+        findings.print(began.elapsed());
+        findings
+    }
+
+    /// Tries the next seeds, up to the first one that is not wanted.
+    fn go_on(&self, findings: Findings, is_wanted: impl Fn(u64) -> bool + Sync) -> Findings {
+        let findings = Mutex::new(findings);
         let next_seed = || {
             let mut findings = locked(&findings);
             let seed = self.seeds.start + findings.tried;
-            let is_wanted = self.seeds.contains(&seed) && began.elapsed() < self.time;
-            let is_needed = findings.tried < SEEDS_FOR_RARE_SITUATIONS
-                && findings.broken.is_empty()
-                && !findings.unmet().is_empty();
-            (is_wanted || is_needed).then(|| findings.tried += 1).map(|()| seed)
+            if !is_wanted(seed) {
+                return None;
+            }
+            findings.tried += 1;
+            Some(seed)
         };
         let search = || {
             while let Some(seed) = next_seed() {
@@ -47,9 +61,7 @@ impl Search {
             }
         };
         std::thread::scope(|scope| (0..self.threads).for_each(|_| drop(scope.spawn(search))));
-        let findings = std::mem::take(&mut *locked(&findings));
-        findings.print(began.elapsed());
-        findings
+        findings.into_inner().unwrap()
     }
 }
 

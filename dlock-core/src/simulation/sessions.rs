@@ -2,6 +2,7 @@
 
 use super::network::Link;
 use super::notes::Notes;
+use super::rules::{Rule, Sighting};
 use crate::backend::{InspectFields, NoteStore};
 use crate::memory::Memory;
 use crate::session::{EntryMetadata, EntryMove, Queue, QueueEntry, SessionStore, TryEnqueue};
@@ -25,6 +26,9 @@ pub(super) struct Server {
     revision: i64,
     sessions: BTreeMap<i64, StoredSession>,
     entries: Vec<StoredEntry>,
+    /// The id and the session of each entry that was ever added, by its key and label.
+    added: BTreeMap<(LockKey, String), Vec<(HolderId, i64)>>,
+    pub(super) sightings: Vec<Sighting>,
 }
 
 #[derive(Debug)]
@@ -100,12 +104,23 @@ impl Server {
         Some(self.sessions.get(&session)?.withdrawn_at <= sent_at)
     }
 
+    /// A request that is repeated in a new session needs a new id (rule R6).
+    fn check_id(&mut self, session: i64, key: &LockKey, entry: &QueueEntry) {
+        let added = self.added.entry((key.clone(), label_of(entry))).or_default();
+        for (id, _) in added.iter().filter(|(_, earlier)| *earlier != session) {
+            let violation = (*id == entry.id).then(|| format!("two sessions have added {id} to {key}"));
+            self.sightings.push(Sighting { rule: Rule::IdStaysInItsSession, violation });
+        }
+        added.push((entry.id.clone(), session));
+    }
+
     fn add(&mut self, session: i64, key: &LockKey, entry: QueueEntry) -> QueueEntry {
         if let Some(own) =
             self.entries.iter().find(|stored| stored.entry.name == entry.name && stored.session == session)
         {
             return own.entry.clone();
         }
+        self.check_id(session, key, &entry);
         self.delete(|stored| stored.entry.name == entry.name);
         let entry = QueueEntry { revision: Some(self.revision), ..entry };
         self.entries.push(StoredEntry {
