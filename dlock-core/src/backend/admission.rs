@@ -4,10 +4,11 @@
 //! client keeps these few enough for the store to answer them in a small part of a lease (rule K5).
 
 use crate::{Clock, Moment, locked};
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 /// The maximum number of requests of a lane that wait for the store's first answer.
 const MAX_UNANSWERED: usize = 512;
@@ -40,15 +41,9 @@ const LANES: usize = 4;
 pub(crate) struct Admission {
     clock: Clock,
     op_timeout: Duration,
-    lanes: [Permits; LANES],
+    /// For each lane, [`MAX_UNANSWERED`] permits.
+    unanswered: [Semaphore; LANES],
     state: Mutex<State>,
-}
-
-#[derive(Debug)]
-struct Permits {
-    slots: Semaphore,
-    /// One permit for each request that fits into the window. A request uses up its permit.
-    turns: Semaphore,
 }
 
 #[derive(Debug)]
@@ -58,15 +53,47 @@ struct State {
     shortest_ttl: Duration,
 }
 
-/// The requests of a lane in the order in which they were sent.
-#[derive(Clone, Copy, Debug)]
+/// The living requests of a lane, by their numbers. Its room is the window less the requests that are in the way.
+#[derive(Debug)]
 struct Line {
-    sent: u64,
-    /// The store is past this many requests. An earlier one may still be unanswered, but is in nobody's way.
-    passed: u64,
-    /// How many requests have got a turn, or can get one at once.
-    allowed: u64,
+    last_number: u64,
+    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+    /// The requests that were sent after the newest answered one, in order, each with the end of its `op_timeout`.
+    in_the_way: VecDeque<(u64, Moment)>,
     window: usize,
+}
+
+impl Line {
+    fn new() -> Self {
+        Self { last_number: 0, waiting: BTreeMap::new(), in_the_way: VecDeque::new(), window: NARROWEST }
+    }
+
+    fn has_room(&self) -> bool {
+        self.in_the_way.len() < self.window
+    }
+
+    /// Gives the room to the requests that wait. The caller wakes them after it has unlocked the state.
+    fn fill(&mut self, now: Moment, op_timeout: Duration) -> Vec<oneshot::Sender<()>> {
+        // The program may never poll such an old request again.
+        while self.in_the_way.front().is_some_and(|(_, end)| *end < now) {
+            self.in_the_way.pop_front();
+        }
+        let mut admitted = Vec::new();
+        while self.has_room()
+            && let Some((number, turn)) = self.waiting.pop_first()
+        {
+            self.in_the_way.push_back((number, now + op_timeout));
+            admitted.push(turn);
+        }
+        admitted
+    }
+}
+
+fn wake(admitted: Vec<oneshot::Sender<()>>) {
+    for turn in admitted {
+        // A request that has just been dropped gives its room back itself.
+        let _ = turn.send(());
+    }
 }
 
 /// Dropping the slot admits the next request.
@@ -82,15 +109,14 @@ pub(crate) struct Slot<'a> {
     quick_by: Moment,
     has_waited: bool,
     is_answered: bool,
-    _permit: Option<SemaphorePermit<'a>>,
+    permit: Option<SemaphorePermit<'a>>,
 }
 
 impl Admission {
     pub(crate) fn new(clock: Clock, op_timeout: Duration) -> Self {
-        let line = Line { sent: 0, passed: 0, allowed: NARROWEST as u64, window: NARROWEST };
-        let permits = |_| Permits { slots: Semaphore::new(MAX_UNANSWERED), turns: Semaphore::new(NARROWEST) };
-        let state = State { lanes: [line; LANES], last_answer: Moment::MIN, shortest_ttl: Duration::MAX };
-        Self { clock, op_timeout, lanes: std::array::from_fn(permits), state: Mutex::new(state) }
+        let lanes = std::array::from_fn(|_| Line::new());
+        let state = Mutex::new(State { lanes, last_answer: Moment::MIN, shortest_ttl: Duration::MAX });
+        Self { clock, op_timeout, unanswered: std::array::from_fn(|_| Semaphore::new(MAX_UNANSWERED)), state }
     }
 
     /// Call this with the TTL of each request for a lease.
@@ -116,62 +142,71 @@ impl Admission {
     ///
     /// If the store is silent, the request goes ahead without a turn, and so reports the outage in time.
     pub(crate) async fn admit(&self, lane: Lane) -> Slot<'_> {
-        let Permits { slots, turns } = &self.lanes[lane as usize];
         let arrived = self.clock.now();
-        let silent_since = || arrived.max(locked(&self.state).last_answer);
-        let mut permit = slots.try_acquire().ok();
-        let has_waited_for_slot = permit.is_none();
-        if has_waited_for_slot {
+        let (mut slot, turn) = self.arrive(lane, arrived);
+        let unanswered = &self.unanswered[lane as usize];
+        let mut has_turn = true;
+        if let Some(turn) = turn {
+            slot.has_waited = true;
             // Boxed to keep the futures of all requests small.
-            permit = Box::pin(self.wait(slots, SILENCE_SHARE - 1)).await;
+            has_turn = Box::pin(self.wait(turn, 1)).await.is_some();
         }
-        let mut turn = turns.try_acquire().ok();
-        let has_waited = turn.is_none();
-        if has_waited && self.clock.now() < silent_since() + self.patience() {
-            turn = Box::pin(self.wait(turns, 1)).await;
+        slot.permit = unanswered.try_acquire().ok();
+        if slot.permit.is_none() {
+            slot.permit = Box::pin(self.wait(unanswered.acquire(), SILENCE_SHARE - 2)).await.and_then(Result::ok);
+        } else if !slot.has_waited {
+            return slot;
         }
-        let has_met_silence =
-            turn.is_none() || (has_waited || has_waited_for_slot) && locked(&self.state).last_answer < arrived;
-        let answer_by = (silent_since() + self.op_timeout).max(self.clock.now() + self.patience());
-        let mut slot = self.enter(lane, turn, permit);
-        slot.answer_by = answer_by;
-        slot.has_met_silence = has_met_silence;
-        slot.has_waited = has_waited;
+        slot.has_met_silence = !has_turn || locked(&self.state).last_answer < arrived;
+        slot.go_ahead(arrived);
         slot
     }
 
     /// Counts a request that is already in flight.
     pub(crate) fn count(&self, lane: Lane) -> Slot<'_> {
-        let Permits { slots, turns } = &self.lanes[lane as usize];
-        self.enter(lane, turns.try_acquire().ok(), slots.try_acquire().ok())
+        let arrived = self.clock.now();
+        let (mut slot, _) = self.arrive(lane, arrived);
+        slot.permit = self.unanswered[lane as usize].try_acquire().ok();
+        slot.go_ahead(arrived);
+        slot
     }
 
-    fn enter<'a>(
-        &'a self,
-        lane: Lane,
-        turn: Option<SemaphorePermit<'_>>,
-        permit: Option<SemaphorePermit<'a>>,
-    ) -> Slot<'a> {
-        let now = self.clock.now();
+    /// If the lane has no room, also returns the signal for the request's turn.
+    fn arrive(&self, lane: Lane, now: Moment) -> (Slot<'_>, Option<oneshot::Receiver<()>>) {
         let mut state = locked(&self.state);
-        let quick_by = now + self.patience().min(state.shortest_ttl / TTL_SHARE);
+        let quick_by = now + self.quick(&state);
+        let answer_by = now + self.op_timeout;
         let line = &mut state.lanes[lane as usize];
-        match turn {
-            Some(turn) => turn.forget(),
-            None => line.allowed += 1,
-        }
-        line.sent += 1;
-        Slot {
+        let admitted = line.fill(now, self.op_timeout);
+        line.last_number += 1;
+        let number = line.last_number;
+        let turn = if line.has_room() {
+            line.in_the_way.push_back((number, answer_by));
+            None
+        } else {
+            let (sender, turn) = oneshot::channel();
+            line.waiting.insert(number, sender);
+            Some(turn)
+        };
+        drop(state);
+        wake(admitted);
+        let slot = Slot {
             admission: self,
             lane,
-            number: line.sent,
-            answer_by: now + self.op_timeout,
+            number,
+            answer_by,
             has_met_silence: false,
             quick_by,
             has_waited: false,
             is_answered: false,
-            _permit: permit,
-        }
+            permit: None,
+        };
+        (slot, turn)
+    }
+
+    /// How long a quick answer may take.
+    fn quick(&self, state: &State) -> Duration {
+        self.patience().min(state.shortest_ttl / TTL_SHARE)
     }
 
     fn patience(&self) -> Duration {
@@ -179,13 +214,13 @@ impl Admission {
     }
 
     /// Returns `None` after the store has answered nothing during this many sleeps in a row. A pause of the process is only one sleep.
-    async fn wait<'a>(&self, permits: &'a Semaphore, sleeps: u32) -> Option<SemaphorePermit<'a>> {
-        let mut permit = pin!(permits.acquire());
+    async fn wait<F: Future + Send>(&self, room: F, sleeps: u32) -> Option<F::Output> {
+        let mut room = pin!(room);
         let mut silent_sleeps = 0;
         while silent_sleeps < sleeps {
             let before = locked(&self.state).last_answer;
-            match self.clock.timeout_at(self.clock.now() + self.patience(), permit.as_mut()).await {
-                Some(permit) => return permit.ok(),
+            match self.clock.timeout_at(self.clock.now() + self.patience(), room.as_mut()).await {
+                Some(room) => return Some(room),
                 None if locked(&self.state).last_answer == before => silent_sleeps += 1,
                 None => silent_sleeps = 0,
             }
@@ -195,6 +230,19 @@ impl Admission {
 }
 
 impl Slot<'_> {
+    /// The request is sent now, with or without a turn.
+    fn go_ahead(&mut self, arrived: Moment) {
+        let admission = self.admission;
+        let now = admission.clock.now();
+        let mut state = locked(&admission.state);
+        self.quick_by = now + admission.quick(&state);
+        self.answer_by = (arrived.max(state.last_answer) + admission.op_timeout).max(now + admission.patience());
+        let line = &mut state.lanes[self.lane as usize];
+        if line.waiting.remove(&self.number).is_some() {
+            line.in_the_way.push_back((self.number, self.answer_by));
+        }
+    }
+
     pub(crate) fn answered(mut self) {
         self.is_answered = true;
     }
@@ -206,21 +254,56 @@ impl Drop for Slot<'_> {
         let mut state = locked(&self.admission.state);
         let State { lanes, last_answer, .. } = &mut *state;
         let line = &mut lanes[self.lane as usize];
+        if line.waiting.remove(&self.number).is_some() {
+            return;
+        }
         if self.is_answered {
             *last_answer = now.max(*last_answer);
-            line.passed = line.passed.max(self.number);
-        } else if self.number > line.passed {
-            line.passed += 1;
+        }
+        match line.in_the_way.iter().position(|(number, _)| *number == self.number) {
+            // An earlier request may still be unanswered, but the store is past it.
+            Some(index) if self.is_answered => drop(line.in_the_way.drain(..=index)),
+            Some(index) => drop(line.in_the_way.remove(index)),
+            None => {}
         }
         // A window that is not used goes back to its narrowest, because the store may be slower at the next burst.
-        if now > self.quick_by || (line.passed == line.sent && !self.has_waited) {
+        if now > self.quick_by || (line.in_the_way.is_empty() && !self.has_waited) {
             line.window = NARROWEST.max(line.window - 1);
         } else if self.has_waited && self.is_answered {
             line.window = MAX_UNANSWERED.min(line.window + 1);
         }
-        let more = (line.passed + line.window as u64).saturating_sub(line.allowed);
-        line.allowed += more;
+        let admitted = line.fill(now, self.admission.op_timeout);
         drop(state);
-        self.admission.lanes[self.lane as usize].turns.add_permits(usize::try_from(more).unwrap_or_default());
+        wake(admitted);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    const OP_TIMEOUT: Duration = Duration::from_secs(5);
+
+    fn take_room(admission: &Admission) -> Vec<Slot<'_>> {
+        std::iter::from_fn(|| admission.admit(Lane::Usual).now_or_never()).collect()
+    }
+
+    #[test]
+    fn requests_that_fail_out_of_order_give_their_room_back() {
+        let admission = Admission::new(Clock::manual(), OP_TIMEOUT);
+        for _ in 0..3 {
+            let slots = take_room(&admission);
+            assert_eq!(slots.len(), NARROWEST);
+            slots.into_iter().rev().for_each(drop);
+        }
+    }
+
+    #[test]
+    fn requests_that_are_never_polled_again_give_their_room_back() {
+        let admission = Admission::new(Clock::manual(), OP_TIMEOUT);
+        let _kept = take_room(&admission);
+        admission.clock.advance(OP_TIMEOUT * 2);
+        assert_eq!(take_room(&admission).len(), NARROWEST);
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct Store {
     pub(crate) metrics: ClientMetrics,
     pub(crate) jobs: SharedJobs,
     pub(super) hold_times: HoldTimes,
-    pub(super) admission: Admission,
+    pub(crate) admission: Admission,
     /// Counts the finished jobs that the client is parking.
     pub(super) finished_jobs: TaskTracker,
     /// Counts the calls whose locks `close` must not release yet.

@@ -4,9 +4,12 @@
 
 use super::call::Call;
 use super::chance::{one_in, pick, up_to};
+use super::model::Rule;
 use super::network::Condition;
 use super::world::{Process, World};
+use crate::backend::admission::Lane;
 use crate::{Lock, Locks, Moment, Result};
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +17,9 @@ use tokio::task::JoinHandle;
 
 /// More calls than a new client sends at once (rule K5).
 const BURST: u32 = 20;
+
+/// A new client serves a burst within this time.
+const SHORT_LIMIT: Duration = Duration::from_millis(500);
 
 const OUTAGES: &[Condition] = &[
     Condition::Resetting,
@@ -42,6 +48,7 @@ pub(super) async fn serve(world: Arc<World>) {
     // A client that knows its records can write them without a read.
     service.burst(|| Duration::from_secs(3)).await;
     service.meet_outage().await;
+    service.recover().await;
 }
 
 impl Service {
@@ -78,6 +85,28 @@ impl Service {
         self.world.clock.sleep_until(until).await;
     }
 
+    /// Without a patient call, the client must be as good as a new one.
+    async fn recover(&self) {
+        let World { settings, clock, .. } = &*self.world;
+        clock.sleep(settings.latest_request() + (settings.ttl + settings.op_timeout) * 2).await;
+        self.world.model().meet(Rule::UsedClientWorksLikeANewOne);
+        let turns = free_turns(&self.process.locks);
+        if turns < free_turns(&self.world.operator_client().locks) {
+            let what = format!("the idle process {} has only {turns} turns", self.process.id);
+            self.world.model().violation(Rule::UsedClientWorksLikeANewOne, what);
+        }
+        let call = |index| {
+            let lock = self.lock(index).wait_at_most(SHORT_LIMIT);
+            let call = Call::new(self.world.clone(), self.process.clone());
+            call.start("a request after the outage".into(), move |call| async move {
+                let handled = call.handle(&lock).await;
+                handled.inspect_err(|error| call.violation(Rule::UsedClientWorksLikeANewOne, error))
+            })
+        };
+        let calls: Vec<_> = (0..if self.has_permits { 2 } else { BURST }).map(call).collect();
+        join_all(calls).await.into_iter().for_each(|ended| ended.unwrap());
+    }
+
     async fn burst(&self, limit: impl Fn() -> Duration) {
         let calls: Vec<_> = (0..BURST).map(|index| self.call(index, limit())).collect();
         join_all(calls).await.into_iter().for_each(|ended| ended.unwrap());
@@ -93,6 +122,12 @@ impl Service {
         let call = Call::new(self.world.clone(), self.process.clone());
         call.start("a request to the service".into(), move |call| async move { call.handle(&lock).await })
     }
+}
+
+/// How many requests the client would send at once.
+fn free_turns(locks: &Locks) -> usize {
+    let slots: Vec<_> = std::iter::from_fn(|| locks.0.store.admission.admit(Lane::Usual).now_or_never()).collect();
+    slots.len()
 }
 
 impl Call {

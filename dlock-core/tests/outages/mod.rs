@@ -4,6 +4,7 @@
 #[allow(dead_code)]
 mod events;
 mod holders;
+mod service;
 mod store;
 mod table;
 mod waiters;
