@@ -39,7 +39,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             self.metrics.contended();
         }
         let lease = lease?;
-        slot.into_iter().for_each(Slot::answered);
+        store.answered(slot);
         self.extend_for_margin(&*lease).await;
         Some(Granted::new(lease, request))
     }
@@ -136,8 +136,7 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             }
             if request.take_confirmation() {
                 was_confirmed = true;
-                store.admission.record_answer();
-                slot.take().into_iter().for_each(Slot::answered);
+                store.answered(slot.take());
                 (self.report)(Progress::Queued(request.last_seen()));
             }
             polled

@@ -22,7 +22,7 @@
 //! | `call`, `runtime` | where requests run |
 //! | `watchdog` | drops an attempt whose task has stopped polling it |
 //! | `scopes` | what the scopes of a client share |
-//! | `hold_times`, `metrics` | how long locks are usually held, and what the client reports |
+//! | `hold_times`, `metrics`, `outage_log` | how long locks are usually held, and what the client reports |
 //! | `settings` | the client's settings |
 
 mod acquisition;
@@ -34,6 +34,7 @@ mod hold_times;
 pub(crate) mod lazy;
 pub(crate) mod machine;
 pub(crate) mod metrics;
+pub(crate) mod outage_log;
 mod parking;
 pub(crate) mod queue;
 pub(crate) mod retry;

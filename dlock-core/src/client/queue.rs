@@ -329,12 +329,14 @@ impl Queue {
         let renewed = AssertUnwindSafe(granted.lease.renew(answer_by)).catch_unwind().await;
         let outcome = match renewed.unwrap_or_else(|_| Err(Error::new(ErrorKind::Unexpected, "the backend panicked"))) {
             Ok(()) => {
-                self.store.admission.record_answer();
+                self.store.answered(None);
                 Renewal::Extended
             }
             Err(error) if error.kind() == ErrorKind::LeaseLost => Renewal::Gone,
             Err(error) => {
-                tracing::warn!(key = %self.settings.key, error = %error.chain(), "could not renew the lock; trying again");
+                if self.store.count_failure("renewal", &error) {
+                    tracing::warn!(key = %self.settings.key, error = %error.chain(), "could not renew the lock; trying again");
+                }
                 self.metrics().renewal_failed();
                 Renewal::Failed
             }

@@ -3,6 +3,7 @@
 use super::call::Calls;
 use super::hold_times::HoldTimes;
 use super::metrics::ClientMetrics;
+use super::outage_log::OutageLog;
 use super::retry::Stake;
 use super::runtime::{ClientRuntime, stall_clock};
 use super::settings::Settings;
@@ -30,6 +31,7 @@ pub(crate) struct Store {
     pub(crate) jobs: SharedJobs,
     pub(super) hold_times: HoldTimes,
     pub(crate) admission: Admission,
+    outage_log: OutageLog,
     /// Counts the finished jobs that the client is parking.
     pub(super) finished_jobs: TaskTracker,
     /// Counts the calls whose locks `close` must not release yet.
@@ -75,6 +77,7 @@ impl Store {
             jobs: SharedJobs::default(),
             hold_times: HoldTimes::new(),
             admission: Admission::new(clock.clone(), op_timeout),
+            outage_log: OutageLog::default(),
             finished_jobs: TaskTracker::new(),
             before_close: TaskTracker::new(),
             later_tries: TaskTracker::new(),
@@ -120,6 +123,20 @@ impl Store {
     /// Whether the store has ever carried out a request of this client.
     pub(super) fn was_served(&self) -> bool {
         self.admission.has_answer()
+    }
+
+    /// The store has carried out a request, which may have had a turn.
+    pub(super) fn answered(&self, slot: Option<Slot<'_>>) {
+        match slot {
+            Some(slot) => slot.answered(),
+            None => self.admission.record_answer(),
+        }
+        self.outage_log.count_success();
+    }
+
+    /// Counts a failure after which the client tries again. Returns whether the caller logs it: see [`OutageLog::count_failure`].
+    pub(crate) fn count_failure(&self, activity: &'static str, error: &Error) -> bool {
+        self.outage_log.count_failure(activity, error, self.clock.now())
     }
 
     /// How long a queued call with this TTL and without a limit outlasts an outage.
@@ -182,7 +199,7 @@ impl Store {
         request: impl FnOnce(Moment) -> F,
     ) -> Result<T> {
         let slot = self.admission.admit(lane).await;
-        request(slot.answer_by).await.inspect(|_| slot.answered())
+        request(slot.answer_by).await.inspect(|_| self.answered(Some(slot)))
     }
 
     /// Sends a request in its turn, and repeats it. `until` gets the end of the request's `op_timeout`, and returns the end of the
@@ -221,7 +238,7 @@ impl Store {
             Some(answer) => answer,
             None => {
                 let slot = self.admission.count(Lane::Usual);
-                self.read_by(slot.answer_by, item).await.inspect(|_| slot.answered())
+                self.read_by(slot.answer_by, item).await.inspect(|_| self.answered(Some(slot)))
             }
         };
         answer.map_err(|error| error.with_backend(self.backend.name()).during("list", None))
@@ -254,7 +271,7 @@ impl Store {
                 answer.inspect_err(|error| request.record_effect(error))
             })
             .await
-            .inspect(|_| slot.answered());
+            .inspect(|_| self.answered(Some(slot)));
         self.withdraw_old_ids(request);
         if request.is_in_doubt() && !matches!(answer, Ok(Attempt::Acquired(_))) {
             self.withdraw(request);

@@ -104,10 +104,15 @@ impl Half {
             }
             // Leave time for two more attempts (rule K1).
             match self.renew(now + op_timeout.min(deadline.at().since(now) / 3)).await {
-                Ok(()) => pauses = backoff(),
+                Ok(()) => {
+                    self.side.outage_log.count_success();
+                    pauses = backoff();
+                }
                 Err(error) if error.kind() == ErrorKind::LeaseLost => return deadline.mark_gone(clock.now()),
                 Err(error) => {
-                    tracing::warn!(key = %key, error = %error.chain(), "could not renew the lock; trying again");
+                    if self.side.outage_log.count_failure("renewal", &error, clock.now()) {
+                        tracing::warn!(key = %key, error = %error.chain(), "could not renew the lock; trying again");
+                    }
                 }
             }
             not_before = clock.now() + pauses.next().unwrap_or_default().min(self.lease.ttl() / 12);

@@ -1,6 +1,7 @@
 //! [`Pair`]: the two stores of a move, and whether the switch was made.
 
 use super::switches::{Mark, Switches};
+use crate::client::outage_log::OutageLog;
 use crate::types::note::MOVE_KEYS;
 use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result};
 use futures_util::future::join;
@@ -55,15 +56,16 @@ impl SeenSwitch {
 pub(super) struct Side {
     pub(super) backend: Arc<dyn LockBackend>,
     role: &'static str,
+    pub(super) outage_log: Arc<OutageLog>,
 }
 
 impl Side {
     pub(super) fn old(backend: Arc<dyn LockBackend>) -> Self {
-        Self { backend, role: "old" }
+        Self { backend, role: "old", outage_log: Arc::default() }
     }
 
     pub(super) fn new(backend: Arc<dyn LockBackend>) -> Self {
-        Self { backend, role: "new" }
+        Self { backend, role: "new", outage_log: Arc::default() }
     }
 
     /// Names this store in an error.

@@ -151,7 +151,9 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
                 Ok(Some(error)) => return error,
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::warn!(key = self.lock.0.key, error = %error.chain(), "could not look for a deadlock; trying again");
+                    if self.locks.0.store.count_failure("deadlock search", &error) {
+                        tracing::warn!(key = self.lock.0.key, error = %error.chain(), "could not look for a deadlock; trying again");
+                    }
                 }
             }
         }

@@ -2,6 +2,7 @@
 
 use super::SessionStore;
 use super::open_session::OpenSession;
+use crate::client::outage_log::OutageLog;
 use crate::client::retry::{Retry, Stake};
 use crate::{Cancel, LostCause, Moment, backoff};
 use std::sync::Arc;
@@ -48,6 +49,7 @@ pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, wh
 async fn renew<S: SessionStore>(session: &OpenSession<S>) {
     let clock = &session.clock;
     let next = || session.deadline.at() - session.ttl * 2 / 3;
+    let log = OutageLog::default();
     let mut due = next();
     let mut pauses = backoff();
     loop {
@@ -61,11 +63,14 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>) {
         let answer_by = now + (left / 3).min(session.op_timeout).max(SHORTEST);
         due = match session.renew(answer_by).await {
             Ok(()) => {
+                log.count_success();
                 pauses = backoff();
                 next()
             }
             Err(error) => {
-                tracing::warn!(error = %error.chain(), "could not renew the locks of a session; trying again");
+                if session.is_in_use() && log.count_failure("renewal", &error, clock.now()) {
+                    tracing::warn!(error = %error.chain(), "could not renew the locks of a session; trying again");
+                }
                 let left = session.deadline.at().since(clock.now());
                 clock.now() + pauses.next().unwrap_or_default().min(left / 8).max(SHORTEST)
             }
@@ -438,6 +443,27 @@ mod tests {
         assert!(lease.deadline().at() > before);
         refuse_thrice("end", TTL).await;
         store.wait_until(|state| state.entries.is_empty()).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn outage_is_one_warning_and_none_for_a_session_without_locks() {
+        for is_held in [true, false] {
+            let store = FakeStore::new();
+            let clock = Clock::manual();
+            let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
+            let lease = try_acquire(&backend, &request("a")).await;
+            if !is_held {
+                lease.release(clock.now() + TTL).await.unwrap();
+            }
+            store.change(|state| state.refuses = true);
+            crate::simulation::warnings::take();
+            for _ in 0..60 {
+                clock.advance(TTL / 30);
+                tokio::time::sleep(TTL).await;
+            }
+            assert!(store.0.borrow().count("keep_alive") > 10);
+            assert_eq!(crate::simulation::warnings::take().len(), usize::from(is_held));
+        }
     }
 
     #[tokio::test]

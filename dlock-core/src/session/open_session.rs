@@ -119,6 +119,11 @@ impl<S: SessionStore> OpenSession<S> {
         Some(EntryRef { session: self.clone(), id: id.clone(), is_repeated, is_counted: AtomicBool::new(true) })
     }
 
+    /// Whether a lease or a call needs the session.
+    pub(super) fn is_in_use(&self) -> bool {
+        locked(&self.needed).entries.values().any(|usage| usage.refs > 0)
+    }
+
     /// Whether an earlier call may have added this entry.
     pub(super) fn may_have(&self, id: &HolderId) -> bool {
         locked(&self.needed).entries.contains_key(id)

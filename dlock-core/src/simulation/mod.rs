@@ -46,7 +46,7 @@ mod search;
 mod sessions;
 mod settings;
 mod tickets;
-mod warnings;
+pub(crate) mod warnings;
 mod work;
 mod world;
 

@@ -12,7 +12,7 @@ thread_local! {
 }
 
 /// Returns the warnings since the last call, each with its fields as ` name=value`.
-pub(super) fn take() -> Vec<String> {
+pub(crate) fn take() -> Vec<String> {
     // A subscriber for one thread would miss the warnings that another test has reached first.
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
