@@ -18,6 +18,17 @@ pub(crate) async fn until_lost<H, Fut: Future>(
     }
 }
 
+/// Ends the locks of a body that was dropped at a loss, and returns that loss.
+///
+/// After `max_hold`, the store still has the lock, and the process may exit before a release in the background. After other losses, the
+/// store may be down, so the release must not delay the error.
+pub(crate) async fn end_after_loss(loss: Error, release: impl Future<Output = Result<()>> + Send) -> Error {
+    if loss.lost_cause() == Some(LostCause::MaxHold) {
+        let _same_loss = release.await;
+    }
+    loss
+}
+
 /// The locks of a body that can fail. If it returns an error or panics, they lose their `at_least`, so that another machine tries.
 pub(crate) struct Fallible(pub(crate) Vec<Held>);
 
@@ -88,8 +99,10 @@ impl LockGuard {
     /// [`LeaseLost`](ErrorKind::LeaseLost) if `body` was dropped before its end, because the lock was lost.
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
     pub async fn run<Fut: Future>(self, body: impl FnOnce(Held) -> Fut) -> Result<Finished<Fut::Output>> {
-        let output = until_lost(self.lost(), body, self.held()).await.map_err(|cause| self.loss(cause))?;
-        Ok(Finished::caught(output, self.release().await))
+        match until_lost(self.lost(), body, self.held()).await {
+            Ok(output) => Ok(Finished::caught(output, self.release().await)),
+            Err(cause) => Err(end_after_loss(self.loss(cause), self.release()).await),
+        }
     }
 
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]

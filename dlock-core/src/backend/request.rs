@@ -332,11 +332,12 @@ impl Request {
     /// Creates a mode conflict error. Other clients use the lock in mode `in_use`, which is incompatible with the requested mode. See
     /// [`Mode::agrees_with`]. The request fails instead of waiting, because the clients' settings contradict each other.
     pub fn mode_conflict(&self, in_use: Mode) -> Error {
-        let same = if self.mode.is_compatible_with(in_use) { "limit" } else { "mode" };
-        let message = format!(
-            "other clients use this lock as {in_use}, not as {}; use the same {same} in all clients, because another key would not exclude them",
-            self.mode
-        );
-        Error::invalid_config(message)
+        let advice = if self.mode.is_compatible_with(in_use) {
+            "use the same limit in all clients, because another key would not exclude them"
+        } else {
+            "use the same mode in all clients; to change it, take the old lock and one with a new key, and drop the old lock in a \
+             second rollout"
+        };
+        Error::invalid_config(format!("other clients use this lock as {in_use}, not as {}; {advice}", self.mode))
     }
 }

@@ -1,6 +1,6 @@
 //! [`AllGuard`] holds several locks, and [`AllHeld`] shows whether they are still held.
 
-use crate::api::body::{Fallible, until_lost};
+use crate::api::body::{Fallible, end_after_loss, until_lost};
 use crate::{Error, ErrorKind, FencingToken, Finished, Held, LockGuard, LostCause, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -63,9 +63,13 @@ impl AllGuard {
     /// The same error as [`LockGuard::run`].
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
     pub async fn run<Fut: Future>(self, body: impl FnOnce(AllHeld) -> Fut) -> Result<Finished<Fut::Output>> {
-        let output = until_lost(self.lost(), body, self.held()).await;
-        let output = output.map_err(|cause| self.check().err().unwrap_or_else(|| Error::lost(cause)))?;
-        Ok(Finished::caught(output, self.release().await))
+        match until_lost(self.lost(), body, self.held()).await {
+            Ok(output) => Ok(Finished::caught(output, self.release().await)),
+            Err(cause) => {
+                let loss = self.check().err().unwrap_or_else(|| Error::lost(cause));
+                Err(end_after_loss(loss, self.release()).await)
+            }
+        }
     }
 
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]

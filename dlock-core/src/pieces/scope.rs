@@ -3,7 +3,7 @@
 use super::announcement::ScopeId;
 use super::into_lock::{IntoLock, check_client};
 use super::scope_wait::Wait;
-use crate::api::body::{Fallible, until_lost};
+use crate::api::body::{Fallible, end_after_loss, until_lost};
 use crate::client::machine::timed_out;
 use crate::client::watchdog::while_polled;
 use crate::types::mutex::locked;
@@ -298,8 +298,10 @@ impl ScopedGuard {
 
     #[allow(clippy::future_not_send, reason = "it is `Send` if the body is")]
     async fn run<Fut: Future>(self, body: impl FnOnce(Held) -> Fut) -> Result<Finished<Fut::Output>> {
-        let output = until_lost(self.lost(), body, self.held()).await.map_err(|cause| self.loss(cause))?;
-        Ok(Finished::caught(output, self.release().await))
+        match until_lost(self.lost(), body, self.held()).await {
+            Ok(output) => Ok(Finished::caught(output, self.release().await)),
+            Err(cause) => Err(end_after_loss(self.loss(cause), self.release()).await),
+        }
     }
 
     /// The failure of an inner use does not decide about the outer one, which may handle it.

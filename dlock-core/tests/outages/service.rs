@@ -4,7 +4,8 @@ use super::events;
 use super::store::Faulty;
 use crate::support::SECOND;
 use dlock_core::ErrorKind::Unavailable;
-use dlock_core::{Locks, Result};
+use dlock_core::{Error, ErrorKind, Locks, LostCause, Result, StoreUrl};
+use std::future::pending;
 use tokio::task::JoinSet;
 
 /// Thirty handlers a second each lock a new key with a short limit, and work for two seconds.
@@ -61,4 +62,60 @@ async fn key_that_fails_beside_healthy_ones_is_one_outage() {
     store.fail_keys("bad", Unavailable, 25 * SECOND);
     store.pass(30 * SECOND).await;
     assert_eq!(events::take().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_returns_after_max_hold_only_when_the_lock_is_free() {
+    for call in ["lock", "all", "any", "scope"] {
+        let store = Faulty::new();
+        let locks = store.new_client();
+        let lock = locks.lock("a").max_hold(SECOND);
+        let hang = async || {
+            store.fail(Unavailable, 2 * SECOND);
+            pending::<()>().await;
+        };
+        let run = async {
+            match call {
+                "lock" => lock.run(|_| hang()).await,
+                "all" => locks.all([lock, locks.lock("b")]).run(|_| hang()).await,
+                "any" => locks.any([lock]).run(|_| hang()).await,
+                _ => locks.scope().run(lock, |_| hang()).await,
+            }
+        };
+        assert_eq!(store.timed(run).await.0.unwrap_err().lost_cause(), Some(LostCause::MaxHold), "{call}");
+        for key in ["a", "b"] {
+            assert!(!store.healthy_client().inspect(key).await.unwrap().is_held(), "{call}: {key}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn refused_change_of_mode_names_a_way_that_works() -> Result<()> {
+    let store = Faulty::new();
+    let old = store.new_client().lock("encoders").acquire().await?;
+    let locks = store.new_client();
+    let error = locks.lock("encoders").permits(2).acquire().await.unwrap_err();
+    assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("second rollout"), "{error}");
+    let both = locks.all([locks.lock("encoders"), locks.lock("encoders-2").permits(2)]);
+    assert!(both.try_acquire().await?.is_none());
+    old.release().await?;
+    assert_eq!(both.run_fallible(async |_| Ok::<_, Error>(7)).await?, 7);
+    Ok(())
+}
+
+#[test]
+fn parameter_after_a_second_question_mark_gets_a_warning() {
+    events::take();
+    for (query, warning) in [
+        ("label=secret?prefix=locks", Some("changes the names of the locks")),
+        ("endpoint=http://secret:8000?prefix=locks&ttl=5s", Some("sets no prefix")),
+        ("label=secret?ttl=5s", Some("write &ttl=")),
+        ("label=a%3Fprefix=b&password=a?secret=b", None),
+    ] {
+        let url: StoreUrl = format!("dynamodb://locks?{query}").parse().unwrap();
+        assert_eq!(url.param("prefix"), None);
+        let logged = events::warnings().concat();
+        assert!(warning.map_or(logged.is_empty(), |text| logged.contains(text)), "{query}: {logged}");
+        assert!(!logged.contains("secret"), "{logged}");
+    }
 }
