@@ -256,10 +256,13 @@ async fn wait_that_loses_every_conflict_times_out_and_reports_no_outage() {
     let store = RemoteStore { has_rival: true, ..RemoteStore::new(&memory, 5) };
     for limit in [10, 300] {
         let waiter = tokio::spawn(store.client().lock("a").wait_at_most(Duration::from_millis(limit)).acquire());
-        pass(&clock, 500).await;
+        pass(&clock, 400).await;
         assert!(waiter.is_finished(), "a wait of {limit} ms goes on");
         let error = waiter.await.unwrap().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
+        let conflicts = store.conflicts.load(Ordering::SeqCst);
+        pass(&clock, 300).await;
+        assert_eq!(store.conflicts.load(Ordering::SeqCst), conflicts, "the cancelled request still writes");
     }
 }
 

@@ -86,7 +86,7 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     ///   [`ReleaseState`](crate::ReleaseState) implements this rule for you.
     /// - The release returns no later than `answer_by`, even if the connection hangs (rule K1). If possible, the same request
     ///   grants the lock to the next waiter.
-    /// - The release does not wait for a renewal that is in flight (rule K3).
+    /// - The release does not wait for a renewal that hangs (rule K3).
     ///
     /// # Cancel safety
     /// Not cancel-safe.

@@ -6,7 +6,7 @@ use super::lease::{Hold, RecordLease};
 use super::planner::QueueSpeed;
 use super::retry::Purpose;
 use super::transitions::queue_ttl;
-use super::update::{Update, Updated, crowded};
+use super::update::{Transition, Update, Updated, crowded, removal};
 use super::updater::RecordUpdater;
 use super::{
     AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, MAX_ENTRIES, RecordStore, Snapshot, time_to_next_read,
@@ -50,8 +50,8 @@ impl<S: RecordStore> RecordBackend<S> {
         &self.0.store
     }
 
-    /// Sends a request to acquire the lock, or to refresh a queue entry. Returns `None` if the writes of other clients have left no
-    /// room for it.
+    /// Sends a request to acquire the lock, or to refresh a queue entry. Returns `None` if it was cancelled, or if the writes of
+    /// other clients have left no room for it.
     async fn request(
         &self,
         request: &Request,
@@ -62,24 +62,26 @@ impl<S: RecordStore> RecordBackend<S> {
         let purpose = if request.is_bulk { Purpose::BulkAcquire(entry.ttl()) } else { Purpose::Acquire(entry.ttl()) };
         let answer_by = self.0.clock.now() + request.op_timeout();
         let refresh_interval = queue_ttl(entry.ttl()) / 3;
-        let acquire = |record: &mut super::Record, view: &ExpiryView| {
+        let updater = self.0.clone();
+        let acquire = move |record: &mut super::Record, view: &ExpiryView| {
             // `Try` does not create a queue entry, but still refreshes an existing one.
-            let is_full = kind == AcquireKind::Enqueue && record.queue.len() >= self.0.max_queue(refresh_interval);
+            let is_full = kind == AcquireKind::Enqueue && record.queue.len() >= updater.max_queue(refresh_interval);
             let mut entry = entry.clone();
             let must_wait = record.holders.iter().any(|holder| holder.entry.id != entry.id);
             // Only remote stores get extra tokens. Other stores are so fast that the tokens would run ahead of the clock (rule T2).
-            let is_remote = || self.0.store.read_clock().is_none();
+            let is_remote = || updater.store.read_clock().is_none();
             if must_wait && entry.mode == Mode::Exclusive && is_remote() {
                 entry.tokens = entry.tokens.max(MIN_TOKENS_WHEN_QUEUED);
             }
             record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
         };
-        let gate = gate.map(|gate| (&**gate, Then::Keep));
-        let Some(updated) =
-            Update::run(&self.0, request.key(), purpose, gate, Some(request), answer_by, acquire).await?
-        else {
-            return Ok(None);
-        };
+        let mut update = Update::new(&self.0, request.key(), purpose, answer_by);
+        update.gate = gate.map(|gate| (&**gate, Then::Keep));
+        update.acquisition = Some(request);
+        if kind != AcquireKind::Try {
+            update.cancel = Some(request.cancel());
+        }
+        let Some(updated) = update.run(acquire).await? else { return Ok(None) };
         match updated.answer {
             AcquireOutcome::ModeConflict(other) => Err(request.mode_conflict(other)),
             AcquireOutcome::Held if updated.snapshot.record.is_full_for(request.mode()) => {
@@ -144,13 +146,15 @@ impl<S: RecordStore> RecordBackend<S> {
         let updater = &self.0;
         let key = request.key();
         let id = request.holder();
-        let Updated { mut snapshot, mut view, sent: refreshed, .. } = queued;
+        let Updated { snapshot, mut view, sent: refreshed, .. } = queued;
+        let mut snapshot = Arc::unwrap_or_clone(snapshot);
         let ttl = queue_ttl(request.ttl().get());
         let refresh_at = refreshed + ttl / 3;
         let taken = loop {
             let time_left = refresh_at.since(updater.clock.now());
-            let Some(at_most) = time_to_next_read(&snapshot.record, &id, &view).filter(|_| !time_left.is_zero()) else {
-                break None;
+            let at_most = match time_to_next_read(&snapshot.record, &id, &view) {
+                Some(at_most) if !time_left.is_zero() => at_most,
+                _ => break None,
             };
             // If the queue moves quickly, don't leave the lock unused for a whole poll interval.
             let pause = speed.pause(&snapshot.record, &id, &view, updater.clock.now());
@@ -180,7 +184,7 @@ impl<S: RecordStore> RecordBackend<S> {
 
     async fn remove(&self, key: &LockKey, id: &HolderId, op_timeout: Duration, purpose: Purpose) -> Result<bool> {
         let answer_by = self.0.clock.now() + op_timeout;
-        Ok(self.0.update(key, purpose, answer_by, |record, view| record.remove(id, view)).await?.answer)
+        Ok(self.0.update(key, purpose, answer_by, removal(id.clone())).await?.answer)
     }
 
     fn info(&self, key: &LockKey, mut snapshot: Snapshot<S::Version>) -> Result<LockInfo> {
@@ -190,15 +194,12 @@ impl<S: RecordStore> RecordBackend<S> {
     }
 
     /// Gives a parked lock a new time. `change` returns whether the record has that lock.
-    async fn change_parked(
-        &self,
-        request: &Request,
-        parked: &Parked,
-        change: impl Fn(&mut super::Record, &ExpiryView) -> bool + Send + Sync,
-    ) -> Result<bool> {
+    async fn change_parked(&self, request: &Request, parked: &Parked, change: impl Transition<bool>) -> Result<bool> {
         let answer_by = self.0.clock.now() + request.op_timeout();
-        let change = |record: &mut super::Record, view: &ExpiryView| {
-            !(request.refuses_late_ticket && record.is_late(&parked.holder, view)) && change(record, view)
+        let refuses_late_ticket = request.refuses_late_ticket;
+        let id = parked.holder.clone();
+        let change = move |record: &mut super::Record, view: &ExpiryView| {
+            !(refuses_late_ticket && record.is_late(&id, view)) && change(record, view)
         };
         Ok(self.0.update(request.key(), Purpose::Renew(request.ttl().get()), answer_by, change).await?.answer)
     }
@@ -262,6 +263,9 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                 }
             }
             let updated = self.request(request, kind, gate.as_ref()).await?;
+            if updated.is_none() && request.cancel().is_fired() {
+                break;
+            }
             turn.into_iter().for_each(Slot::answered);
             let Some(updated) = updated else {
                 // The store works, and other clients keep the lock busy.
@@ -364,15 +368,21 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        self.change_parked(request, parked, |record, view| {
-            record.prolong(&parked.holder, request.ttl().as_millis(), self.0.store.parked_origin(), view).is_some()
+        let id = parked.holder.clone();
+        let ttl_ms = request.ttl().as_millis();
+        let origin = self.0.store.parked_origin();
+        self.change_parked(request, parked, move |record: &mut super::Record, view: &ExpiryView| {
+            record.prolong(&id, ttl_ms, origin.clone(), view).is_some()
         })
         .await
     }
 
     async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        self.change_parked(request, parked, |record, view| {
-            record.prolong_at_least(&parked.holder, request.ttl().as_millis(), self.0.store.parked_origin(), view)
+        let id = parked.holder.clone();
+        let ttl_ms = request.ttl().as_millis();
+        let origin = self.0.store.parked_origin();
+        self.change_parked(request, parked, move |record: &mut super::Record, view: &ExpiryView| {
+            record.prolong_at_least(&id, ttl_ms, origin.clone(), view)
         })
         .await
     }

@@ -18,7 +18,7 @@ const PATIENCE_SHARE: u32 = 16;
 
 const LONGEST_PATIENCE: Duration = Duration::from_millis(200);
 
-/// How long a request waits for [others that are on their way](Company::Expected).
+/// How long a request waits for [others that are on their way](Batching::Expected).
 const GATHER: Duration = Duration::from_millis(1);
 
 /// A kind of request that a store can serve for many locks at once.
@@ -33,7 +33,7 @@ pub(super) trait Batchable<S: RecordStore>: Sized + Send + 'static {
 
 /// Whether a request shares a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Company {
+pub(super) enum Batching {
     /// It goes alone.
     Unwanted,
     /// It goes at once, unless earlier requests are in flight.
@@ -63,7 +63,7 @@ struct Waiting<R, T> {
 struct Queued<R, T> {
     number: u64,
     request: R,
-    company: Company,
+    batching: Batching,
     is_urgent: bool,
     reply: oneshot::Sender<Result<T>>,
 }
@@ -99,11 +99,11 @@ impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
     ///
     /// # Cancel safety
     /// If the future is dropped, a request that still waits is not sent.
-    pub(super) async fn send(&self, request: R, company: Company) -> Result<R::Reply> {
+    pub(super) async fn send(&self, request: R, batching: Batching) -> Result<R::Reply> {
         let inner = &self.0;
         let no_answer = || Err(Error::no_answer(Effect::Unknown));
         let is_idle = || inner.slots.available_permits() == SLOTS && !locked(&inner.waiting).has_sender;
-        if company == Company::Unwanted || !self.is_usable() || company == Company::Welcome && is_idle() {
+        if batching == Batching::Unwanted || !self.is_usable() || batching == Batching::Welcome && is_idle() {
             let _slot = inner.slots.try_acquire();
             return R::send(&inner.store, vec![request]).await.pop().unwrap_or_else(no_answer);
         }
@@ -111,7 +111,7 @@ impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
         let now = inner.clock.now();
         let send_by = now + LONGEST_PATIENCE.min(answer_by.since(now) / PATIENCE_SHARE);
         let (reply, mut replied) = oneshot::channel();
-        let number = self.add(request, company, reply);
+        let number = self.add(request, batching, reply);
         if let Some(reply) = inner.clock.timeout_at(send_by, &mut replied).await {
             return reply.unwrap_or_else(|_| no_answer());
         }
@@ -123,11 +123,11 @@ impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
     }
 
     /// Returns the request's number.
-    fn add(&self, request: R, company: Company, reply: oneshot::Sender<Result<R::Reply>>) -> u64 {
+    fn add(&self, request: R, batching: Batching, reply: oneshot::Sender<Result<R::Reply>>) -> u64 {
         let mut waiting = locked(&self.0.waiting);
         waiting.added += 1;
         let number = waiting.added;
-        waiting.requests.push(Queued { number, request, company, is_urgent: is_urgent(), reply });
+        waiting.requests.push(Queued { number, request, batching, is_urgent: is_urgent(), reply });
         if !std::mem::replace(&mut waiting.has_sender, true) {
             drop(waiting);
             // A separate task sends the batch, because each caller may be dropped.
@@ -171,7 +171,7 @@ impl<S: RecordStore, R: Batchable<S>> Inner<S, R> {
         let expects_more = {
             let waiting = locked(&self.waiting);
             let requests = &waiting.requests;
-            requests.len() < size && requests.iter().any(|queued| queued.company == Company::Expected)
+            requests.len() < size && requests.iter().any(|queued| queued.batching == Batching::Expected)
         };
         if expects_more {
             self.clock.sleep(GATHER).await;

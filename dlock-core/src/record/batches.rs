@@ -46,7 +46,9 @@ impl<S: RecordStore> Batchable<S> for Read {
 
     async fn send(store: &S, reads: Vec<Self>) -> Vec<Result<Self::Reply>> {
         let clock = store.clock();
-        if let Some(answer_by) = reads.iter().map(|read| read.answer_by).max().filter(|_| reads.len() > 1) {
+        if reads.len() > 1
+            && let Some(answer_by) = reads.iter().map(|read| read.answer_by).max()
+        {
             let keys: Vec<_> = reads.iter().map(|read| read.key.clone()).collect();
             match clock.reply_by(answer_by, Effect::NotApplied, store.read_many(&keys, answer_by)).await {
                 Ok(found) => return found,

@@ -1,10 +1,12 @@
 //! How an acquisition passes a store's [gate](super::gate).
 
 use super::backend::lock_info;
-use super::batcher::Company;
+use super::batcher::Batching;
 use super::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Visit};
 use super::retry::Purpose;
+use super::update::removal;
 use super::updater::RecordUpdater;
+use super::writer::Patience;
 use super::{Entry, ExpiryView, Holder, MAX_TOKEN_LEAD, Record, RecordStore, Snapshot, queue_ttl};
 use crate::{Effect, Mode, Moment, Request, Result};
 use std::sync::Arc;
@@ -57,13 +59,17 @@ impl<S: RecordStore> RecordUpdater<S> {
     pub(super) async fn enter(self: &Arc<Self>, request: &Request) -> Result<Entrance<S>> {
         let is_first_request = !request.has_waited() && !request.is_in_doubt();
         let may_enter = is_first_request && request.mode() == Mode::Exclusive && !request.is_bulk;
-        let Some(gates) = self.store.gates().filter(|_| may_enter && !request.cancel().is_fired()) else {
-            return Ok(Entrance::Record(None));
+        let gates = match self.store.gates() {
+            Some(gates) if may_enter && !request.cancel().is_fired() => gates,
+            _ => return Ok(Entrance::Record(None)),
         };
         let key = request.key();
         let ttl = request.ttl().get();
-        let answer_by = self.clock.now() + request.op_timeout();
-        let turn = self.begin_write(key, Purpose::Acquire(ttl), answer_by).await;
+        let from = self.clock.now();
+        let answer_by = from + request.op_timeout();
+        let mut turn = self.writers.of(key).0.turn(Patience { from, answer_by, round_trip: self.round_trip() }).await;
+        // A take may change the record.
+        turn.known = None;
         if !self.knows_time(ttl) {
             let snapshot = self.read(key, answer_by).await?;
             self.view(key, &snapshot)?;
@@ -129,7 +135,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         let take = Take::new(entry, now.latest + ttl, now.earliest);
         let entered = match gates {
             Some(gates) => gates.enter(&take, visit).await?,
-            None => Box::pin(self.batches.takes.send((take, visit.clone()), Company::Welcome)).await?,
+            None => Box::pin(self.batches.takes.send((take, visit.clone()), Batching::Welcome)).await?,
         };
         let Some(entered) = entered else { return Ok(None) };
         self.observe_write(entered.snapshot.reading.as_ref());
@@ -138,9 +144,8 @@ impl<S: RecordStore> RecordUpdater<S> {
 
     /// The request may still wait in the store. A write without the gate stops it (rule G2).
     async fn leave(self: &Arc<Self>, request: &Request) -> Result<Entrance<S>> {
-        let id = request.holder();
         let answer_by = self.clock.now() + request.op_timeout();
-        let left = self.update(request.key(), Purpose::Withdraw, answer_by, |record, view| record.remove(&id, view));
+        let left = self.update(request.key(), Purpose::Withdraw, answer_by, removal(request.holder()));
         left.await.map(|_| Entrance::Cancelled).map_err(|error| error.with_effect(Effect::Unknown))
     }
 }

@@ -3,7 +3,7 @@
 use super::entrance::PassedGate;
 use super::gate::Then;
 use super::retry::Purpose;
-use super::update::{Update, crowded};
+use super::update::{Update, crowded, removal};
 use super::updater::RecordUpdater;
 use super::{ExpiryView, Holder, Record, RecordStore, queue_ttl};
 use crate::backend::Parked;
@@ -94,10 +94,12 @@ impl<S: RecordStore> Lease for RecordLease<S> {
 
     async fn renew(&self, answer_by: Moment) -> Result<()> {
         let updater = &self.updater;
-        let renewed = updater.renew(&self.key, &self.holder, answer_by).await?;
+        let id = self.holder();
+        let renew = move |record: &mut Record, view: &ExpiryView| record.renew(&id, view);
+        let renewed = updater.update(&self.key, Purpose::Renew(self.ttl()), answer_by, renew).await?;
         let now = updater.clock.now();
-        let is_extended = match renewed {
-            Some((holder, sent)) => self.deadline.extend(now, updater.valid_until(&holder, sent, self.ttl())),
+        let is_extended = match renewed.answer {
+            Some(holder) => self.deadline.extend(now, updater.valid_until(&holder, renewed.sent, self.ttl())),
             None => {
                 // Once the holder has started releasing the lock, a missing entry does not count as a lost lock (rule R4).
                 if self.state.is_held() {
@@ -111,15 +113,13 @@ impl<S: RecordStore> Lease for RecordLease<S> {
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let updater = &self.updater;
-        let id = &self.holder.entry.id;
         let alone = Purpose::Release { is_still_wanted: self.is_for_several_tasks };
         let purpose = if self.is_bulk { Purpose::BulkRelease } else { alone };
         let remove = pin!(async {
             let gate = self.end_hold(answer_by).await;
-            let gate = gate.as_ref().map(|(gate, then)| (&**gate, *then));
-            let remove = |record: &mut Record, view: &ExpiryView| record.remove(id, view);
-            let updated = Update::run(updater, &self.key, purpose, gate, None, answer_by, remove).await?;
-            let updated = updated.ok_or_else(crowded)?;
+            let mut update = Update::new(updater, &self.key, purpose, answer_by);
+            update.gate = gate.as_ref().map(|(gate, then)| (&**gate, *then));
+            let updated = update.run(removal(self.holder())).await?.ok_or_else(crowded)?;
             // An earlier write of this call may have removed the lease (rule R4).
             Ok(updated.answer || (updated.is_repeated && updater.clock.now() < self.deadline.at()))
         });

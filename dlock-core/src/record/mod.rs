@@ -50,8 +50,9 @@
 // - planner.rs, retry.rs, streaks.rs: when a client writes, when it reads, and when it tries again
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
-// - update.rs: the compare-and-swap of one update
-// - updater.rs, write_order.rs, joint_renewals.rs, urgency.rs: what the updates of a client share
+// - update.rs: one call's change of a record, from its first attempt to its last
+// - writer.rs, round.rs: the changes of a record that wait in a client go out as one compare-and-swap
+// - updater.rs, urgency.rs: what the updates of a client share
 // - waiter_turns.rs: keeps a crowd of waiters from overrunning the store
 // - batcher.rs, batches.rs: requests that gather go out as one
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
@@ -71,12 +72,12 @@ mod entrance;
 mod expiry;
 #[doc(hidden)]
 pub mod gate;
-mod joint_renewals;
 mod lease;
 mod planner;
 mod polling;
 mod purge;
 mod retry;
+mod round;
 mod store;
 mod store_clock;
 mod streaks;
@@ -85,7 +86,7 @@ mod update;
 mod updater;
 mod urgency;
 mod waiter_turns;
-mod write_order;
+mod writer;
 
 pub use crate::backend::notifier::WaiterNotifier;
 pub use backend::RecordBackend;

@@ -1,6 +1,5 @@
 //! [`Retries`]: decides whether and when an update writes again. It does no I/O and reads no clock.
 
-use super::Snapshot;
 use crate::Moment;
 use std::time::Duration;
 
@@ -51,17 +50,40 @@ impl Purpose {
     pub(super) fn is_bulk(self) -> bool {
         matches!(self, Self::BulkAcquire(_) | Self::BulkRelease)
     }
+
+    pub(super) fn is_release(self) -> bool {
+        matches!(self, Self::Release { .. } | Self::BulkRelease)
+    }
+
+    /// The TTL that the update writes. `None` if it only removes an entry.
+    pub(super) fn ttl(self) -> Option<Duration> {
+        match self {
+            Self::Acquire(ttl) | Self::BulkAcquire(ttl) | Self::Renew(ttl) => Some(ttl),
+            Self::Release { .. } | Self::BulkRelease | Self::Remove | Self::Withdraw => None,
+        }
+    }
+}
+
+/// What an attempt knows of the record that it changes.
+#[derive(Clone)]
+pub(super) struct Basis<V> {
+    pub(super) version: Option<V>,
+    pub(super) last_exclusive: u64,
+    /// `false` if the record comes from the cache.
+    pub(super) was_read: bool,
+    /// Just before the client computed the expiry times and sent the write.
+    pub(super) sent: Moment,
 }
 
 /// What one update has met so far. `V` is the version of a record.
 pub(super) struct Retries<V> {
-    pub(super) purpose: Purpose,
+    purpose: Purpose,
     begun: Moment,
     /// No attempt begins after this moment.
     last_try: Moment,
-    pub(super) answer_by: Moment,
+    answer_by: Moment,
     conflicts: u32,
-    was_throttled: bool,
+    pub(super) was_throttled: bool,
     /// The token of the last exclusive lease, and when this update first saw it.
     last_holder: (u64, Moment),
     /// The version that the last refused write expected, if the store had reported that version.
@@ -86,10 +108,6 @@ impl<V: Clone + PartialEq> Retries<V> {
         }
     }
 
-    pub(super) fn is_first_write(&self) -> bool {
-        self.conflicts == 0 && !self.was_throttled
-    }
-
     pub(super) fn may_share(&self) -> bool {
         self.conflicts < SHARED_ATTEMPTS
     }
@@ -98,22 +116,17 @@ impl<V: Clone + PartialEq> Retries<V> {
         now >= self.last_try
     }
 
-    /// An attempt begins with this record. `was_read` is `false` if it comes from the cache.
-    pub(super) fn begin(&mut self, snapshot: &Snapshot<V>, was_read: bool, now: Moment) {
-        self.others_write |= was_read && self.refused.as_ref().is_some_and(|refused| *refused != snapshot.version);
-        if snapshot.record.last_exclusive != self.last_holder.0 && self.conflicts < QUICK_RETRIES {
-            self.last_holder = (snapshot.record.last_exclusive, now);
+    /// An attempt has begun with this record.
+    pub(super) fn begin(&mut self, basis: &Basis<V>) {
+        self.others_write |= basis.was_read && self.refused.as_ref().is_some_and(|refused| *refused != basis.version);
+        if basis.last_exclusive != self.last_holder.0 && self.conflicts < QUICK_RETRIES {
+            self.last_holder = (basis.last_exclusive, basis.sent);
         }
     }
 
-    /// The write that was sent at `sent` has met a conflict. Returns the longest pause before the next attempt, if it needs one.
-    pub(super) fn conflict(
-        &mut self,
-        expected: Option<V>,
-        was_read: bool,
-        sent: Moment,
-        now: Moment,
-    ) -> Option<Duration> {
+    /// The write has met a conflict. Returns the longest pause before the next attempt, if it needs one.
+    pub(super) fn conflict(&mut self, basis: Basis<V>, now: Moment) -> Option<Duration> {
+        let Basis { version: expected, was_read, sent, .. } = basis;
         self.conflicts += 1;
         self.refused = was_read.then_some(expected);
         // Renewals and releases retry immediately, so that they usually win against competing updates (rule E7).
@@ -139,20 +152,16 @@ impl<V: Clone + PartialEq> Retries<V> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Record;
 
     fn at(millis: u64) -> Moment {
         Moment::MIN + Duration::from_millis(millis)
     }
 
-    fn held_with(token: u64) -> Snapshot<u64> {
-        Snapshot::new(Some((token, Record { last_exclusive: token, ..Record::default() })), None)
-    }
-
     /// Returns the pause in milliseconds after an attempt of one millisecond at `millis`, while the holder has this token.
     fn pause(retries: &mut Retries<u64>, token: u64, millis: u64) -> Option<u128> {
-        retries.begin(&held_with(token), true, at(millis));
-        retries.conflict(Some(token), true, at(millis), at(millis + 1)).map(|pause| pause.as_millis())
+        let basis = Basis { version: Some(token), last_exclusive: token, was_read: true, sent: at(millis) };
+        retries.begin(&basis);
+        retries.conflict(basis, at(millis + 1)).map(|pause| pause.as_millis())
     }
 
     #[test]
@@ -173,6 +182,6 @@ mod tests {
         let millis = Duration::from_millis;
         assert_eq!(retries.throttled(millis(10), at(0)), Some((millis(10), true)));
         assert_eq!(retries.throttled(millis(900), at(2_000)), Some((THROTTLED_PAUSE, false)));
-        assert_eq!((retries.throttled(millis(900), at(2_800)), retries.is_first_write()), (None, false));
+        assert_eq!((retries.throttled(millis(900), at(2_800)), retries.was_throttled), (None, true));
     }
 }

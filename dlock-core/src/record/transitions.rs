@@ -173,14 +173,6 @@ impl Record {
         true
     }
 
-    /// Renews those of the leases that the record still has.
-    pub(super) fn renew_all(&mut self, ids: &[HolderId], view: &ExpiryView) {
-        self.expire_and_grant(view);
-        for holder in self.holders.iter_mut().filter(|holder| ids.contains(&holder.entry.id)) {
-            holder.expires = view.now.latest + holder.entry.ttl();
-        }
-    }
-
     /// Removes a holder or a waiter. Returns whether the record contained the entry.
     pub fn remove(&mut self, id: &HolderId, view: &ExpiryView) -> bool {
         self.remove_expired(view);

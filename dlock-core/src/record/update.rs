@@ -1,25 +1,21 @@
-//! [`Update`]: changes one record by compare-and-swap, and starts over after each conflict.
+//! [`Update`]: one call's change of a record, which starts over after each conflict.
 
-use super::batcher::{Batcher, Company};
-use super::gate::{Gate, Then};
-use super::retry::{Purpose, Retries};
-use super::updater::RecordUpdater;
-use super::urgency::with_urgency;
-use super::{Change, Entry, ExpiryView, Holder, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update};
+use super::retry::{Basis, Purpose, Retries};
+use super::round::{Outcome, Round, Swapped, Terms, Through};
+use super::updater::{RecordUpdater, yield_once};
+use super::writer::{Apply, Member, Patience, Writer};
+use super::{Entry, ExpiryView, Holder, Record, RecordStore, Snapshot};
 use crate::time::backoff::jitter;
-use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Moment, Request, Result, backoff};
-use std::sync::Arc;
+use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Request, Result, backoff, locked};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-
-/// The write of a record with more holders and waiters than this goes alone. Large records would make a batch slow, or too large for the
-/// server.
-const MAX_ENTRIES_IN_BATCH: usize = 16;
+use tokio::sync::oneshot;
 
 #[derive(Debug)]
 pub(super) struct Updated<T, V> {
     pub(super) answer: T,
     /// The record after the update.
-    pub(super) snapshot: Snapshot<V>,
+    pub(super) snapshot: Arc<Snapshot<V>>,
     pub(super) view: ExpiryView,
     /// The local time from which the lease counts: just before the client computed the expiry time and sent the request.
     pub(super) sent: Moment,
@@ -27,110 +23,89 @@ pub(super) struct Updated<T, V> {
     pub(super) is_repeated: bool,
 }
 
-/// The gate that an update writes through, and what follows the write.
-pub(super) type Through<'a, V> = Option<(&'a dyn Gate<V>, Then)>;
+/// Changes a record, and returns the caller's answer. The round of another task may call it.
+pub(super) trait Transition<T>: Fn(&mut Record, &ExpiryView) -> T + Clone + Send + Sync + 'static {}
+
+impl<T, F: Fn(&mut Record, &ExpiryView) -> T + Clone + Send + Sync + 'static> Transition<T> for F {}
 
 pub(super) struct Update<'a, S: RecordStore> {
     updater: &'a Arc<RecordUpdater<S>>,
-    key: &'a LockKey,
-    retries: Retries<S::Version>,
-    gate: Through<'a, S::Version>,
-    /// Whether the first write may assume, without a read, that the lock has no record.
-    may_guess: bool,
+    writer: Arc<Writer<S::Version>>,
+    purpose: Purpose,
+    terms: Terms,
+    pub(super) gate: Through<'a, S::Version>,
+    /// The request on whose behalf the update asks for the lock.
+    pub(super) acquisition: Option<&'a Request>,
+    /// Ends the update, except while its write is in flight.
+    pub(super) cancel: Option<&'a Cancel>,
     is_repeated: bool,
 }
 
-/// What the store has done with one write.
-enum Swapped<V> {
-    /// The record is as the update wants it. The values are that record, and by how much the clock reading behind its
-    /// expiry time lagged (rule C3).
-    Done(Snapshot<V>, Duration),
-    Conflict(Option<Snapshot<V>>),
-    Throttled(Error),
-}
+/// The outcome of a round, and the caller's answer in it. `None` if the update was cancelled first.
+type Attempted<T, V> = Option<(Outcome<V>, T)>;
 
-impl<S: RecordStore> Update<'_, S> {
-    /// Applies `transition` to the record. Returns `None` if the writes of other clients have won every conflict. `acquisition` is the
-    /// request on whose behalf the update asks for the lock.
-    pub(super) async fn run<T>(
-        updater: &Arc<RecordUpdater<S>>,
-        key: &LockKey,
-        purpose: Purpose,
-        gate: Through<'_, S::Version>,
-        acquisition: Option<&Request>,
-        answer_by: Moment,
-        mut transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
+impl<'a, S: RecordStore> Update<'a, S> {
+    pub(super) fn new(updater: &'a Arc<RecordUpdater<S>>, key: &LockKey, purpose: Purpose, answer_by: Moment) -> Self {
+        let (writer, first_round) = updater.writers.of(key);
+        let terms = Terms::new(purpose, first_round, answer_by);
+        Self { updater, writer, purpose, terms, gate: None, acquisition: None, cancel: None, is_repeated: false }
+    }
+
+    /// Applies `transition` to the record. Returns `None` if the update has changed nothing, because it was cancelled or the writes of
+    /// other clients have won every conflict.
+    pub(super) async fn run<T: Send + 'static>(
+        mut self,
+        transition: impl Transition<T>,
     ) -> Result<Option<Updated<T, S::Version>>> {
-        let clock = &updater.clock;
-        let mut turn = updater.begin_write(key, purpose, answer_by).await;
+        let clock = &self.updater.clock;
+        if self.purpose == (Purpose::Release { is_still_wanted: true }) {
+            if self.updater.may_have_waiters(&self.writer.key) {
+                // Let the client's next request join the queue first. After the release, it would have to compete with the next holder.
+                yield_once().await;
+            } else {
+                self.terms.leaves_gap = true;
+            }
+        }
+        let answer_by = self.terms.answer_by;
         // A write that starts later would probably time out, and the store would seem to be down.
-        let last_try = answer_by - acquisition.map_or(Duration::ZERO, |request| request.op_timeout() / 4);
-        let retries = Retries::new(purpose, clock.now(), last_try, answer_by);
-        // Where reads are combined, a wrong guess can fail or delay the writes of other locks too, so a guess goes alone. Under load, a
-        // read costs less than that.
-        let batches = &updater.batches;
-        let may_guess = !(batches.reads.is_usable() && (purpose.is_bulk() || batches.inserts.is_busy()));
-        let mut update = Update { updater, key, retries, gate, may_guess, is_repeated: false };
+        let last_try = answer_by - self.acquisition.map_or(Duration::ZERO, |request| request.op_timeout() / 4);
+        let mut now = clock.now();
+        let mut pause = Duration::ZERO;
+        let mut retries = Retries::new(self.purpose, now, last_try, answer_by);
         let mut throttled_pauses = backoff();
-        let cached = updater.cached(key, purpose).filter(|snapshot| may_guess || snapshot.version.is_some());
-        // The record for the next attempt, and whether the store has reported it.
-        let mut known = cached.map(|snapshot| (snapshot, false));
         loop {
-            let (snapshot, was_read) = match known.take() {
-                Some(known) => known,
-                None => (update.read().await.map_err(|error| update.failed(error))?, true),
-            };
-            // Read the local clock before computing the lease's expiry time, because the process may be paused between the two
-            // steps (rule E3).
-            let sent = clock.now();
-            update.retries.begin(&snapshot, was_read, sent);
-            acquisition.filter(|_| update.retries.others_write).into_iter().for_each(Request::report_outrun);
-            let view = updater.view(key, &snapshot)?;
-            let plan = plan_update(&snapshot.record, was_read, purpose == Purpose::Withdraw, |record| {
-                transition(record, &view)
-            });
-            let (swapped, answer) = match plan {
-                UpdatePlan::Read => continue,
-                UpdatePlan::Answer(answer) => (Swapped::Done(snapshot.clone(), Duration::ZERO), answer),
-                UpdatePlan::Write { next, granted, answer } => {
-                    let change =
-                        Change { key: key.clone(), expected: snapshot.version.clone(), next, granted, answer_by };
-                    (update.write(change, &snapshot, &view, sent).await.map_err(|error| update.failed(error))?, answer)
-                }
+            let attempted = self.attempt(now, pause, &mut retries, &transition).await;
+            let Some((Outcome { basis, view, swapped }, answer)) = attempted.map_err(|error| self.failed(error))?
+            else {
+                // A store may throttle a write that it has carried out.
+                let is_in_doubt = self.is_repeated || retries.was_throttled;
+                return if is_in_doubt { Err(unconfirmed().with_effect(Effect::Unknown)) } else { Ok(None) };
             };
             match swapped {
                 Swapped::Done(snapshot, lag) => {
-                    updater.cache(key, snapshot.clone());
-                    return Ok(Some(Updated {
-                        answer,
-                        snapshot,
-                        view,
-                        sent: sent - lag,
-                        is_repeated: update.is_repeated,
-                    }));
+                    let sent = basis.sent - lag;
+                    return Ok(Some(Updated { answer, snapshot, view, sent, is_repeated: self.is_repeated }));
                 }
                 Swapped::Throttled(error) => {
-                    // A store may throttle a write that it has carried out. The release must then not report a loss (rule R4).
-                    update.is_repeated |= matches!(purpose, Purpose::Release { .. } | Purpose::BulkRelease);
-                    let pause = update.retries.throttled(throttled_pauses.next().unwrap_or_default(), clock.now());
-                    let (pause, is_current) = pause.ok_or_else(|| update.failed(error))?;
-                    drop(turn.take());
-                    clock.sleep(pause).await;
-                    known = is_current.then_some((snapshot, was_read));
+                    now = clock.now();
+                    // If the store has carried out a release, the release must not report a loss (rule R4).
+                    self.is_repeated |= self.purpose.is_release();
+                    let throttled = retries.throttled(throttled_pauses.next().unwrap_or_default(), now);
+                    let (time, is_current) = throttled.ok_or_else(|| self.failed(error))?;
+                    pause = time;
+                    self.terms.has_paused = !is_current;
                 }
-                Swapped::Conflict(present) => {
-                    if let Some(pause) = update.retries.conflict(snapshot.version, was_read, sent, clock.now()) {
-                        // This client's release must not wait for the end of the pause.
-                        drop(turn.take());
-                        clock.sleep(jitter(pause)).await;
-                    } else {
-                        known = present.map(|present| (present, true));
-                    }
-                    if update.retries.is_over(clock.now()) {
-                        return match update.retries.others_write {
-                            true if !update.is_repeated => Ok(None),
-                            true => Err(update.failed(crowded())),
-                            false => Err(update.failed(unconfirmed())),
+                Swapped::Conflict | Swapped::InDoubt => {
+                    now = clock.now();
+                    self.is_repeated |= matches!(swapped, Swapped::InDoubt);
+                    pause = retries.conflict(basis, now).map_or(Duration::ZERO, jitter);
+                    self.terms.has_paused = !pause.is_zero();
+                    self.terms.may_share = retries.may_share();
+                    if retries.is_over(now + pause) {
+                        return match retries.others_write {
+                            true if !self.is_repeated => Ok(None),
+                            true => Err(self.failed(crowded())),
+                            false => Err(self.failed(unconfirmed())),
                         };
                     }
                 }
@@ -143,130 +118,107 @@ impl<S: RecordStore> Update<'_, S> {
         if self.is_repeated { error.with_effect(Effect::Unknown) } else { error }
     }
 
-    fn company(&self) -> Company {
-        match self.retries.purpose {
-            _ if !self.retries.may_share() => Company::Unwanted,
-            Purpose::BulkAcquire(_) | Purpose::BulkRelease | Purpose::Renew(_) => Company::Expected,
-            Purpose::Acquire(_) | Purpose::Release { .. } | Purpose::Remove | Purpose::Withdraw => Company::Welcome,
+    /// Takes part in one round. The update begins none during its `pause`, but joins that of another update.
+    async fn attempt<T: Send + 'static>(
+        &self,
+        now: Moment,
+        pause: Duration,
+        retries: &mut Retries<S::Version>,
+        transition: &impl Transition<T>,
+    ) -> Result<Attempted<T, S::Version>> {
+        let Self { updater, terms, gate, .. } = *self;
+        if self.cancel.is_some_and(Cancel::is_fired) {
+            return Ok(None);
         }
-    }
-
-    /// Returns `None` if the change needs a request of its own. A batch passes no gate, and notifies no waiters.
-    fn batcher(&self, change: &Change<S::Version>) -> Option<&Batcher<S, Change<S::Version>>> {
-        let batches = &self.updater.batches;
-        let batcher = match self.retries.purpose {
-            _ if change.expected.is_none() => &batches.inserts,
-            Purpose::Renew(_) => &batches.renewals,
-            _ => &batches.updates,
-        };
-        let is_plain = self.gate.is_none() && change.granted.is_empty() && self.retries.may_share();
-        (is_plain && batcher.is_usable() && change.next.entries().count() <= MAX_ENTRIES_IN_BATCH).then_some(batcher)
-    }
-
-    async fn read(&self) -> Result<Snapshot<S::Version>> {
-        self.updater.read_in(self.company(), self.key, self.retries.answer_by).await
-    }
-
-    /// Sends a change of the record `before`, and tells the waiters to which it grants the lock.
-    async fn write(
-        &mut self,
-        change: Change<S::Version>,
-        before: &Snapshot<S::Version>,
-        view: &ExpiryView,
-        sent: Moment,
-    ) -> Result<Swapped<S::Version>> {
-        let updater = self.updater;
-        if !change.next.holders.is_empty() {
-            FencingToken(change.next.last_token).check_range()?;
-        }
-        let granted = change.granted.clone();
-        let swapped = self.swap(change, before, view, sent).await;
-        // Notify the waiters even after an error, because the record may have been written.
-        if matches!(swapped, Ok(Swapped::Done(..)) | Err(_)) {
-            granted.iter().for_each(|waiter| updater.notifier.notify(waiter));
-        }
-        swapped
-    }
-
-    async fn swap_alone(&self, change: &Change<S::Version>) -> Result<SwapOutcome<S::Version>> {
-        if let Some((gate, then)) = self.gate {
-            // A grant must survive a crash of the store (rule G4).
-            let then = if then == Then::OpenUnflushed && !change.next.is_idle() { Then::Open } else { then };
-            if let Some(outcome) = gate.swap(change, then).await {
-                return outcome;
+        let mut observe = |basis: &Basis<S::Version>| {
+            retries.begin(basis);
+            if retries.others_write
+                && let Some(request) = self.acquisition
+            {
+                request.report_outrun();
             }
-        }
-        self.updater.store.swap(change).await
+        };
+        let patience = Patience { from: now + pause, answer_by: terms.answer_by, round_trip: updater.round_trip() };
+        let turn = match self.writer.try_turn(patience, now) {
+            Some(turn) => turn,
+            // A write through a gate goes alone, because a withdrawal must not use the gate (rule G2).
+            None if gate.is_some() => tokio::select! {
+                biased;
+                () = Box::pin(self.cancelled()) => return Ok(None),
+                turn = Box::pin(self.writer.turn(patience)) => turn,
+            },
+            None => {
+                let attempted = Box::pin(self.join(patience, transition.clone())).await?;
+                return Ok(attempted.inspect(|(outcome, _)| observe(&outcome.basis)));
+            }
+        };
+        let mut answer = None;
+        let apply = |record: &mut Record, view: &ExpiryView, basis: &Basis<S::Version>| {
+            observe(basis);
+            answer = Some(transition(record, view));
+        };
+        let outcome = Round { updater, turn, terms, gate }.run(apply).await?;
+        Ok(answer.map(|answer| (outcome, answer)))
     }
 
-    async fn swap(
-        &mut self,
-        change: Change<S::Version>,
-        before: &Snapshot<S::Version>,
-        view: &ExpiryView,
-        sent: Moment,
-    ) -> Result<Swapped<S::Version>> {
-        let updater = self.updater;
-        let is_guess = change.expected.is_none() && self.may_guess && self.retries.is_first_write();
-        let company = if is_guess && updater.batches.reads.is_usable() { Company::Unwanted } else { self.company() };
-        let outcome = match self.batcher(&change) {
-            Some(batcher) => Box::pin(batcher.send(change.clone(), company)).await?,
-            None => Some(self.swap_alone(&change).await?),
-        };
-        self.is_repeated |= outcome.is_none();
-        Ok(match outcome.unwrap_or(SwapOutcome::Conflict(None)) {
-            SwapOutcome::Written { version, reading } => {
-                updater.observe_write(reading.as_ref());
-                updater.record_round_trip(sent);
-                let exact = reading.filter(|_| updater.store.read_times_may_lag());
-                let lag = exact.map_or(Duration::ZERO, |exact| exact.at.since(view.now.latest));
-                let (dead, other_clock) = (before.dead.clone(), before.other_clock.clone());
-                Swapped::Done(Snapshot { record: change.next, version, reading: None, dead, other_clock }, lag)
+    /// Waits for the next round, and shares it with all updates that wait then.
+    async fn join<T: Send + 'static>(
+        &self,
+        patience: Patience,
+        transition: impl Transition<T>,
+    ) -> Result<Attempted<T, S::Version>> {
+        let Self { updater, terms, .. } = *self;
+        let answer = Arc::new(Mutex::new(None));
+        let apply: Arc<Apply> = Arc::new({
+            let answer = answer.clone();
+            let clock = updater.clock.clone();
+            // The round may outlast this update, whose change must not be sent after its time limit (rule P6).
+            move |record: &mut Record, view: &ExpiryView| {
+                *locked(&answer) = (clock.now() < terms.answer_by).then(|| transition(record, view));
             }
-            SwapOutcome::Conflict(present) => Swapped::Conflict(present),
-            SwapOutcome::Throttled(error) => Swapped::Throttled(error),
-        })
+        });
+        let own = Arc::downgrade(&apply);
+        let (sender, mut receiver) = oneshot::channel();
+        self.writer.add(Member { terms, apply: own.clone(), round: sender });
+        let start = |turn, members| Round::share(updater.clone(), turn, terms, members);
+        let round = tokio::select! {
+            biased;
+            round = &mut receiver => round.ok(),
+            () = self.cancelled() => {
+                self.writer.remove(&own);
+                receiver.try_recv().ok()
+            }
+            () = self.writer.lead(&own, patience, start) => receiver.try_recv().ok(),
+        };
+        let Some(round) = round else { return Ok(None) };
+        // The member with the most time stays to the end, because a write must not be dropped.
+        let leaves_at = if terms.answer_by < round.answer_by { terms.answer_by } else { Moment::MAX };
+        let outcome = updater.clock.reply_by(leaves_at, Effect::Unknown, round.outcome).await?;
+        let answer = locked(&answer).take().ok_or_else(|| Error::no_answer(Effect::NotApplied))?;
+        Ok(Some((outcome, answer)))
+    }
+
+    async fn cancelled(&self) {
+        match self.cancel {
+            Some(cancel) => cancel.fired().await,
+            None => std::future::pending().await,
+        }
     }
 }
 
 impl<S: RecordStore> RecordUpdater<S> {
     /// Applies `transition` to the record of a key, and starts over after each conflict.
-    pub(super) async fn update<T>(
+    pub(super) async fn update<T: Send + 'static>(
         self: &Arc<Self>,
         key: &LockKey,
         purpose: Purpose,
         answer_by: Moment,
-        transition: impl FnMut(&mut Record, &ExpiryView) -> T + Send,
+        transition: impl Transition<T>,
     ) -> Result<Updated<T, S::Version>> {
-        let is_urgent = matches!(purpose, Purpose::Renew(_));
-        let updated = with_urgency(is_urgent, Update::run(self, key, purpose, None, None, answer_by, transition));
-        updated.await?.ok_or_else(crowded)
+        Update::new(self, key, purpose, answer_by).run(transition).await?.ok_or_else(crowded)
     }
 
-    /// Renews a lease. Returns its entry and the time from which it counts, or `None` if the record has no such holder.
-    pub(super) async fn renew(
-        self: &Arc<Self>,
-        key: &LockKey,
-        lease: &Holder,
-        answer_by: Moment,
-    ) -> Result<Option<(Holder, Moment)>> {
-        let id = &lease.entry.id;
-        let purpose = Purpose::Renew(lease.entry.ttl());
-        if lease.entry.mode == crate::Mode::Exclusive {
-            let renewed = self.update(key, purpose, answer_by, |record, view| record.renew(id, view)).await?;
-            return Ok(renewed.answer.map(|holder| (holder, renewed.sent)));
-        }
-        let write = |ids: Vec<HolderId>| async move {
-            // Otherwise, a client that keeps adding leases would win every conflict with its own renewals.
-            let _write = self.wait_for_turn(key, answer_by).await;
-            let renewed = self.update(key, purpose, answer_by, |record, view| record.renew_all(&ids, view)).await?;
-            Ok((Arc::new(renewed.snapshot.record), renewed.sent))
-        };
-        let (record, sent) = Box::pin(self.joint.renew(key, id, &self.clock, answer_by, write)).await?;
-        Ok(record.holder(id).map(|holder| (holder.clone(), sent)))
-    }
-
-    /// Gives an exclusive lock to `request`. Returns the same as [`renew`](Self::renew).
+    /// Gives an exclusive lock to `request`. Returns its entry and the time from which it counts, or `None` if `from` is no holder.
     pub(super) async fn transfer(
         self: &Arc<Self>,
         from: &HolderId,
@@ -274,18 +226,27 @@ impl<S: RecordStore> RecordUpdater<S> {
         origin: Option<String>,
     ) -> Result<Option<(Holder, Moment)>> {
         let entry = Entry::of(request, origin);
+        let purpose = Purpose::Acquire(entry.ttl());
         let answer_by = self.clock.now() + request.op_timeout();
-        let transfer = |record: &mut Record, view: &ExpiryView| {
-            if request.refuses_late_ticket && record.is_late(from, view) {
+        let Request { refuses_late_ticket, job_ends, .. } = *request;
+        let from = from.clone();
+        let clock = self.clock.clone();
+        let transfer = move |record: &mut Record, view: &ExpiryView| {
+            if refuses_late_ticket && record.is_late(&from, view) {
                 return None;
             }
             // Nobody renews a finished job, so it needs no shortest TTL (rule P3).
-            let left = request.job_ends.and_then(|end| u64::try_from(end.since(self.clock.now()).as_millis() + 1).ok());
-            record.transfer(from, Entry { ttl_ms: left.unwrap_or(entry.ttl_ms), ..entry.clone() }, view)
+            let left = job_ends.and_then(|end| u64::try_from(end.since(clock.now()).as_millis() + 1).ok());
+            record.transfer(&from, Entry { ttl_ms: left.unwrap_or(entry.ttl_ms), ..entry.clone() }, view)
         };
-        let updated = self.update(request.key(), Purpose::Acquire(entry.ttl()), answer_by, transfer).await?;
+        let updated = self.update(request.key(), purpose, answer_by, transfer).await?;
         Ok(updated.answer.map(|holder| (holder, updated.sent)))
     }
+}
+
+/// Removes a holder or a waiter. The answer is whether the record had it.
+pub(super) fn removal(id: HolderId) -> impl Transition<bool> {
+    move |record: &mut Record, view: &ExpiryView| record.remove(&id, view)
 }
 
 pub(super) fn crowded() -> Error {

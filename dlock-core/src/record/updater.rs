@@ -1,14 +1,12 @@
-//! [`RecordUpdater`]: what the updates of one client share: its cache, its view of the store's clock, and the order of its writes.
+//! [`RecordUpdater`]: what the updates of one client share: its cache, its view of the store's clock, and its writers.
 
-use super::batcher::Company;
+use super::batcher::Batching;
 use super::batches::{Batches, Read};
-use super::joint_renewals::JointRenewals;
 use super::planner::{age_of_newest_lease, pause_behind_long_hold};
-use super::retry::{MAX_PAUSE, Purpose};
 use super::streaks::Streaks;
 use super::urgency::is_urgent;
 use super::waiter_turns::WaiterTurns;
-use super::write_order::{Write, WriteOrder};
+use super::writer::Writers;
 use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
 use crate::time::backoff::jitter;
 use crate::types::mutex::locked;
@@ -30,14 +28,12 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) leases: Arc<()>,
     pub(super) batches: Batches<S>,
     pub(super) waiter_turns: WaiterTurns,
-    /// The result of a renewal is the record afterwards, and the time from which the leases count.
-    pub(super) joint: JointRenewals<(Arc<Record>, Moment)>,
+    pub(super) writers: Arc<Writers<S::Version>>,
     expiry: Mutex<ExpiryTracker>,
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
     cache: Mutex<LruCache<LockKey, Snapshot<S::Version>>>,
     /// The locks that were busy when this client last asked for them.
     contended: Mutex<LruCache<LockKey, ()>>,
-    order: WriteOrder,
     streaks: Streaks,
     /// The duration of the fastest recent request, in nanoseconds.
     round_trip: AtomicU64,
@@ -58,11 +54,10 @@ impl<S: RecordStore> RecordUpdater<S> {
             leases: Arc::default(),
             batches: Batches::new(&store),
             waiter_turns: WaiterTurns::new(clock.clone()),
-            joint: JointRenewals::new(),
+            writers: Writers::new(clock.clone()),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
             contended: Mutex::new(LruCache::unbounded()),
-            order: WriteOrder::new(clock.clone()),
             streaks: Streaks::new(),
             round_trip: AtomicU64::new(u64::MAX),
             clock,
@@ -88,12 +83,14 @@ impl<S: RecordStore> RecordUpdater<S> {
         locked(&self.expiry).observe_write(reading);
     }
 
-    pub(super) fn record_round_trip(&self, sent: Moment) {
+    /// Returns how long the request took.
+    pub(super) fn record_round_trip(&self, sent: Moment) -> Duration {
         self.waiter_turns.record_answer();
         let took = u64::try_from(self.clock.now().since(sent).as_nanos()).unwrap_or(u64::MAX);
         // The value grows slowly, so that it follows a store that has become slower, but not one slow reply.
         let fastest = self.round_trip.load(Ordering::Relaxed);
         self.round_trip.store(took.min(fastest.saturating_add(fastest / 16 + 1)), Ordering::Relaxed);
+        Duration::from_nanos(took)
     }
 
     /// Counts a hold that is about to end, and returns how long it must have lasted (rule E12).
@@ -120,54 +117,22 @@ impl<S: RecordStore> RecordUpdater<S> {
         usize::try_from(writes / 4).unwrap_or(usize::MAX).max(MIN_QUEUE).min(self.store.max_queue())
     }
 
-    /// Orders this client's acquire requests and releases for one lock, so that they don't conflict. The caller keeps the returned
-    /// value until its write has ended. The client's next request or release waits for that write, but for at most [`MAX_PAUSE`].
-    pub(super) async fn begin_write<'a>(
-        &'a self,
-        key: &'a LockKey,
-        purpose: Purpose,
-        answer_by: Moment,
-    ) -> Option<Write<'a>> {
-        match purpose {
-            Purpose::Renew(_) | Purpose::Remove | Purpose::Withdraw => return None,
-            // This client is about to request the lock again. Delay that request, so that other clients have time to join the queue.
-            // Without the delay, their writes would always conflict.
-            Purpose::Release { is_still_wanted: true } if !self.may_have_waiters(key) => {
-                return Some(self.order.begin(key).with_gap());
-            }
-            // Let the client's next request join the queue before the release. After the release, that request would have to compete
-            // with the writes of the next holder.
-            Purpose::Release { is_still_wanted: true } => yield_once().await,
-            Purpose::Release { is_still_wanted: false } | Purpose::Acquire(_) => {}
-            Purpose::BulkAcquire(_) | Purpose::BulkRelease => {}
+    /// The duration of the fastest recent request, or zero before the first answer.
+    pub(super) fn round_trip(&self) -> Duration {
+        match self.round_trip.load(Ordering::Relaxed) {
+            u64::MAX => Duration::ZERO,
+            nanos => Duration::from_nanos(nanos),
         }
-        Some(self.wait_for_turn(key, answer_by).await)
     }
 
-    pub(super) async fn wait_for_turn<'a>(&'a self, key: &'a LockKey, answer_by: Moment) -> Write<'a> {
-        let write = self.order.begin(key);
-        let now = self.clock.now();
-        write.wait_for_previous(now + MAX_PAUSE.min(answer_by.since(now) / 4)).await;
-        write
-    }
-
-    fn may_have_waiters(&self, key: &LockKey) -> bool {
+    pub(super) fn may_have_waiters(&self, key: &LockKey) -> bool {
         // An update takes its record out of the cache while it runs. So if the record is not cached, assume that it has waiters.
         locked(&self.cache).peek(key).is_none_or(|snapshot| !snapshot.record.queue.is_empty())
     }
 
-    /// Returns the cached record for an update, or an empty record if none is cached. If a record turns out to exist, the write
-    /// fails, and the reply often contains that record.
-    ///
-    /// Returns `None` if the update must first read the time on the store's clock.
-    pub(super) fn cached(&self, key: &LockKey, purpose: Purpose) -> Option<Snapshot<S::Version>> {
-        let lease_ttl = match purpose {
-            Purpose::Acquire(ttl) | Purpose::BulkAcquire(ttl) | Purpose::Renew(ttl) => ttl,
-            Purpose::Release { .. } | Purpose::BulkRelease | Purpose::Remove | Purpose::Withdraw => Duration::MAX,
-        };
-        // Remove the record from the cache, because it may be outdated if the update fails.
-        let cached = locked(&self.cache).pop(key);
-        self.knows_time(lease_ttl).then(|| cached.unwrap_or_else(|| Snapshot::new(None, None)))
+    /// Takes a record out of the cache, because it may be outdated if its update fails.
+    pub(super) fn take_cached(&self, key: &LockKey) -> Option<Snapshot<S::Version>> {
+        locked(&self.cache).pop(key)
     }
 
     /// Whether the client knows the store's time well enough to write a lease with this TTL.
@@ -193,12 +158,12 @@ impl<S: RecordStore> RecordUpdater<S> {
     }
 
     pub(super) async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<S::Version>> {
-        self.read_in(Company::Welcome, key, answer_by).await
+        self.read_in(Batching::Welcome, key, answer_by).await
     }
 
     pub(super) async fn read_in(
         &self,
-        company: Company,
+        batching: Batching,
         key: &LockKey,
         answer_by: Moment,
     ) -> Result<Snapshot<S::Version>> {
@@ -206,7 +171,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         let batcher = if is_urgent() { &self.batches.reads_of_renewals } else { &self.batches.reads };
         // A read without a time limit has the store's own, which may be shorter than those of the others.
         let snapshot = match batcher.is_usable() && answer_by != Moment::MAX {
-            true => Box::pin(batcher.send(Read { key: key.clone(), answer_by }, company)).await,
+            true => Box::pin(batcher.send(Read { key: key.clone(), answer_by }, batching)).await,
             false => self.clock.reply_by(answer_by, Effect::NotApplied, self.store.read(key, answer_by)).await,
         };
         if snapshot.is_ok() {

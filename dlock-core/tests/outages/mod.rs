@@ -4,6 +4,7 @@
 #[allow(dead_code)]
 mod events;
 mod holders;
+mod one_key;
 mod service;
 mod store;
 mod table;

@@ -1,13 +1,15 @@
-//! [`Faulty`]: a memory store on a manual clock, which fails all requests for a time.
+//! [`Faulty`]: a memory store on a manual clock, which fails all requests for a time, answers slowly, or leaves requests unanswered.
 
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
 use dlock_core::memory::{Memory, MemoryStore};
 use dlock_core::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome};
 use dlock_core::{
-    Capabilities, Clock, Error, ErrorKind, HolderId, LockKey, Locks, LocksBuilder, Moment, Result, WaiterNotifier,
+    Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Locks, LocksBuilder, Moment, Result,
+    WaiterNotifier,
 };
 use futures_core::stream::BoxStream;
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -22,6 +24,11 @@ struct State {
     fault: Option<Fault>,
     requests: usize,
     writes: usize,
+    /// How long each reply takes.
+    delay: Duration,
+    /// The numbers of the requests that the store carries out, but never answers.
+    unanswered: Range<usize>,
+    hides_record_in_conflicts: bool,
 }
 
 #[derive(Debug)]
@@ -71,6 +78,33 @@ impl Faulty {
     pub(crate) fn fail_notes(&self, kind: ErrorKind, time: Duration) {
         self.state.lock().unwrap().fault =
             Some(Fault { kind, until: self.clock().now() + time, ending: "", spares_locks: true });
+    }
+
+    pub(crate) fn delay_replies(&self, delay: Duration) {
+        self.state.lock().unwrap().delay = delay;
+    }
+
+    /// The next request has the number zero.
+    pub(crate) fn lose_replies(&self, numbers: Range<usize>) {
+        let mut state = self.state.lock().unwrap();
+        state.unanswered = state.requests + 1 + numbers.start..state.requests + 1 + numbers.end;
+    }
+
+    pub(crate) fn hide_record_in_conflicts(&self, hides: bool) {
+        self.state.lock().unwrap().hides_record_in_conflicts = hides;
+    }
+
+    /// Delivers the reply to the newest request.
+    async fn reply<T: Send>(&self, answer: Result<T>, answer_by: Moment) -> Result<T> {
+        let clock = self.clock();
+        let arrival = {
+            let state = self.state.lock().unwrap();
+            if state.unanswered.contains(&state.requests) { Moment::MAX } else { clock.now() + state.delay }
+        };
+        match clock.timeout_at(answer_by, clock.sleep_until(arrival)).await {
+            Some(()) => answer,
+            None => Err(Error::new(ErrorKind::Unavailable, "no reply").with_effect(Effect::Unknown)),
+        }
     }
 
     pub(crate) fn requests(&self) -> usize {
@@ -150,12 +184,18 @@ impl RecordStore for Faulty {
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
-        self.reach_lock(key)?.read(key, answer_by).await
+        self.reply(self.reach_lock(key)?.read(key, answer_by).await, answer_by).await
     }
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         self.state.lock().unwrap().writes += 1;
-        self.reach_lock(&change.key)?.swap(change).await
+        let outcome = match self.reach_lock(&change.key)?.swap(change).await? {
+            SwapOutcome::Conflict(_) if self.state.lock().unwrap().hides_record_in_conflicts => {
+                SwapOutcome::Conflict(None)
+            }
+            outcome => outcome,
+        };
+        self.reply(Ok(outcome), change.answer_by).await
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, at_most: Duration) -> Result<()> {
@@ -171,11 +211,11 @@ impl RecordStore for Faulty {
 #[async_trait]
 impl NoteStore for Faulty {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
-        self.reach(name)?.read_note(name).await
+        self.reply(self.reach(name)?.read_note(name).await, Moment::MAX).await
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
-        self.reach(name)?.swap_note(name, expected, text).await
+        self.reply(self.reach(name)?.swap_note(name, expected, text).await, Moment::MAX).await
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {

@@ -1,0 +1,148 @@
+//! Many tasks of a client change one record of a remote store (rule E14).
+
+use super::assert_seconds;
+use super::store::Faulty;
+use crate::support::{SECOND, poll_once};
+use dlock_core::{Attempt, Effect, Lock, LockGuard, LockKey, Mode, Request, Result};
+use futures_util::future::join_all;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+const ROUND_TRIP: Duration = Duration::from_millis(60);
+
+fn remote(round_trip: Duration) -> Faulty {
+    let store = Faulty::new();
+    store.delay_replies(round_trip);
+    store
+}
+
+/// Runs each call in a task of its own. Also returns how long all have taken.
+async fn together<T: Send + 'static>(
+    store: &Faulty,
+    calls: impl IntoIterator<Item = impl Future<Output = Result<T>> + Send + 'static>,
+) -> (Vec<T>, Duration) {
+    let (results, time) = store.timed(JoinSet::from_iter(calls).join_all()).await;
+    (results.into_iter().map(Result::unwrap).collect(), time)
+}
+
+async fn hold(store: &Faulty, lock: &Lock, count: usize) -> Vec<LockGuard> {
+    together(store, (0..count).map(|_| lock.try_acquire())).await.0.into_iter().map(Option::unwrap).collect()
+}
+
+async fn holders(store: &Faulty) -> usize {
+    store.healthy_client().inspect("a").await.unwrap().holders.len()
+}
+
+fn reader() -> Request {
+    Request::new(LockKey::new("a").unwrap()).with_mode(Mode::Shared)
+}
+
+#[tokio::test(start_paused = true)]
+async fn sixty_tries_and_their_releases_take_few_writes() {
+    for round_trip in [ROUND_TRIP, 10 * ROUND_TRIP] {
+        let store = remote(round_trip);
+        let guards = hold(&store, &store.new_client().lock("a").permits(100), 60).await;
+        let (_, time) = together(&store, guards.into_iter().map(LockGuard::release)).await;
+        // Four writes, and a gap for other clients.
+        assert!(time <= 6 * round_trip && store.writes() <= 14, "{time:?}, {} writes", store.writes());
+        assert_eq!(holders(&store).await, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn four_busy_clients_serve_every_call_with_few_writes() {
+    for (per_second, hides_record) in [(30, false), (30, true), (150, true)] {
+        let store = remote(ROUND_TRIP / 3);
+        store.hide_record_in_conflicts(hides_record);
+        let clients = [(); 4].map(|()| store.new_client());
+        let call = |number: u32| {
+            let locks = clients[number as usize % 4].clone();
+            async move {
+                locks.clock().sleep(SECOND * number / per_second).await;
+                let guard = locks.lock("a").permits(per_second * 5 / 3).try_acquire().await?.expect("a permit is free");
+                locks.clock().sleep(SECOND / 5).await;
+                guard.release().await
+            }
+        };
+        let (_, time) = together(&store, (0..10 * per_second).map(call)).await;
+        println!("{per_second} calls a second: {} writes in {time:?}", store.writes());
+        assert!(store.writes() <= 2_000, "{per_second} calls a second took {} writes", store.writes());
+        assert_seconds(time, 10.0..=12.0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn client_that_always_has_a_change_leaves_gaps_for_the_renewals_of_others() {
+    let store = remote(ROUND_TRIP / 3);
+    store.hide_record_in_conflicts(true);
+    let quiet = hold(&store, &store.new_client().lock("a").permits(50).ttl(SECOND), 1).await;
+    let busy = store.new_client().lock("a").permits(50);
+    let work = async |lock: Lock| {
+        for _ in 0..40 {
+            lock.try_run(async |_| {}).await?.expect("a permit is free");
+        }
+        Ok(())
+    };
+    let (_, time) = together(&store, (0..30).map(|_| work(busy.clone()))).await;
+    assert!(time > 2 * SECOND && quiet[0].is_valid(), "{time:?}");
+    assert!(store.writes() < 30 * 40, "{} writes", store.writes());
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_and_renewal_overtake_a_write_that_hangs() {
+    let store = remote(ROUND_TRIP / 3);
+    let lock = store.new_client().lock("a").shared().ttl(SECOND);
+    let mut guards = hold(&store, &lock, 2).await;
+    for releases in [true, false] {
+        store.lose_replies(0..1);
+        let mut hanging = lock.try_acquire();
+        assert!(poll_once(&mut hanging).await.is_none());
+        if releases {
+            assert_seconds(together(&store, guards.pop().map(LockGuard::release)).await.1, 0.0..=0.2);
+        }
+        store.pass(3 * SECOND).await;
+        assert!(guards[0].is_valid());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_reply_leaves_every_member_in_doubt() {
+    let store = remote(ROUND_TRIP);
+    let backend = store.new_client().backend().clone();
+    store.lose_replies(1..2);
+    let requests = [5, 1, 2, 3].map(|seconds| reader().with_op_timeout(seconds * SECOND));
+    let (tried, _) = store.timed(join_all(requests.iter().map(|request| backend.try_acquire(request)))).await;
+    assert!(tried[1..].iter().all(|tried| tried.as_ref().is_err_and(|error| error.effect() == Effect::Unknown)));
+    assert_eq!((store.writes(), holders(&store).await), (2, 4));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_change_is_not_sent() {
+    let store = remote(ROUND_TRIP);
+    let backend = store.new_client().backend().clone();
+    let requests = [reader(), reader(), reader()];
+    let mut calls = join_all(requests.iter().map(|request| backend.acquire(request)));
+    assert!(poll_once(&mut calls).await.is_none());
+    requests[1].cancel().fire();
+    assert!(matches!(
+        store.timed(calls).await.0[..],
+        [Ok(Attempt::Acquired(_)), Ok(Attempt::Held(_)), Ok(Attempt::Acquired(_))]
+    ));
+    assert_eq!((store.requests(), holders(&store).await), (2, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn round_goes_on_without_the_task_that_began_it() {
+    let store = remote(ROUND_TRIP);
+    let lock = store.new_client().lock("a").shared();
+    let mut calls = [lock.try_acquire(), lock.try_acquire(), lock.try_acquire()];
+    for call in &mut calls {
+        assert!(poll_once(call).await.is_none());
+    }
+    let [first, mut leader, member] = calls;
+    let _guard = store.timed(first).await;
+    assert!(poll_once(&mut leader).await.is_none());
+    let (guard, time) = store.timed(member).await;
+    assert!(guard.as_ref().unwrap().is_some());
+    assert_eq!((time, store.writes()), (ROUND_TRIP, 2));
+}
