@@ -4,7 +4,7 @@ use super::acquisition::Acquisition;
 use super::claim::Claim;
 use super::hold::{Hold, LeaseId};
 use super::hold_times::Kind;
-use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, Wanted};
+use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, TaskId, Wanted};
 use super::metrics::ClientMetrics;
 use super::runtime::runtime_is_gone;
 use super::store::{Granted, Store};
@@ -165,7 +165,9 @@ impl Queue {
             state.timer = Some(self.store.clock.wake_at(next_tick, Arc::new(Tick(Arc::downgrade(self))).into()));
         }
         let actions = state.machine.take_actions();
-        let needs_store = actions.iter().any(|action| matches!(action, Action::Request(_) | Action::Release(_)));
+        let needs_store = actions
+            .iter()
+            .any(|action| matches!(action, Action::Request(_) | Action::RequestExtra(..) | Action::Release(_)));
         (result, actions, needs_store.then(|| self.store.calls.tracker.token()))
     }
 
@@ -173,6 +175,7 @@ impl Queue {
         let store = &self.store;
         match action {
             Action::Request(wanted) => self.spawn_request(self.run_request(wanted)),
+            Action::RequestExtra(task, wanted) => self.spawn_extra(task, wanted),
             Action::Cancel(cancel) => cancel.fire(),
             // If the task has gone, dropping its claim passes the lease to the next task.
             Action::Offer(reply, hold, granted) => drop(reply.send(Ok(Claim::new(self, hold, granted)))),
@@ -275,6 +278,38 @@ impl Queue {
                 }
             }
         };
+        self.ask_store(request, was_waiting, report).await
+    }
+
+    /// If the request must wait or fails, its task falls back on the queue's own request, which reports the reason.
+    fn spawn_extra(self: &Arc<Self>, task: TaskId, wanted: Wanted) {
+        let mut pending = PendingEnd { queue: Some(self.clone()), _in_flight: self.store.calls.tracker.token() };
+        self.store.runtime().spawn(async move {
+            let Some(queue) = pending.queue.clone() else { return };
+            let Wanted { label, cancel, was_waiting, .. } = wanted;
+            let request = queue.new_request(label.clone()).with_cancel(cancel);
+            let report = |progress| {
+                if !matches!(progress, Progress::Outrun) {
+                    request.cancel().fire();
+                }
+                if matches!(progress, Progress::Queued(_)) {
+                    queue.handle(Machine::extra_is_blocked);
+                }
+            };
+            let acquired = AssertUnwindSafe(queue.ask_store(&request, was_waiting, report)).catch_unwind().await;
+            pending.queue.take();
+            let follows_wait = request.has_waited();
+            let grant = acquired.ok().flatten().map(|granted| Grant { follows_wait, ..grant(granted, label) });
+            queue.handle(|machine, now| machine.extra_ended(task, grant, now));
+        });
+    }
+
+    async fn ask_store(
+        &self,
+        request: &Request,
+        was_waiting: bool,
+        report: impl Fn(Progress) + Send + Sync,
+    ) -> Option<Granted> {
         Acquisition {
             store: &self.store,
             request,

@@ -103,7 +103,7 @@ impl Service {
                 handled.inspect_err(|error| call.violation(Rule::UsedClientWorksLikeANewOne, error))
             })
         };
-        let calls: Vec<_> = (0..if self.has_permits { 2 } else { BURST }).map(call).collect();
+        let calls: Vec<_> = (0..BURST).map(call).collect();
         join_all(calls).await.into_iter().for_each(|ended| ended.unwrap());
     }
 

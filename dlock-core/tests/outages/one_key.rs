@@ -3,7 +3,7 @@
 use super::assert_seconds;
 use super::store::Faulty;
 use crate::support::{SECOND, poll_once};
-use dlock_core::{Attempt, Effect, Lock, LockGuard, LockKey, Mode, Request, Result};
+use dlock_core::{Attempt, Effect, ErrorKind, Lock, LockGuard, LockKey, Mode, Request, Result};
 use futures_util::future::join_all;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -145,4 +145,40 @@ async fn round_goes_on_without_the_task_that_began_it() {
     let (guard, time) = store.timed(member).await;
     assert!(guard.as_ref().unwrap().is_some());
     assert_eq!((time, store.writes()), (ROUND_TRIP, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hundred_tasks_get_a_hundred_free_permits_within_ten_round_trips() {
+    let store = remote(ROUND_TRIP);
+    let lock = store.new_client().lock("a").permits(100).wait_at_most(3 * SECOND);
+    let (guards, time) = together(&store, (0..100).map(|_| lock.acquire())).await;
+    together(&store, guards.into_iter().map(LockGuard::release)).await;
+    println!("{time:?} for the permits, and {} writes with their releases", store.writes());
+    assert!(time <= 10 * ROUND_TRIP && store.writes() <= 20);
+    assert_eq!(holders(&store).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_beyond_the_free_permits_share_one_queue_entry() {
+    let store = remote(ROUND_TRIP);
+    let _others = hold(&store, &store.healthy_client().lock("a").permits(100), 80).await;
+    let lock = store.new_client().lock("a").permits(100).wait_at_most(3 * SECOND);
+    let tasks: JoinSet<_> = (0..100).map(|_| lock.acquire()).collect();
+    store.pass(2 * SECOND).await;
+    let info = store.healthy_client().inspect("a").await.unwrap();
+    assert_eq!((info.holders.len(), info.waiters.unwrap().len()), (100, 1));
+    let (results, _) = store.timed(tasks.join_all()).await;
+    let errors: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| error.kind()).collect();
+    assert_eq!(errors, [ErrorKind::TimedOut; 80]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_store_is_not_reported_as_other_holders() {
+    let store = remote(SECOND * 2 / 5);
+    let locks = store.new_client();
+    for lock in [locks.lock("a").permits(100), locks.lock("b").shared()] {
+        let lock = lock.wait_at_most(SECOND / 2);
+        let ((first, second), _) = store.timed(async { tokio::join!(lock.acquire(), lock.acquire()) }).await;
+        assert_eq!((first.is_ok(), second.unwrap_err().kind()), (true, ErrorKind::Unavailable));
+    }
 }

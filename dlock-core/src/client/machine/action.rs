@@ -56,6 +56,8 @@ pub(crate) enum Progress {
 pub(crate) enum Action<T, L> {
     /// Request a lease from the store. Report its [`Progress`] and its end.
     Request(Wanted),
+    /// Request a permit for this task, but don't wait in the store's queue. Report its end (rule T7).
+    RequestExtra(TaskId, Wanted),
     /// Fire the signal of a request that no task needs.
     Cancel(Cancel),
     /// Give a task its hold.

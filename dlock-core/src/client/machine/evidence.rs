@@ -16,7 +16,6 @@ pub(super) struct Evidence {
     last_failure: Option<Error>,
     /// When others were last known to be in the way.
     blocked_at: Option<Moment>,
-    granted_at: Option<Moment>,
 }
 
 #[derive(Default)]
@@ -31,8 +30,10 @@ enum Answer {
 pub(super) enum Verdict {
     /// Others held the lock.
     Busy,
+    /// The writes of other clients have kept the request out.
+    Outrun,
     Failed(Error),
-    /// The store has not answered for most of the wait.
+    /// The store has not answered in time, and nobody is known to be in the way.
     Silent,
     /// The store may still answer. Decide at this moment, or when an answer arrives.
     Undecided(Moment),
@@ -71,11 +72,12 @@ impl Evidence {
         }
     }
 
-    pub(super) fn granted(&mut self, now: Moment) {
-        (self.seen, self.last_failure, self.granted_at) = (None, None, Some(now));
+    pub(super) fn granted(&mut self) {
+        self.seen = None;
+        self.last_failure = None;
     }
 
-    /// The client's own leases were in the way until now.
+    /// Others, or the client's own leases, were in the way until now.
     pub(super) fn blocked_until(&mut self, now: Moment) {
         self.blocked_at = Some(now);
     }
@@ -93,9 +95,7 @@ impl Evidence {
             (Answer::Queued, _) => Verdict::Busy,
             (_, None) if is_own_in_the_way || is_recent(self.blocked_at) => Verdict::Busy,
             _ if now < patience => Verdict::Undecided(patience),
-            (Answer::Outrun, _) => Verdict::Busy,
-            // The store serves the tasks ahead of this one.
-            (_, None) if is_recent(self.granted_at) => Verdict::Busy,
+            (Answer::Outrun, _) => Verdict::Outrun,
             _ => Verdict::Silent,
         }
     }
@@ -106,6 +106,10 @@ impl Evidence {
         let error = Error::new(ErrorKind::Unavailable, message);
         self.last_failure.clone().into_iter().fold(error, Error::with_source)
     }
+}
+
+pub(super) fn outrun() -> Error {
+    Error::new(ErrorKind::TimedOut, "other clients kept changing the lock until the time limit was reached")
 }
 
 /// The error for a wait during which others held the lock.

@@ -1,4 +1,4 @@
-//! [`Machine`]: the rules by which the tasks of one client share a lock (rules T1 to T6).
+//! [`Machine`]: the rules by which the tasks of one client share a lock (rules T1 to T7).
 //!
 //! No matter how many tasks wait, the client has only one entry in the store's queue. A task that releases an exclusive lock passes the
 //! lease to the next task without a request to the store. After `local_window`, the lease goes back to the store, so that other clients
@@ -9,6 +9,7 @@
 
 mod action;
 mod evidence;
+mod extras;
 mod leases;
 #[cfg(test)]
 mod simulation;
@@ -21,7 +22,9 @@ use super::hold::{Hold, LeaseId};
 use super::runtime::runtime_is_stalled;
 use crate::{Cancel, Effect, Error, LockInfo, LostCause, Mode, Moment};
 use evidence::{Evidence, Verdict};
+use extras::Extra;
 use leases::Leases;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +40,8 @@ pub(crate) struct Machine<T, L> {
     /// The task whose timeout cancelled the request. It gets its error when the store has removed the queue entry.
     leaving: Option<(TaskId, T, Error)>,
     request: Option<PendingRequest>,
+    /// The waiters that have a request of their own, because permits seem to be free.
+    extras: BTreeMap<TaskId, Extra>,
     /// When the waiters will need a request, unless they get the present lease before.
     request_at: Moment,
     /// Whether a lease was granted since the queue was last empty.
@@ -78,6 +83,7 @@ impl<T, L: Clone> Machine<T, L> {
             overdue: BTreeSet::new(),
             leaving: None,
             request: None,
+            extras: BTreeMap::new(),
             request_at: Moment::MAX,
             was_waiting: false,
             evidence: Evidence::default(),
@@ -169,15 +175,19 @@ impl<T, L: Clone> Machine<T, L> {
         if let Some((_, reply, error)) = self.leaving.take() {
             self.actions.push(Action::Refuse(reply, error));
         }
+        let was_free = grant.as_ref().is_some_and(|grant| !grant.follows_wait);
         if let Some(grant) = grant {
             self.was_waiting = true;
-            self.evidence.granted(now);
+            self.evidence.granted();
             let lease = self.leases.add(grant, &self.rules, now);
             while self.offer_to_next(lease, serves_below, now) && self.rules.mode == Mode::Shared {}
             self.leases.check(lease, &self.rules, now, &mut self.actions);
             self.judge_overdue(now);
         }
         self.settle(now);
+        if was_free {
+            self.request_extras();
+        }
     }
 
     /// The request can't go on, because the backend has panicked or the client's runtime has shut down.
@@ -266,14 +276,15 @@ impl<T, L: Clone> Machine<T, L> {
         if self.request.as_ref().is_some_and(|request| !self.is_wanted(request)) {
             self.cancel_request(now);
         }
+        self.pass_extras_on();
         self.request_at = Moment::MAX;
-        let Some((_, first)) = self.waiters.first_key_value() else {
+        let Some((task, first)) = self.waiters.first_key_value() else {
             self.was_waiting = false;
             self.overdue.clear();
             self.evidence = Evidence::default();
             return;
         };
-        if self.request.is_some() {
+        if self.request.is_some() || self.extras.contains_key(task) {
             return;
         }
         match self.leases.defers_request(&self.rules, now) {
@@ -320,12 +331,17 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// Offers a lease to the first waiter. Returns `false` if there is no waiter that may use it, or no token left.
     fn offer_to_next(&mut self, lease: LeaseId, serves_below: TaskId, now: Moment) -> bool {
-        if self.waiters.first_key_value().is_none_or(|(task, _)| *task >= serves_below) {
-            return false;
+        match self.waiters.first_key_value() {
+            Some((&task, _)) if task < serves_below => self.offer_to(task, lease, now),
+            _ => false,
         }
+    }
+
+    /// Returns `false` if the task no longer waits, or if no token is left.
+    fn offer_to(&mut self, task: TaskId, lease: LeaseId, now: Moment) -> bool {
+        let Entry::Occupied(waiter) = self.waiters.entry(task) else { return false };
         let Some((hold, granted)) = self.leases.offer(lease, &self.rules, now) else { return false };
-        let Some((_, first)) = self.waiters.pop_first() else { return false };
-        self.actions.push(Action::Offer(first.reply, hold, granted));
+        self.actions.push(Action::Offer(waiter.remove().reply, hold, granted));
         true
     }
 
@@ -346,7 +362,9 @@ impl<T, L: Clone> Machine<T, L> {
                 self.overdue.insert(task);
                 return until;
             }
-            Verdict::Busy => timed_out(self.last_seen()),
+            // The writes of other readers or permits don't show that the lock had no room.
+            Verdict::Outrun if self.rules.mode != Mode::Exclusive => evidence::outrun(),
+            Verdict::Busy | Verdict::Outrun => timed_out(self.last_seen()),
             Verdict::Failed(error) => error,
             Verdict::Silent if self.waits_for_runtime() => runtime_is_stalled(),
             Verdict::Silent => self.evidence.no_answer(),

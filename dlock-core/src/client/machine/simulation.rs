@@ -51,6 +51,7 @@ struct StoreLease {
 enum InFlight {
     Renewal { client: usize, id: LeaseId, lease: usize, sent: Moment },
     Release(usize),
+    Extra { client: usize, task: TaskId },
 }
 
 struct World {
@@ -71,7 +72,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
-        let permit = Mode::Permit { limit: 2.try_into().unwrap() };
+        let permit = Mode::Permit { limit: random.random_range(2..5u32).try_into().unwrap() };
         let modes = [[Mode::Exclusive; 3], [Mode::Exclusive, Mode::Shared, Mode::Shared], [permit; 3]];
         let clients = modes[random.random_range(0..3)].map(|mode| {
             let rules = Rules {
@@ -106,6 +107,7 @@ impl World {
                 Action::Request(wanted) => {
                     assert!(self.clients[client].request.replace(wanted).is_none(), "two requests at once");
                 }
+                Action::RequestExtra(task, _) => self.in_flight.push(InFlight::Extra { client, task }),
                 Action::Cancel(cancel) => cancel.fire(),
                 Action::Offer(task, hold, _) => self.answer(task, Stage::Offered(hold)),
                 Action::Refuse(task, _) => self.answer(task, Stage::Done),
@@ -210,8 +212,7 @@ impl World {
             self.queue.push_back(client);
         }
         let mode = self.clients[client].machine.rules.mode;
-        let holders = self.leases.iter().filter(|lease| self.now < lease.expires).map(|lease| lease.mode);
-        let is_free = self.queue[0] == client && fit_together(&holders.chain([mode]).collect::<Vec<_>>());
+        let is_free = self.queue[0] == client && self.has_room_for(mode);
         // The grant can cross the cancellation.
         let is_granted = is_free && (!is_cancelled || self.random.random_bool(0.5));
         if !is_granted && !is_cancelled {
@@ -222,6 +223,11 @@ impl World {
             Some(grant) if may_fail && self.random.random_bool(0.5) => self.clients[client].granted = Some(grant),
             grant => self.end_request(client, grant),
         }
+    }
+
+    fn has_room_for(&self, mode: Mode) -> bool {
+        let holders = self.leases.iter().filter(|lease| self.now < lease.expires).map(|lease| lease.mode);
+        fit_together(&holders.chain([mode]).collect::<Vec<_>>())
     }
 
     fn end_request(&mut self, client: usize, grant: Option<Grant<usize>>) {
@@ -253,6 +259,11 @@ impl World {
 
     fn deliver(&mut self, index: usize, may_fail: bool) {
         match self.in_flight.remove(index) {
+            InFlight::Extra { client, task } => {
+                let mode = self.clients[client].machine.rules.mode;
+                let grant = (self.queue.is_empty() && self.has_room_for(mode)).then(|| self.grant(mode, 1));
+                self.handle(client, |machine, now| machine.extra_ended(task, grant, now));
+            }
             InFlight::Release(lease) => self.leases[lease].expires = Moment::MIN,
             InFlight::Renewal { client, id, lease, sent } => {
                 let lease = &mut self.leases[lease];
@@ -288,7 +299,9 @@ impl World {
                     assert!(self.clients[client].machine.next_tick() > self.now, "the timer spins");
                 }
                 let Client { machine, request, .. } = &self.clients[client];
-                let is_served = request.is_some() || machine.leases.defers_request(&machine.rules, self.now).is_some();
+                let has_extra = machine.waiters.keys().next().is_some_and(|first| machine.extras.contains_key(first));
+                let is_served =
+                    request.is_some() || has_extra || machine.leases.defers_request(&machine.rules, self.now).is_some();
                 assert!(is_served || machine.waiters.is_empty(), "tasks wait, but the store does not know it");
             }
             for task in 0..self.tasks.len() {
