@@ -195,6 +195,15 @@ impl Connection {
         Some(answer)
     }
 
+    /// Replaces the connection if it has answered nothing for `max_silence` since a request was `sent`. That request may still succeed.
+    pub(crate) async fn replace_if_silent(self: &Arc<Self>, sent: Moment, max_silence: Duration) {
+        let is_silent = locked(&self.silence).last_answer < sent && self.current.borrow().created < sent;
+        if is_silent && self.clock.now().since(sent) >= max_silence.max(SHORTEST) {
+            self.replace(Reason::Unusable);
+            let _ = self.is_being_replaced.subscribe().wait_for(|is_being_replaced| !is_being_replaced).await;
+        }
+    }
+
     /// Records that the server is not silent.
     pub(crate) fn record_answer(&self) {
         *locked(&self.silence) = Silence { last_answer: self.clock.now(), first_given_up: Moment::MAX };

@@ -17,6 +17,8 @@ pub struct EtcdSession {
     pub(crate) gone: Cancel,
     /// The stream of keep-alives, and the member to which it leads. `None` while a keep-alive is in flight.
     pub(crate) stream: tokio::sync::Mutex<Option<(usize, KeepAlives)>>,
+    /// When the newest keep-alive was sent on that stream.
+    pub(crate) stream_used: std::sync::Mutex<dlock_core::Moment>,
     /// The latest revision of the session's marker key, or zero if the key does not exist. Each cancelled acquisition rewrites this
     /// key. The server refuses late requests that contain an older revision (rule R3).
     pub(crate) mark: AtomicI64,

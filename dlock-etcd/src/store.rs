@@ -16,7 +16,7 @@ use dlock_core::session::{
 };
 use dlock_core::{
     Cancel, Capabilities, Clock, Driver, HolderId, InspectFields, Lifetime, LockBackend, LockInfo, LockKey, Mode,
-    Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
+    Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
 };
 use etcd_client::{
     Client, Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions,
@@ -312,11 +312,23 @@ impl SessionStore for EtcdStore {
         let gone = Cancel::new();
         let stream = tokio::sync::Mutex::default();
         let mark = AtomicI64::new(0);
-        Ok((EtcdSession { lease: granted.id(), ttl, gone, stream, mark }, ttl))
+        Ok((
+            EtcdSession { stream_used: Clock::system().now().into(), lease: granted.id(), ttl, gone, stream, mark },
+            ttl,
+        ))
     }
 
     async fn keep_alive(&self, session: &EtcdSession) -> Result<()> {
-        let mut slot = session.stream.lock().await;
+        // All of the session's locks depend on the keep-alives, so replace the connection early if the server stops replying.
+        let max_silence = (session.ttl / 6).min(self.requests.op_timeout * 3 / 4);
+        let Ok(mut slot) = session.stream.try_lock() else {
+            // An earlier keep-alive still waits for its reply, so this one needs a stream of its own (rule V5).
+            let sent = *locked(&session.stream_used);
+            self.requests.connection.replace_if_silent(sent, max_silence).await;
+            let kept = |client| session.keep_alive(client, None);
+            return session.check(self.requests.answer_within(max_silence, kept).await).map(drop);
+        };
+        *locked(&session.stream_used) = Clock::system().now();
         // If this future is dropped, the stream must be dropped as well. Otherwise, a late reply would be mistaken for the reply
         // to the next keep-alive (rule V5).
         // A proxy answers on an old stream only after its own next keep-alive, which is up to a third of the TTL later.
@@ -324,8 +336,6 @@ impl SessionStore for EtcdStore {
         let is_proxied = self.requests.connection.is_proxied.load(Ordering::Relaxed);
         let mut stream = slot.take().filter(|(of, _)| *of == member && !is_proxied).map(|(_, stream)| stream);
         let kept = |client| session.keep_alive(client, stream.take());
-        // All of the session's locks depend on the keep-alives, so replace the connection early if the server stops replying.
-        let max_silence = (session.ttl / 6).min(self.requests.op_timeout * 3 / 4);
         *slot = Some((member, session.check(self.requests.answer_within(max_silence, kept).await)?));
         Ok(())
     }

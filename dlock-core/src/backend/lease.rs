@@ -64,7 +64,7 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     ///   the holder's own release may have removed the entry (rule R4).
     /// - If the entry is gone, or if [`Deadline::extend`] returns `false`, return [`Deadline::error`].
     /// - The renewal returns no later than `answer_by`. If the connection hangs, the renewal fails with [`ErrorKind::Unavailable`]
-    ///   (rule K1).
+    ///   (rule K1). It should then go on in the background, so that a slow reply still extends the deadline.
     ///
     /// # Cancel safety
     /// Not cancel-safe.
@@ -172,6 +172,12 @@ impl fmt::Display for LostCause {
 /// client sent the request.
 pub fn valid_until(sent: Moment, ttl: Duration) -> Moment {
     sent + ttl.saturating_sub(drift(ttl))
+}
+
+/// How long a renewal waits for the reply to one request, while further attempts begin (rule K1). Many drivers replace a dead connection
+/// only at this limit, so it ends before the third attempt.
+pub(crate) fn slowest_reply(ttl: Duration, op_timeout: Duration) -> Duration {
+    op_timeout.min(ttl / 5 * 2)
 }
 
 /// The maximum drift between two clocks within one TTL: 1% of the TTL, but at least 2 ms.

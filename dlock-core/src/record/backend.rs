@@ -3,7 +3,7 @@
 use super::entrance::{Entrance, PassedGate, Taken, time_to_keep};
 use super::gate::{LONGEST_HOLD, Then};
 use super::lease::{Hold, RecordLease};
-use super::planner::QueueSpeed;
+use super::planner::{QueueSpeed, refresh_interval};
 use super::retry::Purpose;
 use super::transitions::queue_ttl;
 use super::update::{Transition, Update, Updated, crowded, removal};
@@ -16,7 +16,7 @@ use crate::backend::admission::Slot;
 use crate::backend::{NoteStore, Parked};
 use crate::{
     Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, HolderInfo, Lease, LockBackend,
-    LockInfo, LockKey, LocksBuilder, Mode, Moment, ReleaseState, Request, Result, WaiterInfo,
+    LockInfo, LockKey, LocksBuilder, Mode, Moment, Request, Result, WaiterInfo,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -115,7 +115,8 @@ impl<S: RecordStore> RecordBackend<S> {
             is_for_several_tasks: request.tokens() > 1,
             is_bulk: request.is_bulk,
             deadline,
-            state: ReleaseState::default(),
+            op_timeout: request.op_timeout(),
+            state: Arc::default(),
             hold: Mutex::new(Some(Hold { since, gate, _counted: self.0.leases.clone() })),
         })
     }
@@ -149,8 +150,8 @@ impl<S: RecordStore> RecordBackend<S> {
         let Updated { snapshot, mut view, sent: refreshed, .. } = queued;
         let mut snapshot = Arc::unwrap_or_clone(snapshot);
         let ttl = queue_ttl(request.ttl().get());
-        let refresh_at = refreshed + ttl / 3;
         let taken = loop {
+            let refresh_at = refreshed + refresh_interval(&snapshot.record, &view, ttl);
             let time_left = refresh_at.since(updater.clock.now());
             let at_most = match time_to_next_read(&snapshot.record, &id, &view) {
                 Some(at_most) if !time_left.is_zero() => at_most,
@@ -159,7 +160,7 @@ impl<S: RecordStore> RecordBackend<S> {
             // If the queue moves quickly, don't leave the lock unused for a whole poll interval.
             let pause = speed.pause(&snapshot.record, &id, &view, updater.clock.now());
             let reads_early = updater.store.poll_interval().is_some_and(|interval| pause < interval);
-            let at_most = time_left.min(at_most);
+            let at_most = time_left.min(at_most).min(ttl / 3);
             let woken_within = updater.store.expect_turn(key, &id, &snapshot.record);
             let woken_within = woken_within.or_else(|| updater.standby_pause(&snapshot.record, &view));
             let woken_within = woken_within.map(|limit| limit.min(at_most));

@@ -7,13 +7,19 @@ use super::update::{Update, crowded, removal};
 use super::updater::RecordUpdater;
 use super::{ExpiryView, Holder, Record, RecordStore, queue_ttl};
 use crate::backend::Parked;
+use crate::backend::lease::slowest_reply;
 use crate::types::mutex::locked;
-use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result};
+use crate::{
+    Deadline, Effect, Error, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result,
+};
 use async_trait::async_trait;
 use std::fmt;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+/// If a waiter has changed the record, a renewal needs a refused write, a read and another write.
+const REQUESTS_PER_RENEWAL: u32 = 3;
 
 pub(super) struct RecordLease<S: RecordStore> {
     pub(super) updater: Arc<RecordUpdater<S>>,
@@ -25,7 +31,8 @@ pub(super) struct RecordLease<S: RecordStore> {
     /// Whether the lease was requested together with many others, and so will probably be released with them.
     pub(super) is_bulk: bool,
     pub(super) deadline: Deadline,
-    pub(super) state: ReleaseState,
+    pub(super) op_timeout: Duration,
+    pub(super) state: Arc<ReleaseState>,
     /// `None` once the release has begun.
     pub(super) hold: Mutex<Option<Hold<S>>>,
 }
@@ -37,7 +44,54 @@ pub(super) struct Hold<S: RecordStore> {
     pub(super) _counted: Arc<()>,
 }
 
+enum Renewed {
+    Now(Holder),
+    ByAnotherAttempt,
+    Gone,
+}
+
 impl<S: RecordStore> RecordLease<S> {
+    /// May go on after `answer_by`, but not beyond the deadline.
+    fn renewal(&self, answer_by: Moment) -> impl Future<Output = Result<()>> + Send + use<S> {
+        let updater = self.updater.clone();
+        let key = self.key.clone();
+        let deadline = self.deadline.clone();
+        let state = self.state.clone();
+        let ttl = self.ttl();
+        let before = deadline.at();
+        let slowest_reply = slowest_reply(ttl, self.op_timeout).max(answer_by.since(updater.clock.now()));
+        let renew = {
+            let id = self.holder();
+            let deadline = deadline.clone();
+            move |record: &mut Record, view: &ExpiryView| {
+                // On a slow store, a second write would outdate the record that the next renewal expects.
+                if deadline.at() > before && record.holder(&id).is_some() {
+                    return Renewed::ByAnotherAttempt;
+                }
+                record.renew(&id, view).map_or(Renewed::Gone, Renewed::Now)
+            }
+        };
+        async move {
+            let last = before.min(updater.clock.now() + slowest_reply.saturating_mul(REQUESTS_PER_RENEWAL));
+            let mut update = Update::new(&updater, &key, Purpose::Renew(ttl), answer_by.max(last));
+            update.terms.slowest_reply = slowest_reply;
+            let renewed = update.run(renew).await?.ok_or_else(crowded)?;
+            let now = updater.clock.now();
+            let is_extended = match renewed.answer {
+                Renewed::Now(holder) => deadline.extend(now, updater.valid_until(&holder, renewed.sent, ttl)),
+                Renewed::ByAnotherAttempt => now < deadline.at(),
+                Renewed::Gone => {
+                    // Once the holder has started releasing the lock, a missing entry does not count as a lost lock (rule R4).
+                    if state.is_held() {
+                        deadline.mark_gone(now);
+                    }
+                    false
+                }
+            };
+            if is_extended { Ok(()) } else { Err(deadline.error()) }
+        }
+    }
+
     /// Prepares the release, and returns the gate that it opens.
     async fn end_hold(&self, answer_by: Moment) -> Option<(PassedGate<S>, Then)> {
         let clock = &self.updater.clock;
@@ -93,22 +147,15 @@ impl<S: RecordStore> Lease for RecordLease<S> {
     }
 
     async fn renew(&self, answer_by: Moment) -> Result<()> {
-        let updater = &self.updater;
-        let id = self.holder();
-        let renew = move |record: &mut Record, view: &ExpiryView| record.renew(&id, view);
-        let renewed = updater.update(&self.key, Purpose::Renew(self.ttl()), answer_by, renew).await?;
-        let now = updater.clock.now();
-        let is_extended = match renewed.answer {
-            Some(holder) => self.deadline.extend(now, updater.valid_until(&holder, renewed.sent, self.ttl())),
-            None => {
-                // Once the holder has started releasing the lock, a missing entry does not count as a lost lock (rule R4).
-                if self.state.is_held() {
-                    self.deadline.mark_gone(now);
-                }
-                false
-            }
-        };
-        if is_extended { Ok(()) } else { Err(self.deadline.error()) }
+        let mut renewal = Box::pin(self.renewal(answer_by));
+        if let Some(renewed) = self.updater.clock.timeout_at(answer_by, &mut renewal).await {
+            return renewed;
+        }
+        // A slow reply still counts, while the caller begins another attempt (rule K1).
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(renewal);
+        }
+        Err(Error::no_answer(Effect::Unknown))
     }
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {

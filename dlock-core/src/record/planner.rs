@@ -1,8 +1,9 @@
 //! Decides what a client does next with a record. [`plan_update`] plans a change, and [`time_to_next_read`] tells a waiter when
 //! to read the record again.
 
-use super::{Entry, ExpiryView, Record, StoreTime};
-use crate::{HolderId, Moment, drift};
+use super::{Entry, ExpiryView, Holder, Record, StoreTime};
+use crate::types::label;
+use crate::{HolderId, LocksBuilder, Moment, drift};
 use std::time::Duration;
 
 /// What to do next when updating a record.
@@ -68,6 +69,18 @@ pub fn time_to_next_read(record: &Record, waiter: &HolderId, view: &ExpiryView) 
     };
     let next = holders.chain(in_front).map(expires_in).min();
     Some(next.map_or(Duration::MAX, |next| next + Duration::from_millis(1)))
+}
+
+/// How long after its last refresh a waiter refreshes a queue entry that lasts for `ttl`.
+///
+/// A holder on a slow link can renew only between two refreshes. So while a renewal is late, the waiter leaves itself only the time for one
+/// request (rule E7).
+pub(super) fn refresh_interval(record: &Record, view: &ExpiryView, ttl: Duration) -> Duration {
+    let is_late = |holder: &Holder| {
+        let is_parked = [label::TICKET, label::FINISHED].iter().any(|mark| holder.entry.label.starts_with(mark));
+        !is_parked && holder.expires.since(view.now.earliest) < holder.entry.ttl() / 2
+    };
+    if record.holders.iter().any(is_late) { ttl.saturating_sub(LocksBuilder::OP_TIMEOUT).max(ttl / 3) } else { ttl / 3 }
 }
 
 /// Estimates how fast a queue moves. A polling waiter uses the estimate to read the record soon after it is granted the lock.

@@ -23,6 +23,8 @@ pub(super) type Through<'a, V> = Option<(&'a dyn Gate<V>, Then)>;
 #[derive(Clone, Copy)]
 pub(super) struct Terms {
     pub(super) answer_by: Moment,
+    /// The time limit of each single request.
+    pub(super) slowest_reply: Duration,
     /// The shortest TTL that the round writes.
     ttl: Option<Duration>,
     is_renewal: bool,
@@ -42,6 +44,7 @@ impl Terms {
     pub(super) fn new(purpose: Purpose, first_round: u64, answer_by: Moment) -> Self {
         Self {
             answer_by,
+            slowest_reply: Duration::MAX,
             ttl: purpose.ttl(),
             is_renewal: matches!(purpose, Purpose::Renew(_)),
             is_withdrawal: purpose == Purpose::Withdraw,
@@ -56,6 +59,7 @@ impl Terms {
     fn with(self, other: Self) -> Self {
         Self {
             answer_by: self.answer_by.max(other.answer_by),
+            slowest_reply: self.slowest_reply.max(other.slowest_reply),
             ttl: self.ttl.into_iter().chain(other.ttl).min(),
             is_renewal: self.is_renewal || other.is_renewal,
             is_withdrawal: self.is_withdrawal || other.is_withdrawal,
@@ -65,6 +69,10 @@ impl Terms {
             first_round: self.first_round.max(other.first_round),
             has_paused: self.has_paused && other.has_paused,
         }
+    }
+
+    fn reply_by(&self, sent: Moment) -> Moment {
+        self.answer_by.min(sent + self.slowest_reply)
     }
 
     fn batching(&self) -> Batching {
@@ -147,8 +155,11 @@ impl<S: RecordStore> Round<'_, S> {
             let known = match unread.take() {
                 Some(known) => known,
                 None => {
-                    let snapshot =
-                        with_urgency(terms.is_renewal, updater.read_in(terms.batching(), key, terms.answer_by)).await?;
+                    let snapshot = with_urgency(
+                        terms.is_renewal,
+                        updater.read_in(terms.batching(), key, terms.reply_by(updater.clock.now())),
+                    )
+                    .await?;
                     Known { snapshot, read_in: Some(self.turn.number) }
                 }
             };
@@ -178,7 +189,7 @@ impl<S: RecordStore> Round<'_, S> {
                         expected: version.clone(),
                         next,
                         granted,
-                        answer_by: terms.answer_by,
+                        answer_by: terms.reply_by(sent),
                     };
                     let is_guess = version.is_none() && known.read_in.is_none();
                     let outcome = with_urgency(terms.is_renewal, self.write(&change, is_guess)).await?;

@@ -32,7 +32,7 @@ pub(super) struct Update<'a, S: RecordStore> {
     updater: &'a Arc<RecordUpdater<S>>,
     writer: Arc<Writer<S::Version>>,
     purpose: Purpose,
-    terms: Terms,
+    pub(super) terms: Terms,
     pub(super) gate: Through<'a, S::Version>,
     /// The request on whose behalf the update asks for the lock.
     pub(super) acquisition: Option<&'a Request>,
@@ -70,6 +70,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
         // A write that starts later would probably time out, and the store would seem to be down.
         let last_try = answer_by - self.acquisition.map_or(Duration::ZERO, |request| request.op_timeout() / 4);
         let mut now = clock.now();
+        self.terms.slowest_reply = self.terms.slowest_reply.min(answer_by.since(now));
         let mut pause = Duration::ZERO;
         let mut retries = Retries::new(self.purpose, now, last_try, answer_by);
         let mut throttled_pauses = backoff();

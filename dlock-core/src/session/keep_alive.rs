@@ -2,9 +2,12 @@
 
 use super::SessionStore;
 use super::open_session::OpenSession;
+use crate::backend::lease::slowest_reply;
 use crate::client::outage_log::OutageLog;
 use crate::client::retry::{Retry, Stake};
 use crate::{Cancel, LostCause, Moment, backoff};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,27 +55,37 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>) {
     let log = OutageLog::default();
     let mut due = next();
     let mut pauses = backoff();
+    let mut attempts = FuturesUnordered::new();
     loop {
-        clock.sleep_until(due.min(session.deadline.at())).await;
+        let ended = tokio::select! {
+            biased;
+            Some(ended) = attempts.next() => Some(ended),
+            () = clock.sleep_until(due.min(session.deadline.at())) => None,
+        };
         let now = clock.now();
         let left = session.deadline.at().since(now);
         if left.is_zero() {
             return;
         }
-        // Leave enough time for two more attempts before the deadline.
-        let answer_by = now + (left / 3).min(session.op_timeout).max(SHORTEST);
-        due = match session.renew(answer_by).await {
-            Ok(()) => {
+        due = match ended {
+            // A slow reply still counts, but two more attempts begin before the deadline (rule K1).
+            None => {
+                attempts.push(session.renew(now + slowest_reply(session.ttl, session.op_timeout).max(SHORTEST)));
+                now + (left / 3).max(SHORTEST)
+            }
+            Some(Ok(())) => {
                 log.count_success();
                 pauses = backoff();
-                next()
+                // Otherwise, each slow reply would start an attempt besides those in flight, and their number would grow.
+                if attempts.is_empty() { next() } else { next().max(due) }
             }
-            Err(error) => {
-                if session.is_in_use() && log.count_failure("renewal", &error, clock.now()) {
+            // A later attempt has succeeded.
+            Some(Err(_)) if now < next() => next(),
+            Some(Err(error)) => {
+                if session.is_in_use() && log.count_failure("renewal", &error, now) {
                     tracing::warn!(error = %error.chain(), "could not renew the locks of a session; trying again");
                 }
-                let left = session.deadline.at().since(clock.now());
-                clock.now() + pauses.next().unwrap_or_default().min(left / 8).max(SHORTEST)
+                due.min(now + pauses.next().unwrap_or_default().min(left / 8).max(SHORTEST))
             }
         };
     }

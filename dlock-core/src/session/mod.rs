@@ -81,6 +81,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     }
 
     /// Keeps a session alive for another TTL. The reply must come from a server that has up-to-date session state (rule V6).
+    ///
+    /// If a reply is slow, dlock calls this again while the first call is in flight. Each call needs the reply to its own request (rule V5).
     async fn keep_alive(&self, session: &Self::Session) -> Result<()>;
 
     /// Resolves as soon as the client knows that the store has ended the session. Resolves immediately if an earlier request has

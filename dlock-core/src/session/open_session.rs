@@ -1,6 +1,7 @@
 //! [`OpenSession`]: an open session and the queue entries that it still needs.
 
 use super::SessionStore;
+use crate::backend::lease::slowest_reply;
 use crate::types::mutex::locked;
 use crate::{
     Clock, Deadline, Effect, Error, ErrorKind, HolderId, LockKey, LostCause, Moment, Result, drift, valid_until,
@@ -146,10 +147,9 @@ impl<S: SessionStore> OpenSession<S> {
 
     /// Deletes leftover entries, such as those whose delete request was lost (rule R5).
     pub(super) async fn delete_unneeded_entries(&self) -> Result<()> {
-        // The client ends the session if the deletion keeps failing for a full TTL. A quarter of the TTL leaves time for several
-        // attempts.
-        let answer_by = self.clock.now() + self.op_timeout.min(self.ttl / 4);
-        let mut entries = self.call(answer_by, self.store.entries(&self.handle)).await?;
+        // The client ends the session if the deletion keeps failing for a full TTL. That must not happen to a store that is only slow.
+        let answer_by = || self.clock.now() + slowest_reply(self.ttl, self.op_timeout);
+        let mut entries = self.call(answer_by(), self.store.entries(&self.handle)).await?;
         // Each call registers its entry in `needed` before adding it to the store. Unregistered entries can therefore be deleted.
         {
             let mut needed = locked(&self.needed);
@@ -161,7 +161,7 @@ impl<S: SessionStore> OpenSession<S> {
         if !entries.is_empty() {
             tracing::debug!(count = entries.len(), "deleting entries that are no longer needed");
         }
-        let deletes = entries.iter().map(|entry| self.call(answer_by, self.store.delete(&self.handle, entry)));
+        let deletes = entries.iter().map(|entry| self.call(answer_by(), self.store.delete(&self.handle, entry)));
         try_join_all(deletes).await.map(drop)
     }
 }

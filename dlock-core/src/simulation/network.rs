@@ -22,6 +22,8 @@ pub(super) enum Condition {
     LosesOne,
     /// Requests and replies take up to some seconds.
     Slow,
+    /// Each reply takes this long.
+    Lagging(Duration),
     Refusing,
     /// The store carries out each request, but the connection is reset before the reply.
     Resetting,
@@ -133,6 +135,11 @@ impl Link {
             Condition::Resetting => {
                 request();
                 Err(reset())
+            }
+            Condition::Lagging(delay) => {
+                let answer = request();
+                clock.sleep(delay).await;
+                Ok(answer)
             }
             Condition::Slow => {
                 let slowness = || up_to(pick(&[1, 400, 1_000, 3_000]));

@@ -47,7 +47,11 @@ pub(super) async fn serve(world: Arc<World>) {
     let service = Service::start(world.clone());
     // A client that knows its records can write them without a read.
     service.burst(|| Duration::from_secs(3)).await;
-    service.meet_outage().await;
+    if one_in(4) {
+        service.meet_slow_store().await;
+    } else {
+        service.meet_outage().await;
+    }
     service.recover().await;
 }
 
@@ -83,6 +87,22 @@ impl Service {
             patient.await.unwrap();
         }
         self.world.clock.sleep_until(until).await;
+    }
+
+    /// Each reply comes within `op_timeout`, but may take longer than the first attempt of a renewal waits (rule K1).
+    async fn meet_slow_store(&self) {
+        let World { settings, clock, .. } = &*self.world;
+        let lock = self.process.locks.lock("service/slow");
+        let acquire = self.process.host.runtime.spawn(lock.acquire());
+        let guard = acquire.await.unwrap().unwrap();
+        let call = Call::new(self.world.clone(), self.process.clone());
+        call.acquired(&lock, &guard);
+        let delay = (settings.op_timeout * 9 / 10).min(settings.ttl * pick(&[25, 30]) / 100);
+        clock.sleep_until(self.disturb(Condition::Lagging(delay), settings.ttl * 3)).await;
+        call.meet_if(Rule::SlowStoreCostsNoLock, true);
+        if !guard.is_valid() && !self.world.model().broken.contains(&guard.holder()) {
+            call.violation(Rule::SlowStoreCostsNoLock, format_args!("has lost its lock: {:?}", guard.lost_cause()));
+        }
     }
 
     /// Without a patient call, the client must be as good as a new one.

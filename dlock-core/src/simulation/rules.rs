@@ -30,6 +30,7 @@ rules! {
     LossStopsTheBody: "a body loses its lock",
     LeaseIsRenewedInTime: "a renewal is due during a fault",
     LeaseOutlastsShortOutages: "a holder loses its lock",
+    SlowStoreCostsNoLock: "each reply to a holder is slow for three TTLs",
     FullTtlFollowsAWait: "a lease that was short after a wait is extended",
     BreakIsNoticed: "the operator breaks a running holder",
     HoldEndsAtItsLimit: "a hold reaches its max_hold",

@@ -193,3 +193,36 @@ async fn only_a_hold_that_goes_on_after_a_wait_pays_for_its_full_ttl() {
         guard.release().await.unwrap();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_replies_cost_no_lock() {
+    let mut lost = Vec::new();
+    let alone = [(15, 3_800, None), (15, 4_900, None), (3, 1_100, None)];
+    // The standby's writes may come at any point of a renewal.
+    let with_standby = (0..5).map(|arrival| (30, 3_000, Some(arrival * SECOND)));
+    for input @ (ttl, millis, standby_after) in alone.into_iter().chain(with_standby) {
+        for hides_record in [false, true] {
+            let store = Faulty::new();
+            store.hide_record_in_conflicts(hides_record);
+            let guard = store.new_client().lock("a").ttl(ttl * SECOND).acquire().await.unwrap();
+            store.pass(standby_after.unwrap_or_default()).await;
+            let _standby = standby_after.map(|_| tokio::spawn(store.healthy_client().lock("a").acquire()));
+            store.delay_replies(Duration::from_millis(millis));
+            store.pass(5 * ttl * SECOND).await;
+            if !guard.is_valid() {
+                lost.push((input, hides_record));
+            }
+        }
+    }
+    assert_eq!(lost, []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_renewal_counts_from_its_sending() {
+    let store = Faulty::new();
+    let locks = store.new_client();
+    let guard = locks.lock("a").ttl(15 * SECOND).acquire().await.unwrap();
+    store.delay_replies(4 * SECOND);
+    store.timed(guard.renewed(guard.valid_until())).await;
+    assert_seconds(guard.remaining(), 10.8..=10.85);
+}
