@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore, Parked};
 use dlock_core::memory::Memory;
 use dlock_core::{
-    Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, Job, JobOutcome, Lease,
+    Attempt, Capabilities, Clock, Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, Job, JobOutcome, Lease,
     LockBackend, LockGuard, LockInfo, LockKey, Locks, LocksBuilder, Moment, Release, Request, Result, Ticket,
 };
 use futures_core::stream::BoxStream;
@@ -36,7 +36,7 @@ impl Server {
     async fn serve(&self, answer_by: Moment) -> Result<()> {
         if self.is_silent.load(Ordering::SeqCst) {
             self.clock.sleep_until(answer_by).await;
-            return Err(Error::new(ErrorKind::Unavailable, "the server is silent"));
+            return Err(Error::new(ErrorKind::Unavailable, "the server is silent").with_effect(Effect::Unknown));
         }
         let sent = self.clock.now();
         let _turn = self.order.lock().await;
@@ -382,7 +382,9 @@ async fn each_call_of_a_burst_reports_an_outage_after_op_timeout() {
                 }
             };
             assert_eq!(burst(guards.into_iter().map(fail)).await, [ErrorKind::Unavailable; 600], "{call}");
-            assert_eq!(locks.clock().now().since(began), OP_TIMEOUT, "{call}");
+            // A call that waits tries once more (rule K7).
+            let tries = if call == "acquire" { 2 } else { 1 };
+            assert_eq!(locks.clock().now().since(began), tries * OP_TIMEOUT, "{call}");
         })
         .await;
     }

@@ -103,8 +103,6 @@ pub(crate) struct Slot<'a> {
     number: u64,
     /// The request's time limit. A wait for a turn counts towards it only since the store's last answer.
     pub(crate) answer_by: Moment,
-    /// Whether the request has waited for a store that was silent.
-    pub(crate) has_met_silence: bool,
     /// A later answer narrows the window.
     quick_by: Moment,
     has_waited: bool,
@@ -145,11 +143,10 @@ impl Admission {
         let arrived = self.clock.now();
         let (mut slot, turn) = self.arrive(lane, arrived);
         let unanswered = &self.unanswered[lane as usize];
-        let mut has_turn = true;
         if let Some(turn) = turn {
             slot.has_waited = true;
             // Boxed to keep the futures of all requests small.
-            has_turn = Box::pin(self.wait(turn, 1)).await.is_some();
+            Box::pin(self.wait(turn, 1)).await;
         }
         slot.permit = unanswered.try_acquire().ok();
         if slot.permit.is_none() {
@@ -157,7 +154,6 @@ impl Admission {
         } else if !slot.has_waited {
             return slot;
         }
-        slot.has_met_silence = !has_turn || locked(&self.state).last_answer < arrived;
         slot.go_ahead(arrived);
         slot
     }
@@ -195,7 +191,6 @@ impl Admission {
             lane,
             number,
             answer_by,
-            has_met_silence: false,
             quick_by,
             has_waited: false,
             is_answered: false,

@@ -6,7 +6,7 @@ use super::retry::{Stake, Verdict};
 use super::store::{Granted, Store};
 use crate::backend::admission::Slot;
 use crate::record::queue_ttl;
-use crate::{Attempt, Effect, Error, ErrorKind, Lease, Lifetime, Moment, Request, Result};
+use crate::{Attempt, Error, ErrorKind, Lease, Lifetime, Moment, Request, Result};
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -46,13 +46,13 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
 
     async fn wait_in_store(&self, slot: &mut Option<Slot<'_>>) -> Option<Arc<dyn Lease>> {
         let Self { store, request, .. } = *self;
-        let silent_slot = slot.as_ref().filter(|slot| slot.has_met_silence);
-        let queued_by = silent_slot.map_or(store.clock.now() + request.op_timeout(), |slot| slot.answer_by);
-        // The first attempt has a whole `op_timeout`, although the store has been silent for a part of it.
-        let mut last_error = silent_slot.filter(|_| !self.was_waiting).map(|_| Error::no_answer(Effect::Unknown));
+        let first_limit = slot.as_ref().map_or(Moment::MAX, |slot| slot.answer_by);
+        let mut queued_by = first_limit;
+        let mut last_error = None;
         let stake = if self.expects_refusal { Stake::Nothing } else { Stake::Wait };
         let mut retry = store.retry(stake, Moment::MAX).in_outage_until(queued_by);
         let may_be_queued = loop {
+            let sent = store.clock.now();
             let (answer, was_confirmed) = tokio::select! {
                 biased;
                 answer = self.ask_backend(slot) => answer,
@@ -85,6 +85,10 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             if was_waiting {
                 retry.set_stake(Stake::Place);
                 retry = retry.within_outage(store.outage(request.ttl().get()));
+            } else if error.is_unanswered(store.clock.now().since(sent), request.op_timeout()) {
+                // Only this connection may be dead, so the call tries once more (rule K7).
+                queued_by = first_limit + request.op_timeout();
+                retry = retry.in_outage_until(queued_by);
             }
             last_error = (!was_waiting && error.may_pass()).then(|| error.clone());
             tracing::debug!(key = %request.key(), error = %error.chain(), "could not wait for the lock in the store; trying again");

@@ -285,8 +285,9 @@ impl Attempt {
                     return self.fail(expired_too_often()).await;
                 }
             }
+            let sent = self.wanted[0].0.client.store.clock.now();
             match self.try_next(together).await {
-                Err(error) if !self.waits_after(&error) => return self.fail(error).await,
+                Err(error) if !self.waits_after(&error, sent, time_up) => return self.fail(error).await,
                 Ok(true) if together > 0 => together = together.saturating_mul(GROWTH),
                 _ => {
                     let mut next = self.plain(self.guards.len());
@@ -301,10 +302,16 @@ impl Attempt {
         }
     }
 
-    /// Whether the call waits for the lock whose single attempt has failed. An outage has already had its `op_timeout`.
-    fn waits_after(&self, error: &Error) -> bool {
+    /// Whether the call waits for the lock whose single attempt has failed. An outage has already had its `op_timeout`, but one
+    /// unanswered request is no outage (rule K7).
+    fn waits_after(&self, error: &Error, sent: Moment, time_up: Option<Moment>) -> bool {
         let store = &self.wanted[0].0.client.store;
-        !error.may_pass() && store.retry(Stake::Wait, Moment::MAX).outlasts(error)
+        let now = store.clock.now();
+        if error.may_pass() {
+            error.is_unanswered(now.since(sent), store.settings.op_timeout) && time_up.is_none_or(|end| now < end)
+        } else {
+            store.retry(Stake::Wait, Moment::MAX).outlasts(error)
+        }
     }
 
     async fn wait_for(&self, lock: &Lock) -> Result<LockGuard> {

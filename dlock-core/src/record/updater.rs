@@ -177,8 +177,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         if snapshot.is_ok() {
             self.record_round_trip(sent);
         }
-        // A read never changes anything, even if the store reports an unknown outcome.
-        snapshot.map_err(|error| error.with_effect(Effect::NotApplied))
+        snapshot.map_err(Error::of_read)
     }
 
     /// Decides which entries of a record have expired.

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A result with an [`Error`] of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -74,6 +75,8 @@ struct Inner {
     lost: Option<LostCause>,
     is_not_set_up: bool,
     has_lasted: bool,
+    /// Whether the request may have been sent, although it has no effect.
+    is_of_read: bool,
 }
 
 impl Error {
@@ -94,6 +97,7 @@ impl Error {
             lost: None,
             is_not_set_up: false,
             has_lasted: false,
+            is_of_read: false,
         }))
     }
 
@@ -111,7 +115,20 @@ impl Error {
 
     /// The error for a request that got no reply. `effect` says whether the store may have carried it out.
     pub(crate) fn no_answer(effect: Effect) -> Self {
-        Self::new(ErrorKind::Unavailable, "the store did not answer in time").with_effect(effect)
+        Self::new(ErrorKind::Unavailable, "the store did not answer in time").of_read().with_effect(effect)
+    }
+
+    /// A read never changes anything, even if the store reports an unknown outcome.
+    pub(crate) fn of_read(mut self) -> Self {
+        self.0.is_of_read = true;
+        self.with_effect(Effect::NotApplied)
+    }
+
+    /// Whether a request that has failed after the time `took` has gone unanswered, as on a dead connection (rule K7). A driver may also
+    /// spend that time on refused connections, but then knows that it has sent nothing.
+    pub(crate) fn is_unanswered(&self, took: Duration, op_timeout: Duration) -> bool {
+        let may_be_sent = self.effect() == Effect::Unknown || self.0.is_of_read;
+        self.is_retryable() && may_be_sent && took >= op_timeout / 4 * 3
     }
 
     pub(crate) fn closed() -> Self {

@@ -149,3 +149,39 @@ async fn release_fails_within_op_timeout_and_goes_on_in_the_background() {
     store.pass(OUTAGE).await;
     assert!(!store.healthy_client().inspect("a").await.unwrap().is_held());
 }
+
+#[tokio::test(start_paused = true)]
+async fn call_that_waits_outlasts_one_unanswered_request() {
+    for call in ["lock", "limit", "permit", "all", "any", "scope", "job"] {
+        for lost in 0..4 {
+            let store = Faulty::new();
+            let locks = store.new_client();
+            store.lose_replies(lost..lost + 1);
+            let waited = async {
+                match call {
+                    "lock" => locks.lock("a").acquire().await.map(drop),
+                    "limit" => locks.lock("a").wait_at_most(LIMIT).acquire().await.map(drop),
+                    "permit" => locks.lock("a").permits(2).acquire().await.map(drop),
+                    "all" => locks.all(["a", "b", "c"]).acquire().await.map(drop),
+                    "any" => locks.any(["a", "b"]).acquire().await.map(drop),
+                    "scope" => locks.scope().acquire("a").await.map(drop),
+                    _ => run(locks.job("a").wait_at_most(LIMIT)).await.map(|ran| assert!(ran)),
+                }
+            };
+            let (waited, time) = store.timed(Box::pin(waited)).await;
+            assert!(waited.is_ok() && time < 6 * SECOND, "{call}, request {lost}: {waited:?} after {time:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_store_gets_a_second_request_only_from_a_call_with_time_left() {
+    let store = Faulty::new();
+    let locks = store.served_client().await;
+    store.lose_replies(0..1_000_000);
+    assert_fails(&store, locks.lock("a").try_acquire(), 5.0..=5.1).await;
+    assert_fails(&store, locks.lock("b").wait_at_most(3 * SECOND).acquire(), 3.0..=3.2).await;
+    assert_fails(&store, locks.lock("c").wait_at_most(7 * SECOND).acquire(), 7.0..=7.2).await;
+    assert_fails(&store, locks.lock("d").wait_at_most(LIMIT).acquire(), 10.0..=10.1).await;
+    assert_fails(&store, locks.lock("e").acquire(), 10.0..=10.1).await;
+}
