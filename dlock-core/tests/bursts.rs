@@ -404,3 +404,32 @@ async fn close_takes_no_longer_in_an_outage_if_the_client_holds_many_locks() {
         .await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn overload_leaves_most_of_the_capacity_to_calls_that_succeed() {
+    const SECOND: Duration = Duration::from_secs(1);
+    /// Calls per second. Each needs two requests.
+    const CAPACITY: u32 = 25;
+    for (has_permits, limit) in [(false, SECOND / 2), (false, SECOND), (true, SECOND)] {
+        run(|locks, _| async move {
+            let held = locks.lock("held").ttl(10 * TTL).acquire().await.unwrap();
+            let successes = async |rate: u32, seconds: u32| {
+                let began = locks.clock().now();
+                let mut calls = JoinSet::new();
+                for number in 0..rate * seconds {
+                    locks.clock().sleep_until(began + SECOND * number / rate).await;
+                    let lock = if has_permits { locks.lock("k").permits(20) } else { locks.lock(format!("k{number}")) };
+                    calls.spawn(lock.wait_at_most(limit).run(async |_| {}));
+                }
+                calls.join_all().await.iter().map(|ran| u32::from(ran.is_ok())).sum::<u32>()
+            };
+            let served = successes(5 * CAPACITY, 20).await;
+            println!("permits: {has_permits}, limit: {limit:?}, served: {served} of {}", 20 * CAPACITY);
+            assert!(served >= 20 * CAPACITY * 8 / 10);
+            locks.clock().sleep(5 * SECOND).await;
+            assert_eq!(successes(20, 2).await, 40);
+            held.check().unwrap();
+        })
+        .await;
+    }
+}

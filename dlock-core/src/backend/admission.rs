@@ -57,19 +57,45 @@ struct State {
 #[derive(Debug)]
 struct Line {
     last_number: u64,
-    waiting: BTreeMap<u64, oneshot::Sender<()>>,
+    /// Each with the time of its arrival.
+    waiting: BTreeMap<u64, (Moment, oneshot::Sender<()>)>,
     /// The requests that were sent after the newest answered one, in order, each with the end of its `op_timeout`.
     in_the_way: VecDeque<(u64, Moment)>,
     window: usize,
+    /// How long the last caller that gave up had waited for its turn. `None` if the line has been empty since.
+    gave_up_after: Option<Duration>,
+    /// How long the store took for the last request that had the lane to itself.
+    unloaded: Duration,
 }
 
 impl Line {
     fn new() -> Self {
-        Self { last_number: 0, waiting: BTreeMap::new(), in_the_way: VecDeque::new(), window: NARROWEST }
+        Self {
+            last_number: 0,
+            waiting: BTreeMap::new(),
+            in_the_way: VecDeque::new(),
+            window: NARROWEST,
+            gave_up_after: None,
+            unloaded: Duration::ZERO,
+        }
     }
 
     fn has_room(&self) -> bool {
         self.in_the_way.len() < self.window
+    }
+
+    /// While callers give up, the oldest one is about to give up too, and its request would be wasted. So the newest goes first, unless
+    /// the oldest has proved to be more patient.
+    fn take_next(&mut self, now: Moment) -> Option<(u64, oneshot::Sender<()>)> {
+        let (_, (arrived, _)) = self.waiting.first_key_value()?;
+        let may_give_up = self.gave_up_after.is_some_and(|limit| now.since(*arrived) < limit + limit / 4);
+        let (number, (_, turn)) = if may_give_up { self.waiting.pop_last()? } else { self.waiting.pop_first()? };
+        Some((number, turn))
+    }
+
+    /// Whether the client's own requests delay an answer so much that it could come too late for its caller.
+    fn is_too_slow_for_callers(&self, took: Duration) -> bool {
+        self.gave_up_after.is_some_and(|limit| took > (limit / 3).max(self.unloaded * 2))
     }
 
     /// Gives the room to the requests that wait. The caller wakes them after it has unlocked the state.
@@ -80,10 +106,13 @@ impl Line {
         }
         let mut admitted = Vec::new();
         while self.has_room()
-            && let Some((number, turn)) = self.waiting.pop_first()
+            && let Some((number, turn)) = self.take_next(now)
         {
             self.in_the_way.push_back((number, now + op_timeout));
             admitted.push(turn);
+        }
+        if self.waiting.is_empty() {
+            self.gave_up_after = None;
         }
         admitted
     }
@@ -103,8 +132,7 @@ pub(crate) struct Slot<'a> {
     number: u64,
     /// The request's time limit. A wait for a turn counts towards it only since the store's last answer.
     pub(crate) answer_by: Moment,
-    /// A later answer narrows the window.
-    quick_by: Moment,
+    sent: Moment,
     has_waited: bool,
     is_answered: bool,
     permit: Option<SemaphorePermit<'a>>,
@@ -170,7 +198,6 @@ impl Admission {
     /// If the lane has no room, also returns the signal for the request's turn.
     fn arrive(&self, lane: Lane, now: Moment) -> (Slot<'_>, Option<oneshot::Receiver<()>>) {
         let mut state = locked(&self.state);
-        let quick_by = now + self.quick(&state);
         let answer_by = now + self.op_timeout;
         let line = &mut state.lanes[lane as usize];
         let admitted = line.fill(now, self.op_timeout);
@@ -181,7 +208,7 @@ impl Admission {
             None
         } else {
             let (sender, turn) = oneshot::channel();
-            line.waiting.insert(number, sender);
+            line.waiting.insert(number, (now, sender));
             Some(turn)
         };
         drop(state);
@@ -191,17 +218,12 @@ impl Admission {
             lane,
             number,
             answer_by,
-            quick_by,
+            sent: now,
             has_waited: false,
             is_answered: false,
             permit: None,
         };
         (slot, turn)
-    }
-
-    /// How long a quick answer may take.
-    fn quick(&self, state: &State) -> Duration {
-        self.patience().min(state.shortest_ttl / TTL_SHARE)
     }
 
     fn patience(&self) -> Duration {
@@ -230,7 +252,7 @@ impl Slot<'_> {
         let admission = self.admission;
         let now = admission.clock.now();
         let mut state = locked(&admission.state);
-        self.quick_by = now + admission.quick(&state);
+        self.sent = now;
         self.answer_by = (arrived.max(state.last_answer) + admission.op_timeout).max(now + admission.patience());
         let line = &mut state.lanes[self.lane as usize];
         if line.waiting.remove(&self.number).is_some() {
@@ -247,9 +269,10 @@ impl Drop for Slot<'_> {
     fn drop(&mut self) {
         let now = self.admission.clock.now();
         let mut state = locked(&self.admission.state);
-        let State { lanes, last_answer, .. } = &mut *state;
+        let State { lanes, last_answer, shortest_ttl } = &mut *state;
         let line = &mut lanes[self.lane as usize];
-        if line.waiting.remove(&self.number).is_some() {
+        if let Some((arrived, _turn)) = line.waiting.remove(&self.number) {
+            line.gave_up_after = Some(now.since(arrived));
             return;
         }
         if self.is_answered {
@@ -261,8 +284,15 @@ impl Drop for Slot<'_> {
             Some(index) => drop(line.in_the_way.remove(index)),
             None => {}
         }
+        let took = now.since(self.sent);
+        let is_slow =
+            took > self.admission.patience().min(*shortest_ttl / TTL_SHARE) || line.is_too_slow_for_callers(took);
+        let was_alone = line.in_the_way.is_empty() && !self.has_waited;
+        if was_alone && self.is_answered {
+            line.unloaded = took;
+        }
         // A window that is not used goes back to its narrowest, because the store may be slower at the next burst.
-        if now > self.quick_by || (line.in_the_way.is_empty() && !self.has_waited) {
+        if is_slow || was_alone {
             line.window = NARROWEST.max(line.window - 1);
         } else if self.has_waited && self.is_answered {
             line.window = MAX_UNANSWERED.min(line.window + 1);
