@@ -41,6 +41,7 @@ impl Lock {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(alias = "rwlock")]
     pub fn shared(mut self) -> Self {
         self.0.mode = Some(Mode::Shared);
         self
@@ -63,6 +64,7 @@ impl Lock {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(alias = "semaphore")]
     pub fn permits(mut self, limit: u32) -> Self {
         self.0.mode = NonZeroU32::new(limit).map(|limit| Mode::Permit { limit });
         self
