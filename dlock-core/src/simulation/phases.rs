@@ -5,7 +5,7 @@ use super::call::Call;
 use super::model::Rule;
 use super::world::{PROCESSES, Process, World};
 use super::{faults, observer, pressure, purging, rollout, work};
-use crate::{LockInfo, Result, locked};
+use crate::{LockInfo, LockKey, Result, locked};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -100,7 +100,15 @@ impl World {
         };
         let processes = locked(&self.processes).clone();
         let calls = processes.into_iter().map(|one| Call::new(self.clone(), one).start("a roll call".into(), take_all));
-        let ended = self.clock.timeout_at(self.clock.now() + ROLL_CALL, join_all(calls)).await;
+        let now = self.clock.now();
+        let mut limit = now + ROLL_CALL;
+        for key in work::KEYS {
+            // A client that has just noticed a step of the store's clock waits for an expired entry once more (rule C2).
+            if locked(&self.table).has_distrusted_entries(&LockKey::new(*key).unwrap(), now) {
+                limit = limit + self.settings.ttl * 2;
+            }
+        }
+        let ended = self.clock.timeout_at(limit, join_all(calls)).await;
         self.model().meet(Rule::WaitersAreServed);
         if ended.is_none_or(|calls| calls.iter().any(Result::is_err)) {
             self.model().violation(Rule::WaitersAreServed, "the roll call does not end in time");
