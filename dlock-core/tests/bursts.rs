@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore, Parked};
 use dlock_core::memory::Memory;
 use dlock_core::{
-    Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, Job, JobOutcome, Lease,
+    Attempt, Capabilities, Clock, Deadline, Effect, Error, ErrorKind, FencingToken, HolderId, Job, JobOutcome, Lease,
     LockBackend, LockGuard, LockInfo, LockKey, Locks, LocksBuilder, Moment, Release, Request, Result, Ticket,
 };
 use futures_core::stream::BoxStream;
@@ -36,7 +36,7 @@ impl Server {
     async fn serve(&self, answer_by: Moment) -> Result<()> {
         if self.is_silent.load(Ordering::SeqCst) {
             self.clock.sleep_until(answer_by).await;
-            return Err(Error::new(ErrorKind::Unavailable, "the server is silent"));
+            return Err(Error::new(ErrorKind::Unavailable, "the server is silent").with_effect(Effect::Unknown));
         }
         let sent = self.clock.now();
         let _turn = self.order.lock().await;
@@ -382,7 +382,9 @@ async fn each_call_of_a_burst_reports_an_outage_after_op_timeout() {
                 }
             };
             assert_eq!(burst(guards.into_iter().map(fail)).await, [ErrorKind::Unavailable; 600], "{call}");
-            assert_eq!(locks.clock().now().since(began), OP_TIMEOUT, "{call}");
+            // A call that waits tries once more (rule K7).
+            let tries = if call == "acquire" { 2 } else { 1 };
+            assert_eq!(locks.clock().now().since(began), tries * OP_TIMEOUT, "{call}");
         })
         .await;
     }
@@ -398,6 +400,35 @@ async fn close_takes_no_longer_in_an_outage_if_the_client_holds_many_locks() {
             assert_eq!(locks.close().await.unwrap_err().kind(), ErrorKind::Unavailable);
             // The client waits for the releases, and then for their repetitions.
             assert_eq!(locks.clock().now().since(began), 2 * OP_TIMEOUT, "{count} locks");
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overload_leaves_most_of_the_capacity_to_calls_that_succeed() {
+    const SECOND: Duration = Duration::from_secs(1);
+    /// Calls per second. Each needs two requests.
+    const CAPACITY: u32 = 25;
+    for (has_permits, limit) in [(false, SECOND / 2), (false, SECOND), (true, SECOND)] {
+        run(|locks, _| async move {
+            let held = locks.lock("held").ttl(10 * TTL).acquire().await.unwrap();
+            let successes = async |rate: u32, seconds: u32| {
+                let began = locks.clock().now();
+                let mut calls = JoinSet::new();
+                for number in 0..rate * seconds {
+                    locks.clock().sleep_until(began + SECOND * number / rate).await;
+                    let lock = if has_permits { locks.lock("k").permits(20) } else { locks.lock(format!("k{number}")) };
+                    calls.spawn(lock.wait_at_most(limit).run(async |_| {}));
+                }
+                calls.join_all().await.iter().map(|ran| u32::from(ran.is_ok())).sum::<u32>()
+            };
+            let served = successes(5 * CAPACITY, 20).await;
+            println!("permits: {has_permits}, limit: {limit:?}, served: {served} of {}", 20 * CAPACITY);
+            assert!(served >= 20 * CAPACITY * 8 / 10);
+            locks.clock().sleep(5 * SECOND).await;
+            assert_eq!(successes(20, 2).await, 40);
+            held.check().unwrap();
         })
         .await;
     }

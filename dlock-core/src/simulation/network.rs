@@ -22,7 +22,11 @@ pub(super) enum Condition {
     LosesOne,
     /// Requests and replies take up to some seconds.
     Slow,
+    /// Each reply takes this long.
+    Lagging(Duration),
     Refusing,
+    /// The store carries out each request, but the connection is reset before the reply.
+    Resetting,
     Silent,
     /// The store answers with an error that no backend knows.
     Maintenance,
@@ -126,7 +130,16 @@ impl Link {
                 if one_in(2) {
                     pending::<()>().await;
                 }
-                Err(Error::new(ErrorKind::Unavailable, "the connection was reset").with_effect(Effect::Unknown))
+                Err(reset())
+            }
+            Condition::Resetting => {
+                request();
+                Err(reset())
+            }
+            Condition::Lagging(delay) => {
+                let answer = request();
+                clock.sleep(delay).await;
+                Ok(answer)
             }
             Condition::Slow => {
                 let slowness = || up_to(pick(&[1, 400, 1_000, 3_000]));
@@ -155,4 +168,8 @@ impl Link {
             request();
         });
     }
+}
+
+fn reset() -> Error {
+    Error::new(ErrorKind::Unavailable, "the connection was reset").with_effect(Effect::Unknown)
 }

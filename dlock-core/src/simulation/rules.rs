@@ -12,20 +12,31 @@ macro_rules! rules {
     };
 }
 
+/// A store has seen the situation of a rule.
+#[derive(Debug)]
+pub(super) struct Sighting {
+    pub(super) rule: Rule,
+    pub(super) violation: Option<String>,
+}
+
 rules! {
     OneHolder: "a call wants a lock that has a valid holder",
     SmallestLimitCounts: "permits with different limits are held together",
+    NobodyOvertakesAWaiter: "a reader or a permit is queued, although the holders have room for it",
+    IdStaysInItsSession: "a call adds an entry in a second session",
     TokensGrow: "a key gets a further token",
     StoreKeepsValidLease: "a lease is extended",
     NewGuardIsValid: "a call returns a guard after a pause",
     LossStopsTheBody: "a body loses its lock",
     LeaseIsRenewedInTime: "a renewal is due during a fault",
     LeaseOutlastsShortOutages: "a holder loses its lock",
+    SlowStoreCostsNoLock: "each reply to a holder is slow for three TTLs",
     FullTtlFollowsAWait: "a lease that was short after a wait is extended",
     BreakIsNoticed: "the operator breaks a running holder",
     HoldEndsAtItsLimit: "a hold reaches its max_hold",
     CallEndsAtItsLimit: "a call reaches its wait_at_most",
     HealthyCallSucceeds: "a call runs after the faults have ended",
+    UsedClientWorksLikeANewOne: "a service with short time limits has met an outage",
     FreeLockIsGranted: "a lock becomes free for a waiter",
     WaiterOutlastsRefusals: "a queued call meets a short fault in a run with refusals",
     AbandonedEntryIsRemoved: "a process no longer wants a lock, soon after a fault",
