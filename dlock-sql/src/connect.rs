@@ -90,7 +90,8 @@ impl<DB: SqlDatabase> SqlStore<DB> {
 
     /// Creates or upgrades the tables in the database at the given URL. Returns a message for `dlock init`.
     ///
-    /// Also adds the index for listings while other clients go on, which may take minutes. If that fails, the message says so.
+    /// If the table has 10,000 rows of unused locks, also adds the index for listings while other clients go on. That may take minutes, and
+    /// a warning in the log then says why. If the index is not ready afterwards, the message says so.
     ///
     /// # Cancel safety
     /// If the future is dropped, MySQL may have created only some of the tables. Call `init` again to create the rest.

@@ -34,6 +34,20 @@ pub(crate) fn judge(reply: &Reply, table: &str, found: &Found, replication: &Rep
         None => diagnosis.ok("table", format!("the locks are in {table}")),
     }
 
+    if is_not("collation", &["C"]) {
+        let advice = format!(
+            "the column key lacks COLLATE \"C\", so listings by prefix and the batches of earlier clients may read every row; at a quiet \
+             time, run ALTER TABLE {table} ALTER key TYPE text COLLATE \"C\""
+        );
+        diagnosis.warn("collation", advice);
+    } else if is_not("key_type", &["varbinary"]) {
+        let advice = format!(
+            "the column key is not varbinary, so different keys may count as one, and batches may read every row; at a quiet time, run \
+             ALTER TABLE {table} MODIFY `key` varbinary(255)"
+        );
+        diagnosis.warn("collation", advice);
+    }
+
     let needed = [("fsync", "on"), ("innodb_flush_log_at_trx_commit", "1")];
     match needed.iter().find(|(name, value)| is_not(name, &[value, "3"])) {
         Some((name, value)) => diagnosis.warn(

@@ -2,7 +2,7 @@
 
 use crate::prepared::Prepared;
 use crate::reply::Reply;
-use crate::statements::{Arg, Query, Statements};
+use crate::statements::{Arg, Query, Statements, Terms};
 use crate::target::{Endpoint, Target};
 use async_trait::async_trait;
 use dlock_sql_fence::SqlFence;
@@ -22,7 +22,12 @@ pub trait Dialect: Database {
     /// `has_pooler` is the parameter `pooler`.
     fn statements(table: &str, has_pooler: bool) -> Statements;
 
-    /// A form of the statement that changes no setting, if the statement may change one. It fails where the setting is needed.
+    /// The statements in front of each request. They return no row.
+    fn preamble(_terms: &Terms) -> String {
+        String::new()
+    }
+
+    /// A form of the statement in which a pooler sees no setting. It fails where the setting is needed.
     fn without_settings(_sql: &str) -> Option<String> {
         None
     }

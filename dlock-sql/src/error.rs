@@ -150,6 +150,8 @@ fn classify_mysql(number: u16) -> (Problem, Effect) {
         1054 => (Problem::Column, NotApplied),
         // The server does not support the statement or part of it.
         1064 | 1093 | 1235 | 1305 | 3569 => (Problem::Unsupported, NotApplied),
+        // `max_join_size` or `sql_safe_updates` forbids the statement.
+        1104 | 1175 => (Problem::Unsupported, NotApplied),
         // The row has changed or already exists, or there was a deadlock. A Galera cluster reports conflicts between its nodes as
         // deadlocks, and Group Replication as a rollback during the commit.
         1020 | 1062 | 1213 | 3101 => (Problem::Conflict, NotApplied),

@@ -4,6 +4,7 @@ use crate::connections::Connections;
 use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
 use crate::error::{Caller, Problem, classify, explain, is_disconnected, no_row};
+use crate::index::Index;
 use crate::login::Login;
 use crate::options::SqlOptions;
 use crate::reply::{Reply, snapshot};
@@ -88,13 +89,16 @@ impl<DB: Dialect> LockTable<DB> {
         let before = self.explained(self.migrate().await).await?;
         let found = self.find().await?;
         let summary = schema::summary(&self.options.table, before);
-        let index = if summary.is_ok() { Box::pin(crate::index::add(self)).await } else { String::new() };
+        let summary = summary.map(|summary| match &found.full_name {
+            Some(name) if *name != self.options.table => format!("{summary}; its full name is {name}"),
+            _ => summary,
+        });
+        let message = match summary {
+            Ok(summary) => Ok(Box::pin(Index::of(self, &found).add(summary)).await),
+            failed => failed,
+        };
         self.connections.close().await;
-        let summary = summary?;
-        Ok(match found.full_name.filter(|name| *name != self.options.table) {
-            Some(name) => format!("{summary}; its full name is {name}{index}"),
-            None => summary + &index,
-        })
+        message
     }
 
     /// Adds the cause to the error of a first request.
@@ -154,7 +158,7 @@ impl<DB: Dialect> LockTable<DB> {
         let mut may_reconnect = true;
         loop {
             match self.connections.run(sql, args, answer_by).await {
-                // At the isolation level `serializable`, even a read can conflict with a write.
+                // In a deadlock or a Galera cluster, even a read can lose to a write.
                 Err(error) if classify(&error).0 == Problem::Conflict && conflicts.next().is_some() => {}
                 // The server may have closed the connection while it was idle.
                 Err(error) if is_disconnected(&error) && may_reconnect => may_reconnect = false,

@@ -8,20 +8,47 @@ use crate::reply::{reading, snapshot};
 use crate::statements::Arg;
 use dlock_core::record::{Change, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 
+/// RDS Proxy stops sharing a connection after a statement of more than 16 kB. This leaves room for the SQL around the rows.
+const MOST_BYTES_FOR_POOLER: usize = 14_000;
+
 /// Reports that the server has refused a statement for many rows. The callers then send their requests alone, which may succeed.
 pub(crate) fn note_refusal<DB: Dialect>(table: &LockTable<DB>, error: &Error) {
     let Some(error) = driver_error(error).filter(|error| is_refused(error)) else { return };
-    if classify(error).0 == Problem::Unsupported {
+    let warning = if classify(error).0 == Problem::Unsupported {
         table.updates_many.store(false, Ordering::Relaxed);
+        "the database has refused a statement for many locks, so each lock gets its own"
+    } else {
+        // A constraint or a row policy may have refused only one of the keys.
+        "the database has refused a statement for many locks; trying these locks one by one"
+    };
+    table.connections.warn_once(warning, error);
+}
+
+/// Divides a batch into parts that each fit into one statement.
+fn parts<'a, DB: Dialect, T>(table: &LockTable<DB>, batch: &'a [T], row: impl Fn(&T) -> Value) -> Vec<&'a [T]> {
+    if !table.options.pooler {
+        return vec![batch];
     }
-    table
-        .connections
-        .warn_once("the database has refused a statement for many locks, so each lock gets its own", error);
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
+    for (index, item) in batch.iter().enumerate() {
+        // A backslash in any row gives the whole argument its longest encoding.
+        let more = DB::query("$1", &[Arg::Text(&format!("{}\\", row(item)))]).0.len();
+        if bytes + more > MOST_BYTES_FOR_POOLER && index > start {
+            parts.push(&batch[start..index]);
+            start = index;
+            bytes = 0;
+        }
+        bytes += more;
+    }
+    parts.push(&batch[start..]);
+    parts
 }
 
 pub(crate) async fn read<DB: Dialect>(
@@ -29,8 +56,17 @@ pub(crate) async fn read<DB: Dialect>(
     keys: &[LockKey],
     answer_by: Moment,
 ) -> Result<Vec<Result<Snapshot<i64>>>> {
+    let reads: Vec<_> = parts(table, keys, name).into_iter().map(|keys| read_part(table, keys, answer_by)).collect();
+    Ok(try_join_all(reads).await?.into_iter().flatten().collect())
+}
+
+async fn read_part<DB: Dialect>(
+    table: &LockTable<DB>,
+    keys: &[LockKey],
+    answer_by: Moment,
+) -> Result<Vec<Result<Snapshot<i64>>>> {
     let sent = Clock::system().now();
-    let names = Value::from_iter(keys.iter().map(|key| json!({ "name": key.as_str() }))).to_string();
+    let names = Value::from_iter(keys.iter().map(name)).to_string();
     let reply = match table.run(&table.sql.read_many, &[Arg::Text(&names)], answer_by).await {
         // Older servers have no `JSON_TABLE`.
         Err(error) if !error.is_retryable() => {
@@ -45,6 +81,20 @@ pub(crate) async fn read<DB: Dialect>(
 }
 
 pub(crate) async fn swap<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
+    let parts = parts(table, changes, |change| row(change, i64::MIN));
+    let swaps: Vec<_> = parts.iter().map(|part| swap_part(table, part)).collect();
+    let mut outcomes = Vec::new();
+    for part in join_all(swaps).await {
+        match part {
+            // Another part may have been written.
+            Err(error) if parts.len() > 1 => return Err(error.with_effect(Effect::Unknown)),
+            part => outcomes.extend(part?),
+        }
+    }
+    Ok(outcomes)
+}
+
+async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
     let sql = &table.sql;
     let sent = Clock::system().now();
     let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap_or(sent);
@@ -92,14 +142,23 @@ pub(crate) async fn delete<DB: Dialect>(table: &LockTable<DB>, rows: &[(LockKey,
     if !table.updates_many.load(Ordering::Relaxed) {
         return Ok(None);
     }
-    let rows = Value::from_iter(rows.iter().map(|(key, version)| json!({ "name": key.as_str(), "expected": version })));
-    match table.run(&table.sql.purge_many, &[Arg::Text(&rows.to_string())], Moment::MAX).await {
-        Err(error) if error.kind() == ErrorKind::Unexpected => {
-            note_refusal(table, &error);
-            Ok(None)
+    let row = |(key, version): &(LockKey, i64)| json!({ "name": key.as_str(), "expected": version });
+    let mut deleted = 0;
+    for part in parts(table, rows, row) {
+        let rows = Value::from_iter(part.iter().map(row)).to_string();
+        match table.run(&table.sql.purge_many, &[Arg::Text(&rows)], Moment::MAX).await {
+            Err(error) if error.kind() == ErrorKind::Unexpected => {
+                note_refusal(table, &error);
+                return Ok(None);
+            }
+            reply => deleted += reply?.affected,
         }
-        reply => Ok(Some(reply?.affected)),
     }
+    Ok(Some(deleted))
+}
+
+fn name(key: &LockKey) -> Value {
+    json!({ "name": key.as_str() })
 }
 
 fn row(change: &Change<i64>, next: i64) -> Value {

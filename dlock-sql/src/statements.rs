@@ -1,5 +1,6 @@
 //! [`Statements`]: the SQL for one lock table, and its arguments. In both dialects, `$1` to `$9` stand for the arguments.
 
+use crate::index::IndexStatements;
 use dlock_core::LockKey;
 use sqlx::AssertSqlSafe;
 
@@ -51,11 +52,7 @@ pub struct Statements {
     pub scan_used: String,
     /// Like `scan`, but the index serves it, and it may leave out rows that are not notes.
     pub scan_notes: String,
-    /// Returns a row if the table has the index for listings. Its number is 1 if the index is complete. Otherwise, its record is the
-    /// statement that drops the index.
-    pub index: String,
-    /// Add that index while clients use the table. They run one after the other in a session of their own.
-    pub add_index: Vec<String>,
+    pub index: IndexStatements,
     /// Returns the rows that have been idle for a given number of seconds, ordered by key. Arguments: the last key of the
     /// previous page, and the minimum idle time in seconds.
     pub unused: String,
@@ -90,6 +87,13 @@ pub struct GateStatements {
     pub update_and_open_unflushed: String,
     /// Opens the session's gate. On PostgreSQL, each statement that does so returns the session's id as the token. Argument: key.
     pub open: String,
+}
+
+/// How the server should run one request.
+#[derive(Debug)]
+pub struct Terms {
+    /// Whether a pooler should see no setting in the request.
+    pub hides_settings: bool,
 }
 
 #[derive(Clone, Copy, Debug)]

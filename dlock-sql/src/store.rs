@@ -219,7 +219,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         let found = self.table.find().await?;
         let replication = DB::replication(&self.table).await?;
         let mut diagnosis = crate::diagnosis::judge(&settings, &self.table.options.table, &found, &replication);
-        crate::index::judge(&self.table, &mut diagnosis).await?;
+        crate::index::Index::of(&self.table, &found).judge(&mut diagnosis).await?;
         Ok(diagnosis)
     }
 

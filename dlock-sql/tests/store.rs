@@ -9,6 +9,8 @@ mod failover;
 mod faults;
 #[path = "galera.rs"]
 mod galera;
+#[path = "index.rs"]
+mod index;
 #[path = "late_tasks.rs"]
 mod late_tasks;
 #[path = "purge.rs"]

@@ -12,14 +12,14 @@ use crate::login::Login;
 use crate::options::SqlOptions;
 use crate::prepared::{OTHER_SESSION, Prepared, lacks_language};
 use crate::reply::Reply;
-use crate::statements::{Arg, Query};
+use crate::statements::{Arg, Query, Terms};
 use crate::target::Target;
 use dlock_core::record::is_urgent;
 use dlock_core::{Clock, Moment, locked};
 use permits::Permits;
 use session::Slot;
 use sqlx::pool::PoolOptions;
-use sqlx::{Connection, Pool};
+use sqlx::{AssertSqlSafe, Connection, Pool};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -57,7 +57,26 @@ pub(crate) struct Connections<DB: Dialect> {
 }
 
 /// A statement as text, and in its prepared form if it has one.
-pub(crate) struct Statement(Query, Option<Prepared>);
+pub(crate) struct Statement {
+    text: Query,
+    prepared: Option<Prepared>,
+    preamble: Preamble,
+}
+
+/// The form of [`Dialect::preamble`] in front of a statement.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Preamble {
+    None,
+    Plain,
+    Hidden,
+}
+
+impl Statement {
+    /// A statement that must be alone in its request, or that begins or ends a transaction.
+    pub(crate) fn bare(sql: &str) -> Self {
+        Self { text: AssertSqlSafe(sql.to_owned()), prepared: None, preamble: Preamble::None }
+    }
+}
 
 pub(crate) const SEEMS_POOLED: &str =
     "the server can't order this client's waiters; behind a pooler, add pooler=true to the URL";
@@ -119,7 +138,7 @@ impl<DB: Dialect> Connections<DB> {
 
     pub(crate) fn statement(&self, sql: &str, args: &[Arg<'_>]) -> Statement {
         let prepared = self.has_sessions.load(Ordering::Relaxed).then(|| DB::prepared(sql, args));
-        Statement(DB::query(sql, args), prepared.flatten())
+        Statement { text: DB::query(sql, args), prepared: prepared.flatten(), preamble: Preamble::Plain }
     }
 
     /// Reports a failure that no caller sees, because the client goes on without the statement.
@@ -146,7 +165,8 @@ impl<DB: Dialect> Connections<DB> {
     pub(crate) async fn run(self: &Arc<Self>, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
         let answer_by = self.limit(answer_by);
         if let Some(plain) = self.avoids_settings.load(Ordering::Relaxed).then(|| DB::without_settings(sql)).flatten() {
-            match self.spawn(self.statement(&plain, args), answer_by).await {
+            let statement = Statement { preamble: Preamble::Hidden, ..self.statement(&plain, args) };
+            match self.spawn(statement, answer_by).await {
                 Err(error) if DB::needs_settings(&error) => self.avoids_settings.store(false, Ordering::Relaxed),
                 reply => return reply,
             }
@@ -198,6 +218,7 @@ impl<DB: Dialect> Connections<DB> {
         let reply = self.exchange(&mut borrowed, query, answer_by).await;
         match &reply {
             reply if is_reusable(reply) => self.idle.keep(borrowed),
+            Err(error) if DB::needs_settings(error) => self.idle.keep(borrowed),
             Err(error) if error.as_database_error().is_some() && !is_wrong_server(error) => {
                 self.idle.return_to_pool(borrowed);
             }
@@ -208,10 +229,13 @@ impl<DB: Dialect> Connections<DB> {
 
     /// Sends a statement on this connection, and applies what its failure says about the other connections.
     async fn exchange(&self, borrowed: &mut Borrowed<DB>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
-        let Statement(text, prepared) = query;
+        let Statement { text, prepared, preamble } = query;
+        let terms = Terms { hides_settings: preamble == Preamble::Hidden };
+        let preamble = if preamble == Preamble::None { String::new() } else { DB::preamble(&terms) };
+        let request = |query: Query| AssertSqlSafe(format!("{preamble}{}", query.0));
         let send = async {
             if let Some(prepared) = prepared.filter(|_| self.prepares.load(Ordering::Relaxed)) {
-                match DB::send(&mut borrowed.connection, prepared.query(&mut borrowed.prepared)).await {
+                match DB::send(&mut borrowed.connection, request(prepared.query(&mut borrowed.prepared))).await {
                     Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(SEEMS_POOLED, &error),
                     Err(error) if lacks_language(&error) => {
                         self.prepares.store(false, Ordering::Relaxed);
@@ -220,7 +244,7 @@ impl<DB: Dialect> Connections<DB> {
                     reply => return reply.inspect_err(|_| borrowed.prepared.clear()),
                 }
             }
-            DB::send(&mut borrowed.connection, text).await
+            DB::send(&mut borrowed.connection, request(text)).await
         };
         let reply = Clock::system().timeout_at(answer_by, send).await.unwrap_or_else(|| Err(timed_out()));
         match &reply {

@@ -1,5 +1,8 @@
 //! The parts that are specific to PostgreSQL.
 
+mod index;
+mod settings;
+
 use crate::config::POLL_INTERVAL;
 use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
@@ -8,12 +11,13 @@ use crate::lock_table::LockTable;
 use crate::prepared::{FREQUENT, Prepared};
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, in_text};
+use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, Terms, in_text};
 use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
 use async_trait::async_trait;
 use dlock_core::Result;
 use dlock_sql_fence::SqlFence;
+use settings::{BY_INDEX_IF, COMMIT};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::{AssertSqlSafe, PgConnection, Postgres};
 use std::sync::Arc;
@@ -24,7 +28,6 @@ use std::sync::atomic::Ordering;
 /// Each write creates a new version of a row. The `fillfactor` leaves space for it on the same page.
 pub fn postgres_schema(table: &str) -> String {
     let fences = postgres_fences(&fences_beside(table));
-    let index = index(table);
     format!(
         "CREATE TABLE IF NOT EXISTS {table} (key text COLLATE \"C\" PRIMARY KEY, version bigint NOT NULL, record text NOT NULL, \
          holders text NOT NULL, expires timestamptz, last_token bigint NOT NULL DEFAULT 0, changed timestamptz NOT NULL) \
@@ -33,18 +36,8 @@ pub fn postgres_schema(table: &str) -> String {
          ADD COLUMN IF NOT EXISTS last_token bigint NOT NULL DEFAULT 0; \
          UPDATE {table} SET last_token = substring(record FROM '\"last_token\":([0-9]{{1,18}})')::bigint \
          WHERE last_token = 0 AND record ~ '\"last_token\":[0-9]{{1,18}}'; \
-         CREATE INDEX {index}; {fences}; COMMENT ON TABLE {table} IS 'dlock schema {VERSION}'"
+         {fences}; COMMENT ON TABLE {table} IS 'dlock schema {VERSION}'"
     )
-}
-
-/// PostgreSQL cuts a name after 63 bytes.
-fn index_name(table: &str) -> String {
-    format!("{:.56}_in_use", table.rsplit('.').next().unwrap_or(table))
-}
-
-/// The index for listings. It has only the locks in use and the notes.
-fn index(table: &str) -> String {
-    format!("IF NOT EXISTS {} ON {table} (expires) WHERE {NOT_IDLE} OR key LIKE '%note'", index_name(table))
 }
 
 /// The SQL that creates the table for fencing tokens in PostgreSQL. If your locks are in another store, such as Redis, you need
@@ -64,14 +57,6 @@ const MICROS: &str = "(extract(epoch FROM clock_timestamp()) * 1000000)::bigint 
 const READ_ONLY: &str = "CASE WHEN current_setting('transaction_read_only')::bool THEN pg_is_in_recovery() OR NOT EXISTS \
                          (SELECT FROM pg_show_all_settings() WHERE name = 'default_transaction_read_only' \
                          AND source IN ('user', 'database', 'database user', 'client', 'session')) ELSE false END AS read_only";
-
-/// If `synchronous_commit` is off, turns it on for this transaction. Otherwise, a crash could undo a grant.
-const COMMIT: &str =
-    "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
-
-/// Stands in for [`COMMIT`], and fails the statement if `synchronous_commit` is off. The server's error quotes the text.
-const COMMIT_OR_FAIL: &str = "CASE current_setting('synchronous_commit') WHEN 'off' \
-                              THEN ('dlock will turn on synchronous_commit, which is ' || current_setting('synchronous_commit'))::int END";
 
 /// The key of the advisory lock that a client holds while it creates the tables.
 const INIT_LOCK: i64 = 0x646c_6f63_6b00;
@@ -130,7 +115,7 @@ fn overwrite(table: &str, values: &str, rows: &str, changed: &str) -> String {
 /// Keeps those rows `c` whose row `l` in the table meets a condition, unless another transaction has locked it.
 fn unlocked(table: &str, condition: &str) -> String {
     format!(
-        "CROSS JOIN LATERAL (SELECT FROM {table} l WHERE l.key = c.name COLLATE \"C\" AND {condition} FOR UPDATE SKIP LOCKED) locked"
+        "CROSS JOIN LATERAL (SELECT FROM {table} l WHERE l.key = c.name AND {condition} FOR UPDATE SKIP LOCKED) locked"
     )
 }
 
@@ -142,22 +127,22 @@ fn take_many(table: &str, gate: &str) -> String {
         format!("(SELECT * FROM wanted WHERE NOT is_new) c {}", unlocked(table, &may_take("c.number", "c.sent")));
     let update = overwrite(table, values, &idle, SELDOM_CHANGED);
     format!(
-        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {FREQUENT}\
+        "{FREQUENT}\
          WITH asked AS MATERIALIZED (SELECT c.*, l.version, l.record, {MICROS}, pg_try_advisory_xact_lock({gate}) AS is_open \
          FROM unnest(ARRAY(SELECT jsonb_array_elements($1::jsonb))) take CROSS JOIN jsonb_to_record(take) c (name text, next bigint, \
          first_text text, second_text text, holders text, expires bigint, further bigint, sent bigint) \
-         LEFT JOIN LATERAL (SELECT version, record FROM {table} WHERE key = c.name COLLATE \"C\" LIMIT 1) l ON true), \
-         wanted AS (SELECT name COLLATE \"C\" AS name, next, {record} AS record, holders, number, number + further AS last_token, sent, \
+         LEFT JOIN LATERAL (SELECT version, record FROM {table} WHERE key = c.name LIMIT 1) l ON true), \
+         wanted AS (SELECT name, next, {record} AS record, holders, number, number + further AS last_token, sent, \
          timestamptz 'epoch' + expires * interval '1 microsecond' AS expires, version IS NULL AS is_new \
          FROM asked WHERE is_open AND number < expires), \
          inserted AS (INSERT INTO {table} (key, version, record, holders, expires, last_token, changed) \
-         SELECT name, {values}, clock_timestamp() FROM wanted c WHERE is_new ORDER BY name \
+         SELECT name, {values}, clock_timestamp() FROM wanted c WHERE is_new ORDER BY name COLLATE \"C\" \
          ON CONFLICT (key) DO NOTHING RETURNING key, version, record, {COMMIT}), \
          updated AS ({update} RETURNING l.key, l.version, l.record, {COMMIT}) \
          SELECT {MICROS}, convert_to(name, 'UTF8') AS key, coalesce(taken.version, asked.version) AS version, \
          coalesce(taken.record, asked.record) AS record, CASE WHEN is_open THEN 1::bigint END AS token FROM asked \
          LEFT JOIN (SELECT key, version, record FROM inserted UNION ALL SELECT key, version, record FROM updated) taken \
-         ON taken.key = name COLLATE \"C\""
+         ON taken.key = name"
     )
 }
 
@@ -173,7 +158,7 @@ fn gate_statements(table: &str) -> GateStatements {
     // The statement sees the table as it was at its start, except where it locks a row.
     let take = |before: &str, passing: &str| {
         format!(
-            "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {before}{FREQUENT}\
+            "{before}{FREQUENT}\
              WITH gate AS MATERIALIZED (SELECT {MICROS}{passing}), \
              taken AS (INSERT INTO {table} AS l (version, record, holders, expires, last_token, key, changed) \
              SELECT $1, {record}, $3, {EXPIRES}, number + $5, $6, clock_timestamp() FROM gate WHERE number < $4 \
@@ -280,10 +265,21 @@ impl Dialect for Postgres {
              WHERE c.relname = lower('{name}') AND c.relkind IN ('r', 'p') AND c.relpersistence <> 't'"
         );
         // The join returns a row even if the table is empty, because the client always needs `read_only`.
-        let scan = format!(
-            "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} \
-             FROM (VALUES (1)) one LEFT JOIN {table} l ON starts_with(l.key, $1)"
-        );
+        let scan = |rows: &str| {
+            format!(
+                "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record, {READ_ONLY} \
+                 FROM (VALUES (1)) one LEFT JOIN {rows} l ON starts_with(l.key, $1)"
+            )
+        };
+        let scan_by_index = |conditions: &[&str]| {
+            let rows = |condition| {
+                format!(
+                    "(SELECT key, version, record FROM {table} WHERE starts_with(key, $1) AND {condition} ORDER BY expires)"
+                )
+            };
+            let rows: Vec<_> = conditions.iter().map(rows).collect();
+            format!("{BY_INDEX_IF}row_security_active('{table}'); {}", scan(&format!("({})", rows.join(" UNION ALL "))))
+        };
         let update_many = overwrite(
             table,
             "c.next, c.record, c.holders, timestamptz 'epoch' + c.expires * interval '1 microsecond', c.last_token",
@@ -309,6 +305,9 @@ impl Dialect for Postgres {
                  WHERE name IN ('fsync', 'synchronous_commit', 'synchronous_standby_names') \
                  UNION ALL SELECT 'version', 'PostgreSQL ' || split_part(current_setting('server_version'), ' ', 1) \
                  UNION ALL SELECT 'replicas', count(*)::text FROM pg_stat_replication \
+                 UNION ALL SELECT 'collation', collname::text \
+                 FROM pg_attribute JOIN pg_collation c ON c.oid = attcollation \
+                 WHERE attrelid = to_regclass('{table}') AND attname = 'key' \
                  UNION ALL SELECT 'logged', relpersistence::text FROM pg_class WHERE oid = to_regclass('{table}')) settings"
             ),
             read: format!(
@@ -336,21 +335,18 @@ impl Dialect for Postgres {
             ),
             read_many: format!(
                 "SELECT {MICROS}, convert_to(c.name, 'UTF8') AS key, l.version, l.record, {READ_ONLY} \
-                 FROM {CHANGES} LEFT JOIN {table} l ON l.key = c.name COLLATE \"C\""
+                 FROM {CHANGES} LEFT JOIN {table} l ON l.key = c.name"
             ),
             // With the upper bound, the planner expects few rows even if it has no statistics.
-            scan_used: format!(
-                "{scan} AND {NOT_IDLE} AND (expires IS NULL \
-                 OR expires BETWEEN statement_timestamp() - $2 * interval '1 second' AND 'infinity')"
-            ),
-            scan_notes: format!("{scan} AND expires IS NULL AND l.key LIKE '%note'"),
-            scan,
-            index: format!(
-                "SELECT indisvalid::int::bigint AS number, 'DROP INDEX CONCURRENTLY ' || indexrelid::regclass AS record \
-                 FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = to_regclass('{table}') AND relname = lower('{}')",
-                index_name(table)
-            ),
-            add_index: vec![format!("CREATE INDEX CONCURRENTLY {}", index(table)), format!("ANALYZE {table}")],
+            scan_used: scan_by_index(&[
+                &format!(
+                    "{NOT_IDLE} AND expires BETWEEN statement_timestamp() - $2 * interval '1 second' AND 'infinity'"
+                ),
+                &format!("{NOT_IDLE} AND expires IS NULL"),
+            ]),
+            scan_notes: scan_by_index(&["expires IS NULL AND key LIKE '%note'"]),
+            scan: scan(table),
+            index: index::statements(table),
             unused: format!(
                 "SELECT {MICROS}, convert_to(l.key, 'UTF8') AS key, version, record FROM {table} l WHERE l.key > $1 \
                  AND changed < clock_timestamp() - $2 * interval '1 second' ORDER BY l.key LIMIT {PAGE}"
@@ -358,18 +354,22 @@ impl Dialect for Postgres {
             purge: format!("DELETE FROM {table} WHERE key = $1 AND version = $2"),
             purge_many: format!(
                 "DELETE FROM {table} l USING (SELECT c.* FROM {CHANGES} JOIN {table} l \
-                 ON l.key = c.name COLLATE \"C\" AND l.version = c.expected FOR UPDATE OF l SKIP LOCKED) c \
-                 WHERE l.key = c.name COLLATE \"C\" AND l.version = c.expected"
+                 ON l.key = c.name AND l.version = c.expected FOR UPDATE OF l SKIP LOCKED) c \
+                 WHERE l.key = c.name AND l.version = c.expected"
             ),
         }
     }
 
+    fn preamble(terms: &Terms) -> String {
+        settings::preamble(terms)
+    }
+
     fn without_settings(sql: &str) -> Option<String> {
-        sql.contains(COMMIT).then(|| sql.replace(COMMIT, COMMIT_OR_FAIL))
+        Some(settings::hidden(sql))
     }
 
     fn needs_settings(error: &sqlx::Error) -> bool {
-        error.as_database_error().is_some_and(|error| error.message().contains("dlock will turn on"))
+        settings::are_needed(error)
     }
 
     fn create_fences(table: &str) -> String {

@@ -1,5 +1,7 @@
 //! The parts that are specific to MySQL and MariaDB.
 
+mod index;
+
 use crate::clustered::Cluster;
 use crate::database::SqlDatabase;
 use crate::diagnosis::Replication;
@@ -24,8 +26,8 @@ pub fn mysql_schema(table: &str) -> String {
     let fences = mysql_fences(&fences_beside(table));
     format!(
         "{fences}; CREATE TABLE IF NOT EXISTS {table} (`key` varbinary(255) PRIMARY KEY, version bigint NOT NULL, record mediumtext \
-         CHARACTER SET utf8mb4 NOT NULL, holders text CHARACTER SET utf8mb4 NOT NULL, {ADDED}, changed datetime(6) NOT NULL, \
-         {INDEX}) ENGINE = InnoDB COMMENT = 'dlock schema {VERSION}'"
+         CHARACTER SET utf8mb4 NOT NULL, holders text CHARACTER SET utf8mb4 NOT NULL, {ADDED}, changed datetime(6) NOT NULL) \
+         ENGINE = InnoDB COMMENT = 'dlock schema {VERSION}'"
     )
 }
 
@@ -40,10 +42,6 @@ pub fn mysql_fences(table: &str) -> String {
 
 /// The columns that schema version 2 added.
 const ADDED: &str = "expires datetime(6) NULL, last_token bigint NOT NULL DEFAULT 0";
-
-/// The index for listings. MySQL can't index a part of a table, but the rows of idle locks are a range of their own: they have no expiry
-/// time, and a token. Notes have neither.
-const INDEX: &str = "INDEX in_use (expires, last_token)";
 
 /// The server's time in microseconds since 1970.
 const MICROS: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
@@ -242,6 +240,7 @@ impl Dialect for MySql {
             None => ("DATABASE()".to_owned(), table),
         };
         let is_table = format!("table_schema = {schema} AND table_name = '{name}'");
+        let full_name = format!("CONCAT({schema}, '.{name}/')");
         // The reply contains the server's time as its "last insert id", which saves a second request.
         let returns_time = format!("LAST_INSERT_ID({MICROS}) > 0");
         // A write can't return a row, so a read travels in the same request. It goes first, so that its failure hides no write. A
@@ -267,7 +266,7 @@ impl Dialect for MySql {
              PREPARE dlock FROM @dlock; EXECUTE dlock; DEALLOCATE PREPARE dlock; \
              UPDATE {table} SET last_token = \
              CAST(SUBSTRING_INDEX(SUBSTRING_INDEX(record, '\"last_token\":', -1), ',', 1) AS UNSIGNED) \
-             WHERE last_token = 0 AND record LIKE '{{\"v\":1,\"last_token\":%,\"last_exclusive\":%'"
+             WHERE `key` > '' AND last_token = 0 AND record LIKE '{{\"v\":1,\"last_token\":%,\"last_exclusive\":%'"
         );
         // The join returns a row even if the table is empty, because the client always needs `read_only`. The range lets the server
         // use the primary key; UTF-8 has no byte FF.
@@ -284,6 +283,7 @@ impl Dialect for MySql {
                  CAST(CONCAT(IF(@@version LIKE '%MariaDB%', 'MariaDB ', 'MySQL '), SUBSTRING_INDEX(@@version, '-', 1)) AS BINARY) AS value \
                  UNION ALL SELECT 'innodb_flush_log_at_trx_commit', @@global.innodb_flush_log_at_trx_commit \
                  UNION ALL SELECT 'engine', engine FROM information_schema.tables WHERE {is_table} \
+                 UNION ALL SELECT 'key_type', data_type FROM information_schema.columns WHERE {is_table} AND column_name = 'key' \
                  UNION ALL SELECT 'replicas', COUNT(*) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%' \
                  UNION ALL SELECT 'sources', COUNT(*) FROM information_schema.processlist \
                  WHERE user = 'system user' AND (command LIKE 'Slave%' OR state LIKE '%relay log%')) settings"
@@ -306,7 +306,7 @@ impl Dialect for MySql {
                  VALUES (IF({returns_time} AND NOT {READ_ONLY}, $1, NULL), $2, $3, {EXPIRES}, $5, $6, UTC_TIMESTAMP(6))"
             ),
             update: update("UTC_TIMESTAMP(6)"),
-            gate: gate_statements(table, &format!("CONCAT({schema}, '.{name}/')"), update),
+            gate: gate_statements(table, &full_name, update),
             update_many: format!(
                 "UPDATE {} SET l.version = IF({returns_time}, c.next, NULL), l.record = c.record, l.holders = c.holders, \
                  l.last_token = c.last_token, l.expires = TIMESTAMPADD(MICROSECOND, c.expires, '1970-01-01'), \
@@ -328,14 +328,7 @@ impl Dialect for MySql {
             ),
             scan_notes: format!("{scan} AND expires IS NULL AND last_token = 0"),
             scan,
-            index: format!(
-                "SELECT 1 AS number FROM information_schema.statistics WHERE {is_table} AND index_name = 'in_use'"
-            ),
-            // At its start and its end, the statement waits for open transactions on the table, and all others wait behind it.
-            add_index: vec![
-                "SET SESSION lock_wait_timeout = 1".to_owned(),
-                format!("ALTER TABLE {table} ADD {INDEX}, ALGORITHM = INPLACE, LOCK = NONE"),
-            ],
+            index: index::statements(table, &is_table, &gate_name(&full_name, "X'00'")),
             unused: format!(
                 "SELECT {MICROS} AS number, `key`, version, record FROM {table} \
                  WHERE `key` > $1 AND changed < UTC_TIMESTAMP(6) - INTERVAL $2 SECOND ORDER BY `key` LIMIT {PAGE}"
