@@ -6,6 +6,7 @@ use dlock_core::{Effect, Error, ErrorKind};
 use mongodb::bson::Document;
 use mongodb::error::ErrorKind as Cause;
 
+pub(crate) const BAD_VALUE: i32 = 2;
 pub(crate) const DUPLICATE_KEY: i32 = 11_000;
 pub(crate) const FAILED_CONVERSION: i32 = 241;
 pub(crate) const NAMESPACE_NOT_FOUND: i32 = 26;

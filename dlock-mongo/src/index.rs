@@ -1,8 +1,10 @@
 //! The index of the locks that are in use. Without it, a listing reads the document of every lock that was ever used.
+//!
+//! Each grant and release must update the index, so only a large collection gets it.
 
 use crate::collection::Collection;
 use crate::connect::Topology;
-use crate::error::strange_reply;
+use crate::error::{BAD_VALUE, Failure, strange_reply};
 use crate::sharding::indexes;
 use crate::store::StoreInner;
 use dlock_core::{Diagnosis, ErrorKind, Result};
@@ -12,7 +14,9 @@ use std::time::Duration;
 const NAME: &str = "dlock_in_use";
 /// The server reads every document to build the index.
 const BUILD_LIMIT: Duration = Duration::from_secs(600);
-/// From this many documents on, a listing without the index is slow enough for a warning.
+/// The client reports a build that takes longer.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// From this many documents on, listings need the index.
 const MANY_TO_LIST: i64 = 10_000;
 /// From this many documents on, the collection's growth is worth a warning.
 const MANY_TO_KEEP: i64 = 100_000;
@@ -26,15 +30,48 @@ fn key() -> Document {
     doc! { "idle": 1, "_id": 1 }
 }
 
-/// The command for MongoDB's shell.
-fn by_hand(locks: &Collection) -> String {
-    let collection = format!("db.getSiblingDB({:?}).getCollection({:?})", locks.database, locks.name);
-    format!("{collection}.createIndex({}, {{ name: {NAME:?}, partialFilterExpression: {} }})", key(), in_use())
+/// The collection in MongoDB's shell.
+fn in_shell(locks: &Collection) -> String {
+    format!("db.getSiblingDB({:?}).getCollection({:?})", locks.database, locks.name)
 }
 
-async fn exists(locks: &Collection) -> Result<bool> {
-    let indexes = indexes(locks, locks.deployment.answer_by()).await?;
-    Ok(indexes.iter().any(|index| index.get_document("partialFilterExpression").is_ok_and(|it| *it == in_use())))
+fn by_hand(locks: &Collection) -> String {
+    format!("{}.createIndex({}, {{ name: {NAME:?}, partialFilterExpression: {} }})", in_shell(locks), key(), in_use())
+}
+
+enum State {
+    Missing,
+    Building,
+    Ready { name: String },
+}
+
+const BUILDING: &str =
+    "the server is still building the index for listings, which read every document until it has finished";
+
+async fn state(locks: &Collection) -> Result<State> {
+    let answer_by = locks.deployment.answer_by();
+    let indexes = indexes(locks, answer_by).await?;
+    let index =
+        indexes.iter().find(|index| index.get_document("partialFilterExpression").is_ok_and(|it| *it == in_use()));
+    let Some(name) = index.and_then(|index| index.get_str("name").ok()) else { return Ok(State::Missing) };
+    // The server also lists an unfinished index, but refuses it as a hint.
+    let query = doc! { "find": &locks.name, "filter": in_use(), "hint": name, "limit": 1, "singleBatch": true };
+    match locks.deployment.ask(&locks.database, query, answer_by).await {
+        Ok(_) => Ok(State::Ready { name: name.to_owned() }),
+        Err(Failure { code: Some(BAD_VALUE), .. }) => Ok(State::Building),
+        Err(failure) => Err(failure.error),
+    }
+}
+
+/// Without a filter, the server knows the number without reading the documents.
+async fn count(locks: &Collection) -> Result<i64> {
+    let reply =
+        locks.deployment.ask(&locks.database, doc! { "count": &locks.name }, locks.deployment.answer_by()).await?;
+    match reply.body.get("n") {
+        Some(Bson::Int32(count)) => Ok(i64::from(*count)),
+        Some(Bson::Int64(count)) => Ok(*count),
+        _ => Err(strange_reply()),
+    }
 }
 
 async fn is_sharded(locks: &Collection) -> Result<bool> {
@@ -46,41 +83,66 @@ fn advice_if_sharded(locks: &Collection) -> String {
     format!("once all clients have this version of dlock, run {}", by_hand(locks))
 }
 
-/// Adds the index while the locks keep working. Returns the message for `dlock init`.
+/// Adds the index to a large collection while the locks keep working. Returns the message for `dlock init`, whose last line names
+/// something that is ready.
 pub(crate) async fn add(locks: &Collection) -> Result<String> {
     let namespace = locks.namespace();
+    let works = format!("{namespace} works without an index");
+    let is_large = count(locks).await? >= MANY_TO_LIST;
     let add = async {
-        if exists(locks).await? {
-            return Ok(format!("found the index {NAME} of {namespace}"));
-        }
-        if is_sharded(locks).await? {
-            return Ok(format!("{namespace} works without an index; for fast listings, {}", advice_if_sharded(locks)));
-        }
-        let index = doc! { "name": NAME, "key": key(), "partialFilterExpression": in_use() };
-        let command = doc! { "createIndexes": &locks.name, "indexes": [index] };
-        locks.deployment.write(&locks.database, command, locks.deployment.clock.now() + BUILD_LIMIT).await?;
-        Ok::<_, dlock_core::Error>(format!("created the index {NAME} of {namespace}"))
+        Ok::<_, dlock_core::Error>(match state(locks).await? {
+            State::Ready { name } => format!("found the index {name} of {namespace}"),
+            State::Building => format!("{BUILDING}\n{works}"),
+            State::Missing if !is_large => works.clone(),
+            State::Missing if is_sharded(locks).await? => {
+                format!("for fast listings, {}\n{works}", advice_if_sharded(locks))
+            }
+            State::Missing => match build(locks).await {
+                Ok(()) => format!("created the index {NAME} of {namespace}"),
+                Err(error) if error.is_retryable() => {
+                    format!("the index for listings is unfinished ({error}); run `dlock init` again later\n{works}")
+                }
+                Err(error) => return Err(error),
+            },
+        })
     };
     match add.await {
-        Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(format!(
-            "{namespace} works without an index; for fast listings, run `dlock init` with the rights listIndexes and createIndex"
-        )),
+        Err(error) if error.kind() == ErrorKind::Unauthorized && is_large => {
+            Ok(format!("for fast listings, run `dlock init` with the rights listIndexes and createIndex\n{works}"))
+        }
+        Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(works),
         done => done,
     }
 }
 
-/// Reports a missing index, and the documents that only a purge removes.
+async fn build(locks: &Collection) -> Result<()> {
+    let deployment = &locks.deployment;
+    let index = doc! { "name": NAME, "key": key(), "partialFilterExpression": in_use() };
+    let mut command = doc! { "createIndexes": &locks.name, "indexes": [index] };
+    if !deployment.is_standalone() {
+        // By default, a build waits for every member, also for one that is down.
+        command.insert("commitQuorum", "majority");
+    }
+    let now = deployment.clock.now();
+    let mut build = Box::pin(deployment.write(&locks.database, command, now + BUILD_LIMIT));
+    let built = match deployment.clock.timeout_at(now + REPORT_AFTER, &mut build).await {
+        Some(built) => built,
+        None => {
+            tracing::warn!(
+                "building the index for listings, which waits for open transactions on {} and reads every document; locks work meanwhile",
+                locks.namespace()
+            );
+            build.await
+        }
+    };
+    built.map(drop).map_err(|failure| failure.error)
+}
+
+/// Reports a missing or needless index, and the documents that only a purge removes.
 pub(crate) async fn diagnose(diagnosis: &mut Diagnosis, store: &StoreInner) -> Result<()> {
     let locks = &store.locks;
     let namespace = locks.namespace();
-    // Without a filter, the server knows the number without reading the documents.
-    let reply =
-        locks.deployment.ask(&locks.database, doc! { "count": &locks.name }, locks.deployment.answer_by()).await?;
-    let documents = match reply.body.get("n") {
-        Some(Bson::Int32(count)) => i64::from(*count),
-        Some(Bson::Int64(count)) => *count,
-        _ => return Err(strange_reply()),
-    };
+    let documents = count(locks).await?;
     let size = format!("{namespace} has {documents} documents, including those of idle locks");
     if documents >= MANY_TO_KEEP && !store.settings.purges {
         diagnosis
@@ -88,13 +150,25 @@ pub(crate) async fn diagnose(diagnosis: &mut Diagnosis, store: &StoreInner) -> R
     } else {
         diagnosis.ok("size", size);
     }
-    match exists(locks).await {
-        Ok(true) => diagnosis.ok("index", "listings read only the locks that are in use"),
-        Ok(false) => {
+    match state(locks).await {
+        Ok(State::Ready { name }) if documents < MANY_TO_LIST / 2 => {
+            let advice = format!(
+                "the index for listings slows each write, and helps only from {MANY_TO_LIST} documents on; unless you expect that many, \
+                 run {}.dropIndex({name:?})",
+                in_shell(locks)
+            );
+            diagnosis.ok("index", advice);
+        }
+        Ok(State::Ready { .. }) => diagnosis.ok("index", "listings read only the locks that are in use"),
+        Ok(State::Building) => diagnosis.unknown("index", BUILDING),
+        Ok(State::Missing) if documents < MANY_TO_LIST => {
+            diagnosis.ok("index", format!("listings need no index below {MANY_TO_LIST} documents"));
+        }
+        Ok(State::Missing) => {
             let advice =
                 if is_sharded(locks).await? { advice_if_sharded(locks) } else { "run `dlock init`".to_owned() };
             let message = format!("without the index {NAME}, each listing reads the idle locks too; {advice}");
-            if documents >= MANY_TO_LIST { diagnosis.warn("index", message) } else { diagnosis.ok("index", message) }
+            diagnosis.warn("index", message);
         }
         Err(error) if error.kind() == ErrorKind::Unauthorized => {
             diagnosis.unknown("index", "without the right listIndexes, dlock can't look for its index");

@@ -46,6 +46,14 @@ pub(crate) async fn add_user(root: &Client, name: &str, actions: &[&str]) {
     run(root, "admin", doc! { "createUser": name, "pwd": SECRET, "roles": [name] }).await;
 }
 
+/// Adds so many documents of unused locks that listings need the index.
+pub(crate) async fn add_idle_locks(client: &Client) {
+    let record = dlock_core::record::Record::default().encode();
+    let idle =
+        (0..10_000).map(|number| doc! { "_id": format!("order/{number}"), "v": "1", "idle": true, "record": &record });
+    client.database("test").collection("dlock_locks").insert_many(idle).await.unwrap();
+}
+
 #[track_caller]
 pub(crate) fn assert_error<T>(result: Result<T>, kind: ErrorKind, words: &str) {
     let error: Error = result.err().unwrap_or_else(|| panic!("there was no error with {words:?}"));

@@ -1,8 +1,8 @@
 //! Set-ups that can't be safe, and what `dlock doctor` reports.
 
 use crate::common::{
-    SECRET, add_user, as_user, assert_error, assert_finding, connect, raw_client, registry, root, run, until, use_lock,
-    with_users,
+    SECRET, add_idle_locks, add_user, as_user, assert_error, assert_finding, connect, raw_client, registry, root, run,
+    until, use_lock, with_users,
 };
 use dlock_core::ErrorKind::{InvalidConfig, Unauthorized};
 use dlock_core::Severity::{Ok as Sound, Unknown, Warning};
@@ -47,6 +47,7 @@ pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
     add_user(&root, "reader", &["find"]).await;
     let reader_url = format!("{}&authMechanism=DEFAULT", as_user(&url, "reader", SECRET));
     let reader = connect(&reader_url).await.unwrap();
+    add_idle_locks(&root).await;
     let done = registry().init(&reader_url.parse().unwrap()).await.unwrap().unwrap();
     assert!(done.contains("with the rights listIndexes and createIndex"), "{done}");
     assert_error(use_lock(&reader, "one").await, Unauthorized, "insert and update on the collection test.dlock_locks");
@@ -102,6 +103,7 @@ pub(crate) async fn shard_key_must_be_the_id() {
     ] {
         run(&root, "admin", doc! { "shardCollection": format!("test.{name}"), "key": key }).await;
     }
+    add_idle_locks(&root).await;
     let done = registry().init(&as_user(&url, "root", SECRET).parse().unwrap()).await.unwrap().unwrap();
     assert!(done.contains("once all clients"), "{done}");
     let index =

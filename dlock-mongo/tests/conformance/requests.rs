@@ -1,7 +1,7 @@
 //! What a lock costs.
 
-use crate::common::{assert_finding, connect, raw_client, registry, run, until, use_lock};
-use dlock_core::record::{Record, RecordStore};
+use crate::common::{add_idle_locks, assert_finding, connect, raw_client, registry, run, until, use_lock};
+use dlock_core::record::RecordStore;
 use dlock_core::{Config, LockKey, Severity};
 use dlock_fixtures::{MongoOptions, MongoServer, PATIENT, Relay};
 use dlock_mongo::MongoStore;
@@ -118,15 +118,16 @@ pub(crate) async fn onlookers_soon_stop_writing() {
 }
 
 pub(crate) async fn listing_reads_only_the_locks_in_use_after_init() {
-    let server = MongoServer::start_standalone(&MongoOptions::default());
+    let options = MongoOptions { arguments: &["--setParameter=enableTestCommands=1"], ..MongoOptions::default() };
+    let server = MongoServer::start_with(&options);
+    let url = format!("{}&{PATIENT}", server.url()).parse().unwrap();
+    let init = async || registry().init(&url).await.unwrap().unwrap();
     let locks = connect(&format!("{}&ttl=1h", server.url())).await.unwrap();
     let _guard = locks.lock("order/5x").acquire().await.unwrap();
-    assert_finding(&locks, "index", Severity::Ok, "dlock init").await;
+    assert_eq!(init().await, "test.dlock_locks works without an index");
+    assert_finding(&locks, "index", Severity::Ok, "need no index").await;
     let client = raw_client(&server.url()).await;
-    let idle = (0..10_000).map(|number| {
-        doc! { "_id": format!("order/{number}"), "v": "1", "idle": true, "record": Record::default().encode() }
-    });
-    client.database("test").collection("dlock_locks").insert_many(idle).await.unwrap();
+    add_idle_locks(&client).await;
     assert_finding(&locks, "index", Severity::Warning, "dlock init").await;
     assert_finding(&locks, "size", Severity::Ok, "10001 documents").await;
 
@@ -141,12 +142,25 @@ pub(crate) async fn listing_reads_only_the_locks_in_use_after_init() {
         examined().await - before
     };
     assert!(cost_of_listing("").await >= 10_000);
-    for word in ["created", "found"] {
-        let done = registry().init(&format!("{}&{PATIENT}", server.url()).parse().unwrap()).await.unwrap().unwrap();
-        assert!(done.starts_with(word), "{done}");
-    }
+    let hold_builds = async |mode| {
+        run(&client, "admin", doc! { "configureFailPoint": "hangAfterStartingIndexBuildUnlocked", "mode": mode }).await
+    };
+    hold_builds("alwaysOn").await;
+    let documents = client.database("test").collection::<Document>("dlock_locks");
+    let second_replica = async {
+        until("the build has begun", async || documents.list_index_names().await.unwrap().len() == 2).await;
+        let done = init().await;
+        assert!(done.starts_with("the server is still building"), "{done}");
+        assert_finding(&locks, "index", Severity::Unknown, "still building").await;
+        hold_builds("off").await;
+    };
+    let (done, ()) = tokio::join!(init(), second_replica);
+    assert!(done.starts_with("created"), "{done}");
+    assert!(init().await.starts_with("found"));
     for prefix in ["", "order/5x", "order/", "", ""] {
         assert!(cost_of_listing(prefix).await < 10, "{prefix:?}");
     }
     assert_finding(&locks, "index", Severity::Ok, "only the locks that are in use").await;
+    documents.delete_many(doc! { "idle": true }).await.unwrap();
+    assert_finding(&locks, "index", Severity::Ok, "dropIndex").await;
 }
