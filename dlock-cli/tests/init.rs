@@ -20,6 +20,22 @@ fn init_fails_when_the_store_is_down() {
     assert_eq!(output.status.code(), Some(69), "{}", stderr(&output));
 }
 
+#[test]
+fn init_says_what_it_waits_for() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap();
+    let url = format!("redis://:hunter2@{address}?op_timeout=2m");
+    let store = TestStore { url, ..TestStore::local() };
+    let log = store.path("messages");
+    let mut init = store.dlock(&["init"]).stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+    let messages = || std::fs::read_to_string(&log).unwrap();
+    dlock_fixtures::wait_until("a message", std::time::Duration::from_secs(60), || messages().ends_with('\n'));
+    init.kill().unwrap();
+    init.wait().unwrap();
+    let messages = messages();
+    assert!(messages.contains("waiting for redis://") && !messages.contains("hunter2"), "{messages}");
+}
+
 #[cfg(feature = "dynamo")]
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]

@@ -6,15 +6,22 @@ use crate::exit::{CONFIG, Failure, print_message};
 use crate::{store, text};
 use dlocks::Severity;
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// With the default `op_timeout`, a store that is down has been reported by then.
+const FIRST_NOTICE: Duration = Duration::from_secs(7);
+const FURTHER_NOTICES: Duration = Duration::from_secs(30);
 
 pub(crate) async fn init(store: &StoreArgs) -> Result<ExitCode, Failure> {
     let url = store::url(store)?;
-    let done = store.context.registry.init(&url).await.map_err(|error| {
+    let set_up = Box::pin(store.context.registry.init(&url));
+    let done = with_notices(&format!("{url} to check or create its table, bucket or index"), set_up).await;
+    let done = done.map_err(|error| {
         let failure = Failure::from(error);
         // Only the store's URL or configuration can be invalid here, so this is a configuration error.
         if failure.code == crate::exit::USAGE { Failure::new(CONFIG, failure.message) } else { failure }
     })?;
-    let examination = examine(store, &url).await;
+    let examination = with_notices(&format!("{url} to grant a lock as a test"), Box::pin(examine(store, &url))).await;
     if let Some(failure) = examination.failure() {
         if let Some(done) = done {
             text::print(&(done + "\n"))?;
@@ -28,4 +35,17 @@ pub(crate) async fn init(store: &StoreArgs) -> Result<ExitCode, Failure> {
     }
     text::print(&(done.unwrap_or_else(|| format!("{url} needs no set-up")) + "; it is ready\n"))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Says what the command waits for, if a step takes long.
+async fn with_notices<T>(awaited: &str, mut step: impl Future<Output = T> + Unpin) -> T {
+    let started = Instant::now();
+    let mut patience = FIRST_NOTICE;
+    loop {
+        if let Ok(result) = tokio::time::timeout(patience, &mut step).await {
+            return result;
+        }
+        print_message(&format!("waiting for {awaited} ({} s so far)", started.elapsed().as_secs()));
+        patience = FURTHER_NOTICES;
+    }
 }
