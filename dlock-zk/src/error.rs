@@ -34,7 +34,9 @@ pub(crate) fn from_zk(error: Zk) -> Error {
         (ErrorKind::Unauthorized, _) => {
             "the server refused the user; check the user and password in the URL, and the ACL of the nodes (dlock has no SASL login)"
         }
-        (ErrorKind::Unavailable, Zk::NoHosts) => "no server accepts a connection; check the hosts in the URL",
+        (ErrorKind::Unavailable, Zk::NoHosts) => {
+            "no server accepts a connection; check the hosts in the URL, and whether this machine has reached the servers' maxClientCnxns"
+        }
         (ErrorKind::Unavailable, Zk::Timeout) => "the server did not answer in time",
         (ErrorKind::Unavailable, Zk::SessionExpired | Zk::ClientClosed) => "the session with the server has ended",
         (ErrorKind::Unavailable, _) => "the connection to the server was lost",

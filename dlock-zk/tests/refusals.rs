@@ -73,3 +73,17 @@ async fn entry_of_a_newer_format_is_refused() {
     raw.set_data(&support::nodes(&raw).await[0], dlock_session_tests::NEWER_ENTRY.as_bytes(), None).await.unwrap();
     dlock_session_tests::newer_format_is_refused(&support::client(&server).await).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn error_names_the_limit_of_connections_per_address() {
+    let server = ZooKeeperServer::start_with("maxClientCnxns=2");
+    let mut others = Vec::new();
+    support::eventually("other clients have all connections", async || {
+        others.extend(zookeeper_client::Client::connect(&server.address()).await);
+        others.len() == 2
+    })
+    .await;
+    let url = format!("{}?{}", server.url(), dlock_fixtures::PATIENT).parse().unwrap();
+    let error = ZkBackend::connect(&url).await.unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains("maxClientCnxns"), "{error}");
+}
