@@ -14,6 +14,7 @@ mod store;
 mod table;
 #[cfg(feature = "tls-no-provider")]
 mod tls;
+mod watches;
 
 pub use session::ZkSession;
 pub use store::{ZkBackend, ZkStore, driver};

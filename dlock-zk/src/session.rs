@@ -3,11 +3,19 @@
 use crate::clients::terminated;
 use crate::config::Settings;
 use crate::error::from_zk;
+use crate::folders::{check_format, read_folder};
+use crate::names::queue;
+use crate::watches::Watches;
+use dlock_core::session::{Queue, QueueEntry};
 use dlock_core::{Cancel, Clock, Result, locked};
+use futures_core::future::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::{ready, select, try_join_all};
 use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use zookeeper_client::{Client, CreateMode, Error as Zk, SessionState, StateWatcher};
 
 /// A ZooKeeper session.
@@ -20,19 +28,25 @@ pub struct ZkSession {
     last_zxid: AtomicI64,
     /// Fires when the servers have lost their data, and with it the session.
     forgotten: Cancel,
+    watches: Watches,
 }
 
 /// How long a session must be without a connection before the client asks whether the servers have lost their data.
 const DISCONNECTED: Duration = Duration::from_secs(1);
 
+/// The maximum number of nodes that a waiter watches individually. If a waiter needs to watch more nodes, it watches their parent
+/// node instead. That is not the rule, because each change of the parent wakes all who watch it.
+const MOST_WATCHES: usize = 16;
+
 impl ZkSession {
-    pub(crate) fn new(client: Client) -> Self {
+    pub(crate) fn new(client: Client, runtime: Handle) -> Self {
         Self {
             id: client.session_id().0,
             states: client.state_watcher(),
             client: Mutex::new(Some(Arc::new(client))),
             last_zxid: AtomicI64::new(0),
             forgotten: Cancel::new(),
+            watches: Watches::new(runtime),
         }
     }
 
@@ -44,8 +58,61 @@ impl ZkSession {
         self.last_zxid.fetch_max(zxid, Ordering::Relaxed);
     }
 
+    /// The returned future resolves when one of the entries may be gone. Also returns the queue, if the client has read it.
+    pub(crate) async fn watch(
+        &self,
+        root: &str,
+        folder: &str,
+        entries: &[QueueEntry],
+    ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
+        let client = self.client()?;
+        let nodes: Vec<_> = entries.iter().map(|entry| entry.name.as_str()).collect();
+        let are_many = nodes.len() > MOST_WATCHES;
+        let bytes = if are_many { folder.len() } else { nodes.iter().map(|node| node.len()).sum() };
+        let mut data = Vec::new();
+        let mut children = None;
+        let watch = async {
+            match self.watches.room_for(bytes) {
+                Some(room) if are_many => {
+                    let (listed, _, watch) = client.get_and_watch_children(folder).await?;
+                    children = Some(listed);
+                    Ok(room.first_event(vec![watch]))
+                }
+                Some(room) => {
+                    let reads: Vec<_> = nodes.iter().map(|node| client.get_and_watch_data(node)).collect();
+                    let watches;
+                    (data, watches) =
+                        try_join_all(reads).await?.into_iter().map(|(data, _, watch)| (data, watch)).unzip();
+                    Ok(room.first_event(watches))
+                }
+                None => {
+                    let deletion = self.watches.deletion(&client, root, &nodes).await?;
+                    // A node may have been deleted before that.
+                    if are_many {
+                        children = Some(client.list_children(folder).await?);
+                    } else {
+                        let reads: Vec<_> = nodes.iter().map(|node| client.get_data(node)).collect();
+                        data = try_join_all(reads).await?.into_iter().map(|(data, _)| data).collect();
+                    }
+                    Ok::<_, Zk>(deletion)
+                }
+            }
+        };
+        match watch.await {
+            Ok(event) => {
+                check_format(entries, data.iter().map(Vec::as_slice))?;
+                // The future also resolves when the connection is lost, because no events arrive without a connection.
+                let event = select(event, self.disconnected().boxed()).map(drop).boxed();
+                Ok((event, children.map(|children| queue(folder, &children))))
+            }
+            // One of the nodes is gone, so read the queue again.
+            Err(Zk::NoNode) => Ok((ready(()).boxed(), Some(read_folder(folder, client.get_children(folder).await)?))),
+            Err(error) => Err(from_zk(error)),
+        }
+    }
+
     /// Resolves when the session has no connection.
-    pub(crate) fn disconnected(&self) -> impl Future<Output = ()> + use<> {
+    fn disconnected(&self) -> impl Future<Output = ()> + use<> {
         let mut states = self.states.clone();
         async move {
             while states.state() != SessionState::Disconnected {

@@ -5,8 +5,8 @@ use crate::config::{PORT, Settings};
 use crate::counter::restart_counter;
 use crate::election::{is_any_electing, is_no_leader, no_leader};
 use crate::error::from_zk;
-use crate::folders::{check_format, delete, in_use, latest_children, leave, read_folder, read_labels, read_latest};
-use crate::names::{entry, folder, is_past_the_counter, prefix, queue};
+use crate::folders::{delete, in_use, latest_children, leave, read_folder, read_labels, read_latest};
+use crate::names::{entry, folder, is_past_the_counter, prefix};
 use crate::notes::Notes;
 use crate::session::ZkSession;
 use crate::table::{REFUSED, TABLE};
@@ -18,14 +18,12 @@ use dlock_core::{
     LockKey, Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
 };
 use futures_core::future::BoxFuture;
-use futures_util::FutureExt;
-use futures_util::future::{OptionFuture, join, join3, ready, select_all, try_join_all};
+use futures_util::future::{OptionFuture, join, join3};
 use std::collections::HashSet;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
-use zookeeper_client::{Client, CreateMode, Error as Zk, OneshotWatcher};
+use zookeeper_client::{Client, CreateMode, Error as Zk};
 
 /// Locks in ZooKeeper. Clones share the same sessions.
 pub type ZkBackend = SessionBackend<ZkStore>;
@@ -102,10 +100,6 @@ const RECENTLY: Duration = Duration::from_secs(1);
 
 /// The maximum number of holders listed in an error message.
 const SHOWN: usize = 32;
-
-/// The maximum number of nodes that a waiter watches individually. If a waiter needs to watch more nodes, it watches their parent
-/// node instead. That is not the rule, because each change of the parent wakes all who watch it.
-const MOST_WATCHES: usize = 16;
 
 impl dlock_core::session::HasSessionIds for ZkStore {
     fn session_id(session: &ZkSession) -> i64 {
@@ -229,12 +223,6 @@ impl ZkStore {
     }
 }
 
-/// Resolves when the watch fires or the session ends.
-async fn event(watch: OneshotWatcher) {
-    // The driver panics here if its own task has ended.
-    let _ = AssertUnwindSafe(watch.changed()).catch_unwind().await;
-}
-
 #[async_trait]
 impl SessionStore for ZkStore {
     type Session = ZkSession;
@@ -304,7 +292,7 @@ impl SessionStore for ZkStore {
             );
             return Err(Error::new(ErrorKind::InvalidConfig, message));
         }
-        Ok((ZkSession::new(client), granted))
+        Ok((ZkSession::new(client, tokio::runtime::Handle::current()), granted))
     }
 
     fn entries_per_session(&self, key: &LockKey) -> usize {
@@ -375,29 +363,7 @@ impl SessionStore for ZkStore {
         _: &Queue,
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
-        let client = session.client()?;
-        let folder = self.folder(key);
-        let watched = if entries.len() > MOST_WATCHES {
-            let watched = client.get_and_watch_children(&folder).await;
-            watched.map(|(children, _, watch)| (vec![watch], Some(queue(&folder, &children))))
-        } else {
-            let watches = try_join_all(entries.iter().map(|entry| client.get_and_watch_data(&entry.name))).await;
-            if let Ok(watches) = &watches {
-                check_format(entries, watches.iter().map(|(data, ..)| data.as_slice()))?;
-            }
-            watches.map(|watches| (watches.into_iter().map(|(_, _, watch)| watch).collect(), None))
-        };
-        match watched {
-            Ok((watches, latest)) => {
-                let events = watches.into_iter().map(|watch| event(watch).boxed());
-                // The future also resolves when the connection is lost, because no events arrive without a connection.
-                let events = events.chain([session.disconnected().boxed()]);
-                Ok((select_all(events).map(drop).boxed(), latest))
-            }
-            // One of the nodes is gone, so read the queue again.
-            Err(Zk::NoNode) => Ok((ready(()).boxed(), Some(self.queue(session, key).await?))),
-            Err(error) => Err(from_zk(error)),
-        }
+        session.watch(self.clients.root(), &self.folder(key), entries).await
     }
 
     async fn delete(&self, session: &ZkSession, entry: &QueueEntry) -> Result<bool> {

@@ -206,3 +206,46 @@ async fn folder_that_was_removed_just_after_its_use_is_created_again() {
         raw.delete("/dlock", None).await.unwrap();
     }
 }
+
+/// The paths of these locks have more bytes than the driver can watch through a reconnect.
+#[tokio::test(flavor = "multi_thread")]
+async fn reconnect_loses_no_lock_and_no_watch() {
+    let server = ZooKeeperServer::start();
+    let relay = Relay::to(server.port());
+    let locks = connect(&format!("{}?ttl=60s&{PATIENT}", relay.url(&server.url()))).await;
+    let (count, width) = if dlock_fixtures::is_full() { (4_000, 6) } else { (600, 240) };
+    let key = |number: usize| format!("orders/{number:0>width$}");
+    let mut guards = try_join_all((0..count).map(|number| locks.lock(key(number)).acquire())).await.unwrap();
+    let other = connect(&format!("{}?{PATIENT}", server.url())).await;
+    let blocker = other.lock(key(count)).acquire().await.unwrap();
+    let raw = raw(&server).await;
+    let delete_node = async |guard: &LockGuard| {
+        let folder = format!("/dlock/{}", guard.key().as_str().replace('/', "%2F"));
+        raw.delete(&format!("{folder}/{}", raw.list_children(&folder).await.unwrap()[0]), None).await.unwrap();
+    };
+    let break_lock = async |guard: LockGuard| {
+        delete_node(&guard).await;
+        assert_eq!(tokio::time::timeout(LIMIT, guard.lost()).await.unwrap(), LostCause::Revoked);
+    };
+    // When the last holder has noticed this, all holders have their watches.
+    break_lock(guards.pop().unwrap()).await;
+    let waiter = tokio::spawn(locks.lock(key(count)).acquire());
+    for _ in 0..2 {
+        let connections = relay.connections();
+        relay.disturb(dlock_fixtures::Disturbance { disconnected: true, ..Default::default() });
+        let missed = guards.pop().unwrap();
+        delete_node(&missed).await;
+        relay.disturb(Default::default());
+        eventually("the client has reconnected", async || relay.connections() > connections).await;
+        tokio::time::timeout(LIMIT, missed.lost()).await.unwrap();
+        locks.lock("new").run(async |_| {}).await.unwrap();
+        for _ in 0..10 {
+            break_lock(guards.swap_remove(rand::random_range(0..guards.len()))).await;
+        }
+    }
+    blocker.release().await.unwrap();
+    guards.push(tokio::time::timeout(LIMIT, waiter).await.unwrap().unwrap().unwrap());
+    assert_eq!(session_ids(locks.backend()).len(), 1);
+    try_join_all(guards.into_iter().map(LockGuard::release)).await.unwrap();
+    eventually("no watch is left", async || server.metric("zk_watch_count") == 0).await;
+}
