@@ -72,7 +72,7 @@ fn with_own_pool<DB: SqlDatabase>(url: &StoreUrl) -> Result<Arc<LockTable<DB>>> 
     let url = &driver().translate(url)?;
     let options = SqlOptions::of(url)?;
     let target = Target::of(url, &environment)?;
-    Ok(LockTable::new(connections::pool(&target, options.op_timeout), options, Some(Login::new(url, &target))))
+    Ok(LockTable::new(connections::pool(&target, &options), options, Some(Login::new(url, &target))))
 }
 
 impl<DB: SqlDatabase> SqlStore<DB> {

@@ -7,11 +7,12 @@ use crate::target::{Endpoint, Target};
 use async_trait::async_trait;
 use dlock_sql_fence::SqlFence;
 use sqlx::{Connection, Database};
+use std::time::Duration;
 
 #[async_trait]
 pub trait Dialect: Database {
-    /// Prepares a new connection.
-    async fn on_connect(_connection: &mut Self::Connection) -> sqlx::Result<()> {
+    /// Prepares a new connection. `lock_wait` is `None` if the session belongs to a pooler.
+    async fn on_connect(_connection: &mut Self::Connection, _lock_wait: Option<Duration>) -> sqlx::Result<()> {
         Ok(())
     }
 
@@ -23,9 +24,7 @@ pub trait Dialect: Database {
     fn statements(table: &str, has_pooler: bool) -> Statements;
 
     /// The statements in front of each request. They return no row.
-    fn preamble(_terms: &Terms) -> String {
-        String::new()
-    }
+    fn preamble(terms: &Terms<'_>) -> String;
 
     /// A form of the statement in which a pooler sees no setting. It fails where the setting is needed.
     fn without_settings(_sql: &str) -> Option<String> {

@@ -79,6 +79,11 @@ pub(crate) fn is_refused(error: &sqlx::Error) -> bool {
         && matches!(classify(error).0, Problem::Unsupported | Problem::Right | Problem::Other)
 }
 
+/// Whether the server has ended the statement's wait for another transaction.
+pub(crate) fn is_locked(error: &sqlx::Error) -> bool {
+    has_state(error, &["55P03"]) || matches!(mysql_number(error), Some(1205 | 3572))
+}
+
 pub(crate) fn mysql_number(error: &sqlx::Error) -> Option<u16> {
     Some(error.as_database_error()?.try_downcast_ref::<MySqlDatabaseError>()?.number())
 }
@@ -159,7 +164,9 @@ fn classify_mysql(number: u16) -> (Problem, Effect) {
         // statement tries to store NULL on such a server, which causes error 1048.
         1290 | 1792 | 1836 | 1048 => (Problem::ReadOnly, NotApplied),
         // A row lock wait timed out, a connection limit was reached, or the server ran out of disk space or memory.
-        1205 | 1040 | 1203 | 1226 | 1047 | 1021 | 1037 | 1038 | 1041 | 1114 | 1135 => (Problem::Busy, NotApplied),
+        1205 | 3572 | 1040 | 1203 | 1226 | 1047 | 1021 | 1037 | 1038 | 1041 | 1114 | 1135 => {
+            (Problem::Busy, NotApplied)
+        }
         // The server is in offline mode, or has closed an idle session.
         3032 | 4031 => (Problem::Busy, NotApplied),
         // The node has lost its cluster during the commit, or while it waited for the other nodes' writes.
@@ -222,6 +229,9 @@ pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &
         }
         Problem::Busy if io == Some(std::io::ErrorKind::NotFound) => {
             "the database's socket does not exist; check its path and the port, and that the server runs".into()
+        }
+        Problem::Busy if is_locked(&error) => {
+            format!("another transaction has locked this row or the whole table {table}; if it stays so, end that transaction")
         }
         Problem::Busy if is_cut_off(&error) => {
             "this Galera node is starting, or is cut off from most of the others; if it stays so, use another node"

@@ -2,7 +2,7 @@
 
 use crate::connections::{SEEMS_POOLED, Session, SharedSession};
 use crate::dialect::Dialect;
-use crate::error::{Caller, Problem, classify, has_state, is_refused, no_row};
+use crate::error::{Caller, Problem, classify, has_state, is_locked, is_refused, mysql_number, no_row};
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, snapshot};
 use crate::statements::Arg;
@@ -46,6 +46,10 @@ impl<DB: Dialect> SqlGates<DB> {
         match classify(&error) {
             // If the cause lies elsewhere, the record's own statement reports it.
             (Problem::Conflict | Problem::Right | Problem::Unsupported, Effect::NotApplied) => Ok(None),
+            // On MySQL, the take stays in effect if the read behind it meets a locked table.
+            _ if is_locked(&error) && mysql_number(&error).is_some() => {
+                Err(self.table.explain(error, Caller::Store).with_effect(Effect::Unknown))
+            }
             _ => Err(self.table.explain(error, Caller::Store)),
         }
     }
@@ -61,8 +65,11 @@ impl<DB: Dialect> SqlGates<DB> {
             session.give_back();
             return Ok(None);
         }
-        let statement = if waiting.is_some() { &sql.gate.wait } else { &sql.gate.look };
-        let query = connections.statement(statement, &TakeArgs::new(take, visit).args());
+        let args = TakeArgs::new(take, visit);
+        let query = match waiting {
+            Some(_) => connections.statement(&sql.gate.wait, &args.args()).waiting_at_gate(),
+            None => connections.statement(&sql.gate.look, &args.args()),
+        };
         let table = self.table.clone();
         let key = visit.key.clone();
         let answer_by = visit.answer_by;

@@ -1,9 +1,9 @@
 //! [`LockTable`]: one client's access to the table of locks.
 
-use crate::connections::Connections;
+use crate::connections::{Connections, lock_wait};
 use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
-use crate::error::{Caller, Problem, classify, explain, is_disconnected, no_row};
+use crate::error::{Caller, Problem, classify, explain, is_disconnected, is_locked, no_row};
 use crate::index::Index;
 use crate::login::Login;
 use crate::options::SqlOptions;
@@ -111,7 +111,7 @@ impl<DB: Dialect> LockTable<DB> {
 
     /// Returns the previous schema version, or 0 if there was no table.
     async fn migrate(&self) -> Result<i64> {
-        let Self { options, sql, connections, .. } = self;
+        let Self { options, sql, .. } = self;
         let before = self.find().await?;
         before.refuse_second_table()?;
         let statement = match &before.full_name {
@@ -121,7 +121,7 @@ impl<DB: Dialect> LockTable<DB> {
             None if options.names_schema => sql.migrate.clone(),
             None => sql.create_only_table.clone(),
         };
-        if let Err(error) = connections.run(&statement, &[], Moment::MAX).await {
+        if let Err(error) = self.repeat(&statement, &[], Moment::MAX).await {
             // Another client may have created or updated the tables in the meantime.
             let after = self.find().await?;
             after.refuse_second_table()?;
@@ -156,10 +156,12 @@ impl<DB: Dialect> LockTable<DB> {
         let answer_by = self.connections.limit(answer_by);
         let mut conflicts = 0..MAX_REPEATS;
         let mut may_reconnect = true;
+        let last_try = answer_by - lock_wait(self.connections.op_timeout);
         loop {
             match self.connections.run(sql, args, answer_by).await {
                 // In a deadlock or a Galera cluster, even a read can lose to a write.
                 Err(error) if classify(&error).0 == Problem::Conflict && conflicts.next().is_some() => {}
+                Err(error) if is_locked(&error) && Clock::system().now() < last_try => {}
                 // The server may have closed the connection while it was idle.
                 Err(error) if is_disconnected(&error) && may_reconnect => may_reconnect = false,
                 reply => return reply,

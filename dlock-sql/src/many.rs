@@ -2,9 +2,9 @@
 
 use crate::columns::Columns;
 use crate::dialect::Dialect;
-use crate::error::{Problem, classify, driver_error, is_refused, no_row};
+use crate::error::{Problem, classify, driver_error, is_locked, is_refused, no_row};
 use crate::lock_table::LockTable;
-use crate::reply::{reading, snapshot};
+use crate::reply::{Reply, reading, snapshot};
 use crate::statements::Arg;
 use dlock_core::record::{Change, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
@@ -109,7 +109,11 @@ async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) 
         }
         let rows = Value::from_iter(some.iter().map(|index| row(&changes[*index], versions[*index]))).to_string();
         let reply = table.write(statement, &[Arg::Text(&rows)], answer_by).await;
-        let reply = reply.inspect_err(|error| note_refusal(table, error));
+        let reply = match reply {
+            // An insertion can't skip a locked key. After conflicts, the callers send their changes alone (rule E13).
+            Err(error) if driver_error(&error).is_some_and(is_locked) => Ok(Reply::default()),
+            reply => reply.inspect_err(|error| note_refusal(table, error)),
+        };
         let reply = if has_written { reply.map_err(in_doubt)? } else { reply? };
         has_written |= reply.affected > 0;
         let written = |index: usize| SwapOutcome::Written {

@@ -3,6 +3,7 @@
 use crate::index::IndexStatements;
 use dlock_core::LockKey;
 use sqlx::AssertSqlSafe;
+use std::time::Duration;
 
 /// The maximum number of rows in a reply to [`Statements::unused`].
 pub(crate) const PAGE: usize = 200;
@@ -91,7 +92,12 @@ pub struct GateStatements {
 
 /// How the server should run one request.
 #[derive(Debug)]
-pub struct Terms {
+pub struct Terms<'a> {
+    pub table: &'a str,
+    /// How long a statement may wait for another transaction.
+    pub lock_wait: Duration,
+    /// The key that the request writes, if an earlier request has found its row locked. This one should hardly wait.
+    pub locked_row: Option<&'a [u8]>,
     /// Whether a pooler should see no setting in the request.
     pub hides_settings: bool,
 }

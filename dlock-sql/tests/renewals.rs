@@ -120,21 +120,26 @@ async fn writes_that_hang_leave_a_connection_to_renewals() {
     for server in Server::both() {
         let backend = connect_backend(&format!("{}?create=true&pooler=true", server.url())).await.unwrap();
         let lease = acquire(&backend, "k").await;
-        acquire(&backend, "k/7").await;
-        let _locked = lock_row(&server).await;
-        let withdraw = async |backend: Arc<dyn LockBackend>| {
-            let request = Request::new(LockKey::new("k/7").unwrap()).with_op_timeout(2 * TTL);
-            backend.withdraw(&request).await
+        let (hang, hanging) = match server {
+            Server::Postgres(_) => (
+                "CREATE FUNCTION hang() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(600); END'; \
+                 CREATE TRIGGER hang BEFORE INSERT ON dlock_locks EXECUTE FUNCTION hang()",
+                "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+            ),
+            Server::MariaDb(_) => (
+                "CREATE TRIGGER hang BEFORE INSERT ON dlock_locks FOR EACH ROW DO SLEEP(600)",
+                "SELECT COUNT(*) FROM information_schema.processlist WHERE state = 'User sleep'",
+            ),
         };
-        let _writes: JoinSet<_> = (0..8).map(|_| withdraw(backend.clone())).collect();
-        let waiting = match server {
-            Server::Postgres(_) => "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'",
-            Server::MariaDb(_) => {
-                "SELECT COUNT(*) FROM information_schema.processlist WHERE info LIKE 'UPDATE%' OR info LIKE 'INSERT%'"
-            }
-        };
-        let all_hang = || server.sql(waiting).parse::<u32>().unwrap() >= 4;
-        tokio::task::block_in_place(|| dlock_fixtures::wait_until("the writes hang", TTL, all_hang));
+        server.sql(hang);
+        let mut writes = JoinSet::new();
+        for number in 1..=8 {
+            let backend = backend.clone();
+            let request = Request::new(LockKey::new(format!("k/{number}")).unwrap()).with_op_timeout(4 * TTL);
+            writes.spawn(async move { backend.try_acquire(&request).await.map(drop) });
+            let hangs = || server.sql(hanging).parse::<u32>().unwrap() >= number.min(4);
+            tokio::task::block_in_place(|| dlock_fixtures::wait_until("the write hangs", TTL, hangs));
+        }
         lease.renew(backend.clock().now() + Duration::from_secs(3)).await.expect("[delay] the renewal");
     }
 }

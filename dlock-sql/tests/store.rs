@@ -13,6 +13,8 @@ mod galera;
 mod index;
 #[path = "late_tasks.rs"]
 mod late_tasks;
+#[path = "locked_rows.rs"]
+mod locked_rows;
 #[path = "purge.rs"]
 mod purge;
 #[path = "refusals.rs"]

@@ -1,25 +1,28 @@
 //! [`Connections`]: runs statements on the connections of a pool.
 
+mod exchange;
+mod locked_rows;
 mod permits;
 mod session;
 
+pub(crate) use exchange::Statement;
 pub(crate) use session::{Session, SharedSession};
 
 use crate::dialect::Dialect;
-use crate::error::{Problem, classify, has_state, is_cut_off, pool_exhausted};
+use crate::error::{Problem, classify, is_cut_off, is_locked, pool_exhausted};
 use crate::idle::{Borrowed, Idle, PING, SILENT};
 use crate::login::Login;
 use crate::options::SqlOptions;
-use crate::prepared::{OTHER_SESSION, Prepared, lacks_language};
 use crate::reply::Reply;
-use crate::statements::{Arg, Query, Terms};
+use crate::statements::Arg;
 use crate::target::Target;
 use dlock_core::record::is_urgent;
 use dlock_core::{Clock, Moment, locked};
+use locked_rows::LockedRows;
 use permits::Permits;
 use session::Slot;
 use sqlx::pool::PoolOptions;
-use sqlx::{AssertSqlSafe, Connection, Pool};
+use sqlx::{Connection, Pool};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -44,6 +47,8 @@ pub(crate) struct Connections<DB: Dialect> {
     pub(crate) runtime: Handle,
     /// The default time limit for statements.
     pub(crate) op_timeout: Duration,
+    table: String,
+    locked_rows: LockedRows,
     /// Whether the client may leave gates and prepared statements in its sessions.
     pub(crate) has_sessions: AtomicBool,
     prepares: AtomicBool,
@@ -56,42 +61,28 @@ pub(crate) struct Connections<DB: Dialect> {
     warnings: Mutex<Vec<&'static str>>,
 }
 
-/// A statement as text, and in its prepared form if it has one.
-pub(crate) struct Statement {
-    text: Query,
-    prepared: Option<Prepared>,
-    preamble: Preamble,
-}
-
-/// The form of [`Dialect::preamble`] in front of a statement.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Preamble {
-    None,
-    Plain,
-    Hidden,
-}
-
-impl Statement {
-    /// A statement that must be alone in its request, or that begins or ends a transaction.
-    pub(crate) fn bare(sql: &str) -> Self {
-        Self { text: AssertSqlSafe(sql.to_owned()), prepared: None, preamble: Preamble::None }
-    }
-}
-
 pub(crate) const SEEMS_POOLED: &str =
     "the server can't order this client's waiters; behind a pooler, add pooler=true to the URL";
 
 /// The client pings the server before it uses a connection that has been in the pool for this long.
 const PING_AFTER: Duration = Duration::from_secs(1);
 
+/// How long the server lets a statement wait for another transaction. It must give up before the client does, because it would not notice
+/// that the client has gone. The limit is the same for all requests, so that they are one entry in `pg_stat_statements`.
+pub(crate) fn lock_wait(op_timeout: Duration) -> Duration {
+    (op_timeout / 5).min(Duration::from_secs(3))
+}
+
 /// The pool connects when it is first used.
-pub(crate) fn pool<DB: Dialect>(target: &Target, op_timeout: Duration) -> Pool<DB> {
+pub(crate) fn pool<DB: Dialect>(target: &Target, options: &SqlOptions) -> Pool<DB> {
+    let op_timeout = options.op_timeout;
+    let lock_wait = if options.pooler { None } else { Some(lock_wait(op_timeout)) };
     let pool = PoolOptions::<DB>::new()
         .max_connections(target.pool)
         .acquire_timeout(op_timeout)
         .idle_timeout(SILENT)
         .test_before_acquire(false)
-        .after_connect(|connection, _| DB::on_connect(connection))
+        .after_connect(move |connection, _| DB::on_connect(connection, lock_wait))
         .before_acquire(move |connection, meta| {
             Box::pin(async move {
                 if meta.idle_for > PING_AFTER {
@@ -128,17 +119,14 @@ impl<DB: Dialect> Connections<DB> {
             pool,
             login,
             op_timeout: options.op_timeout,
+            table: options.table.clone(),
+            locked_rows: LockedRows::default(),
         })
     }
 
     /// Replaces [`Moment::MAX`] with the end of `op_timeout`.
     pub(crate) fn limit(&self, answer_by: Moment) -> Moment {
         if answer_by == Moment::MAX { Clock::system().now() + self.op_timeout } else { answer_by }
-    }
-
-    pub(crate) fn statement(&self, sql: &str, args: &[Arg<'_>]) -> Statement {
-        let prepared = self.has_sessions.load(Ordering::Relaxed).then(|| DB::prepared(sql, args));
-        Statement { text: DB::query(sql, args), prepared: prepared.flatten(), preamble: Preamble::Plain }
     }
 
     /// Reports a failure that no caller sees, because the client goes on without the statement.
@@ -165,7 +153,7 @@ impl<DB: Dialect> Connections<DB> {
     pub(crate) async fn run(self: &Arc<Self>, sql: &str, args: &[Arg<'_>], answer_by: Moment) -> sqlx::Result<Reply> {
         let answer_by = self.limit(answer_by);
         if let Some(plain) = self.avoids_settings.load(Ordering::Relaxed).then(|| DB::without_settings(sql)).flatten() {
-            let statement = Statement { preamble: Preamble::Hidden, ..self.statement(&plain, args) };
+            let statement = self.statement(&plain, args).for_pooler();
             match self.spawn(statement, answer_by).await {
                 Err(error) if DB::needs_settings(&error) => self.avoids_settings.store(false, Ordering::Relaxed),
                 reply => return reply,
@@ -223,42 +211,6 @@ impl<DB: Dialect> Connections<DB> {
                 self.idle.return_to_pool(borrowed);
             }
             _ => borrowed.discard(),
-        }
-        reply
-    }
-
-    /// Sends a statement on this connection, and applies what its failure says about the other connections.
-    async fn exchange(&self, borrowed: &mut Borrowed<DB>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
-        let Statement { text, prepared, preamble } = query;
-        let terms = Terms { hides_settings: preamble == Preamble::Hidden };
-        let preamble = if preamble == Preamble::None { String::new() } else { DB::preamble(&terms) };
-        let request = |query: Query| AssertSqlSafe(format!("{preamble}{}", query.0));
-        let send = async {
-            if let Some(prepared) = prepared.filter(|_| self.prepares.load(Ordering::Relaxed)) {
-                match DB::send(&mut borrowed.connection, request(prepared.query(&mut borrowed.prepared))).await {
-                    Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(SEEMS_POOLED, &error),
-                    Err(error) if lacks_language(&error) => {
-                        self.prepares.store(false, Ordering::Relaxed);
-                        self.warn_once("the database has refused PL/pgSQL, so it plans each statement again", &error);
-                    }
-                    reply => return reply.inspect_err(|_| borrowed.prepared.clear()),
-                }
-            }
-            DB::send(&mut borrowed.connection, request(text)).await
-        };
-        let reply = Clock::system().timeout_at(answer_by, send).await.unwrap_or_else(|| Err(timed_out()));
-        match &reply {
-            Ok(_) => drop(self.answers.fetch_add(1, Ordering::Relaxed)),
-            Err(error) if is_wrong_server(error) => {
-                // Reads still work, so a waiter would otherwise see a free lock, and no reason why it does not get it.
-                if has_state(error, &["25006"]) {
-                    self.warn_once("the database refuses writes, because it or this user is read-only", error);
-                }
-                self.idle.discard_all();
-                self.demoted.notify_one();
-            }
-            Err(error) if classify(error).0 == Problem::Conflict || has_state(error, &["55P03"]) => {}
-            Err(_) => self.idle.return_all(),
         }
         reply
     }
@@ -338,7 +290,7 @@ impl<DB: Dialect> Connections<DB> {
 }
 
 fn is_reusable(reply: &sqlx::Result<Reply>) -> bool {
-    reply.as_ref().err().is_none_or(|error| classify(error).0 == Problem::Conflict)
+    reply.as_ref().err().is_none_or(|error| classify(error).0 == Problem::Conflict || is_locked(error))
 }
 
 /// Whether the server is read-only or cut off.

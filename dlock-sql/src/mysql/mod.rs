@@ -1,6 +1,7 @@
 //! The parts that are specific to MySQL and MariaDB.
 
 mod index;
+mod waits;
 
 use crate::clustered::Cluster;
 use crate::database::SqlDatabase;
@@ -11,7 +12,7 @@ use crate::listen::Listener;
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
-use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, in_text};
+use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, Terms, in_text};
 use crate::target::{Endpoint, Target};
 use crate::tls::Mode;
 use async_trait::async_trait;
@@ -20,6 +21,7 @@ use dlock_sql_fence::SqlFence;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 use sqlx::{AssertSqlSafe, MySql, MySqlConnection};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The SQL that creates the tables in MySQL or MariaDB. `dlock init` and `create=true` also update older tables.
 pub fn mysql_schema(table: &str) -> String {
@@ -186,8 +188,9 @@ async fn cluster_of(table: &LockTable<MySql>) -> Result<Option<Cluster>> {
 
 #[async_trait]
 impl Dialect for MySql {
-    async fn on_connect(connection: &mut MySqlConnection) -> sqlx::Result<()> {
-        let cluster = Cluster::of(connection, &format!("{ON_CONNECT}; ")).await?;
+    async fn on_connect(connection: &mut MySqlConnection, lock_wait: Option<Duration>) -> sqlx::Result<()> {
+        let limits = lock_wait.map(waits::of_session).unwrap_or_default();
+        let cluster = Cluster::of(connection, &format!("{ON_CONNECT}; {limits}")).await?;
         if let Some(Cluster { lacks, .. }) = cluster {
             // A named lock exists only on one node, so a cluster has no gates.
             let statements: Vec<_> = lacks.into_iter().chain(["SET @dlock_cluster = 1"]).collect();
@@ -338,6 +341,10 @@ impl Dialect for MySql {
         }
     }
 
+    fn preamble(terms: &Terms<'_>) -> String {
+        waits::preamble(terms)
+    }
+
     fn create_fences(table: &str) -> String {
         mysql_fences(table)
     }
@@ -347,7 +354,7 @@ impl Dialect for MySql {
     }
 
     fn query(sql: &str, args: &[Arg<'_>]) -> Query {
-        AssertSqlSafe(in_text(sql, args, literal))
+        AssertSqlSafe(in_text(&waits::with_hints(sql), args, literal))
     }
 
     async fn send(connection: &mut MySqlConnection, query: Query) -> sqlx::Result<Reply> {

@@ -253,8 +253,7 @@ impl Dialect for Postgres {
 
     fn statements(table: &str, _has_pooler: bool) -> Statements {
         let create = postgres_schema(table);
-        // While the migration is waiting for a table lock, it blocks all other statements on that table. So limit the wait to 3 s.
-        let alone = format!("SELECT set_config('lock_timeout', '3s', true); SELECT pg_advisory_xact_lock({INIT_LOCK})");
+        let alone = format!("SELECT pg_advisory_xact_lock({INIT_LOCK})");
         let (schema, name) = match table.rsplit_once('.') {
             Some((schema, name)) => (format!("lower('{schema}')"), name),
             None => ("current_schema()".to_owned(), table),
@@ -360,7 +359,7 @@ impl Dialect for Postgres {
         }
     }
 
-    fn preamble(terms: &Terms) -> String {
+    fn preamble(terms: &Terms<'_>) -> String {
         settings::preamble(terms)
     }
 

@@ -20,13 +20,17 @@ pub(super) const BY_INDEX_IF: &str =
     "SELECT set_config('enable_sort', 'off', true), set_config('jit', 'off', true) WHERE ";
 
 /// At a stricter level than `READ COMMITTED`, the server tracks reads by index page, and the writes of different keys conflict.
-pub(super) fn preamble(terms: &Terms) -> String {
+pub(super) fn preamble(terms: &Terms<'_>) -> String {
+    // The short wait is still enough for the commit of another client's write. Zero would mean no limit.
+    let wait = if terms.locked_row.is_some() { terms.lock_wait / 50 } else { terms.lock_wait };
+    let wait = wait.as_millis().max(1);
     if terms.hides_settings {
-        "DO $$ BEGIN IF current_setting('transaction_isolation') <> 'read committed' \
-         THEN RAISE 'dlock will turn on READ COMMITTED'; END IF; END $$; "
-            .to_owned()
+        format!(
+            "DO $$ BEGIN IF current_setting('transaction_isolation') <> 'read committed' \
+             THEN RAISE 'dlock will turn on READ COMMITTED'; END IF; SET LOCAL lock_timeout = {wait}; END $$; "
+        )
     } else {
-        "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; ".to_owned()
+        format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = {wait}; ")
     }
 }
 

@@ -83,7 +83,11 @@ pub async fn connect_backend(url: &str) -> Result<Arc<dyn LockBackend>> {
 
 /// Locks the row of `k/7` until the returned value is dropped.
 pub async fn lock_row(server: &Server) -> Box<dyn std::any::Any + Send> {
-    let sql = "SELECT 1 FROM dlock_locks WHERE dlock_locks.key = 'k/7' FOR UPDATE";
+    uncommitted(server, "SELECT 1 FROM dlock_locks WHERE dlock_locks.key = 'k/7' FOR UPDATE").await
+}
+
+/// Runs a statement in a transaction that stays open until the returned value is dropped.
+pub async fn uncommitted(server: &Server, sql: &'static str) -> Box<dyn std::any::Any + Send> {
     if let Server::Postgres(_) = server {
         let mut transaction = sqlx::PgPool::connect(&server.url()).await.unwrap().begin().await.unwrap();
         sqlx::raw_sql(sql).execute(&mut *transaction).await.unwrap();
