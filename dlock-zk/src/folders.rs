@@ -9,7 +9,7 @@ use std::sync::Once;
 use zookeeper_client::{Client, Error as Zk, MultiReadResult, MultiWriteError, Stat};
 
 /// The maximum number of nodes to read in one request.
-const READ_AT_ONCE: usize = 200;
+pub(crate) const READ_AT_ONCE: usize = 200;
 
 /// Deletes this client's node if other nodes still block it. Returns `false` if the node remains in the queue.
 ///

@@ -3,6 +3,7 @@
 
 mod clients;
 mod config;
+mod containers;
 mod counter;
 mod election;
 mod error;

@@ -2,6 +2,7 @@
 
 use crate::clients::Clients;
 use crate::config::{PORT, Settings};
+use crate::containers::Containers;
 use crate::counter::restart_counter;
 use crate::election::{is_any_electing, is_no_leader, no_leader};
 use crate::error::from_zk;
@@ -68,8 +69,8 @@ pub fn driver() -> Driver {
 ///
 /// # Format
 ///
-/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded. The server removes
-/// empty folders after a while. Each holder and waiter has one ephemeral sequential node. Its number determines the place in the queue, and
+/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded. Its creator or the
+/// server removes an empty folder. Each holder and waiter has one ephemeral sequential node. Its number determines the place in the queue, and
 /// its `czxid` the token. Its data, a label and a time, is only for display. When a folder's numbers reach 2^31, dlock recreates it once it
 /// is empty.
 ///
@@ -84,6 +85,7 @@ pub fn driver() -> Driver {
 pub struct ZkStore {
     clients: Arc<Clients>,
     notes: Notes,
+    containers: Arc<Containers>,
     /// The locks whose folders probably exist, and until when.
     recent: Mutex<(Moment, HashSet<LockKey>)>,
 }
@@ -148,6 +150,8 @@ impl ZkStore {
             let create_folder = OptionFuture::from(may_lack_folder.then(|| client.create(&folder, &[], &container)));
             let create = client.create(&prefix, &data, &options);
             let (created_folder, created, listed) = join3(create_folder, create, client.get_children(&folder)).await;
+            let folder_zxid = if let Some(Ok((stat, _))) = &created_folder { Some(stat.czxid) } else { None };
+            self.containers.entered(&folder, folder_zxid);
             match created {
                 Ok((stat, sequence)) => {
                     session.record_creation(stat.czxid);
@@ -214,6 +218,7 @@ impl ZkStore {
             others.entries.truncate(SHOWN);
             let (read, left) = join(read_labels(&client, &mut others.entries), leave(&client, &own, &queue)).await;
             if left.map_err(from_zk)? {
+                self.containers.left(&own.name);
                 read.map_err(from_zk)?;
                 others.check_format()?;
                 return Ok(TryEnqueue::Held(others.info(key)));
@@ -275,7 +280,12 @@ impl SessionStore for ZkStore {
         let clock = Clock::system();
         let longest = retry_connect(&clock, clock.now() + settings.op_timeout, is_no_leader, attempt).await?;
         let clients = Arc::new(Clients::new(settings, longest));
-        Ok(Self { notes: Notes(clients.clone()), clients, recent: Mutex::new((Moment::MIN, HashSet::new())) })
+        Ok(Self {
+            notes: Notes(clients.clone()),
+            clients,
+            containers: Arc::default(),
+            recent: Mutex::new((Moment::MIN, HashSet::new())),
+        })
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
@@ -292,7 +302,11 @@ impl SessionStore for ZkStore {
             );
             return Err(Error::new(ErrorKind::InvalidConfig, message));
         }
-        Ok((ZkSession::new(client, tokio::runtime::Handle::current()), granted))
+        let session = ZkSession::new(client, tokio::runtime::Handle::current());
+        tokio::spawn(
+            self.containers.clone().sweep(Arc::downgrade(&session.client()?), self.clients.settings.op_timeout),
+        );
+        Ok((session, granted))
     }
 
     fn entries_per_session(&self, key: &LockKey) -> usize {
@@ -368,6 +382,7 @@ impl SessionStore for ZkStore {
 
     async fn delete(&self, session: &ZkSession, entry: &QueueEntry) -> Result<bool> {
         let client = session.client()?;
+        self.containers.left(&entry.name);
         delete(&client, entry).await
     }
 

@@ -130,3 +130,33 @@ async fn note_keeps_its_stored_layout_and_hides_foreign_data() {
     let error = notes.read_note(&name).await.unwrap_err();
     assert!(error.kind() == dlock_core::ErrorKind::Corrupt && !format!("{error:?}").contains("hunter2"), "{error:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_removes_only_the_empty_folders_that_it_has_created() {
+    use zookeeper_client::{Acls, CreateMode};
+    let server = ZooKeeperServer::start_with("-Dznode.container.checkIntervalMs=3600000");
+    let url = format!("{}?{}", server.url(), dlock_fixtures::PATIENT);
+    let connect = async || dlock_core::Registry::new().with(dlock_zk::driver()).connect(&url).await.unwrap();
+    let locks = connect().await;
+    let raw = raw(&server).await;
+    let persistent = CreateMode::Persistent.with_acls(Acls::anyone_all());
+    raw.mkdir("/dlock/foreign", &persistent).await.unwrap();
+    for key in ["foreign", "replaced", "taken"] {
+        locks.lock(key).run(async |_| {}).await.unwrap();
+    }
+    // On a slow machine, the client may have been first.
+    let _ = raw.delete("/dlock/replaced", None).await;
+    raw.mkdir("/dlock/replaced", &persistent).await.unwrap();
+    let taken = connect().await.lock("taken").acquire().await.unwrap();
+    let held = locks.lock("held").acquire().await.unwrap();
+    let uses = (0..300).map(|number| locks.lock(format!("orders/{number}")).run(async |_| {}));
+    futures_util::future::try_join_all(uses).await.unwrap();
+    let folders = async || raw.list_children("/dlock").await.unwrap();
+    let count = async || raw.check_stat("/dlock").await.unwrap().unwrap().num_children;
+    eventually("the unused folders are gone", async || count().await <= 4).await;
+    let mut left = folders().await;
+    left.sort();
+    assert_eq!(left, ["foreign", "held", "replaced", "taken"]);
+    taken.release().await.unwrap();
+    held.release().await.unwrap();
+}
