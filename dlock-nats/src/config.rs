@@ -45,6 +45,7 @@ pub(crate) struct Settings {
     pub(crate) servers: Vec<ServerAddr>,
     pub(crate) subjects: Subjects,
     pub(crate) create: bool,
+    pub(crate) is_read_only: bool,
     /// The number of replicas for a new bucket. `None` means three replicas in a cluster, and one replica otherwise.
     pub(crate) replicas: Option<usize>,
     /// The size limit of a new bucket.
@@ -100,6 +101,7 @@ impl Settings {
             servers: url.hosts().iter().map(server).collect::<Result<_>>()?,
             subjects: Subjects { bucket: bucket.to_owned(), domain: domain.map(str::to_owned) },
             create: url.flag("create")?,
+            is_read_only: url.is_read_only(),
             replicas,
             max_bytes: url.param("max_bytes").map(read_size).transpose()?,
             clock_margin: url.duration("clock_margin")?.unwrap_or(CLOCK_MARGIN),

@@ -22,7 +22,7 @@ pub(crate) const SCAN_REQUESTS: usize = 64;
 const REPLICATION_PAUSE: Duration = Duration::from_millis(2);
 
 /// With this header, the server accepts a message only if the subject's latest message has the given sequence number.
-const EXPECTED_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
+pub(crate) const EXPECTED_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
 
 #[derive(Clone, Debug)]
 pub(crate) struct Messages {

@@ -2,6 +2,7 @@
 
 use crate::config::Settings;
 use crate::connection::Connection;
+use crate::messages::EXPECTED_SEQUENCE;
 use crate::reply::parse;
 use async_nats::{ConnectOptions, HeaderMap, ServerAddr};
 use dlock_core::backend::{first_success, healthier_host, random_id};
@@ -59,12 +60,32 @@ async fn open(
     if is_healthy(&connection, settings, answer_by).await { Ok((server, connection)) } else { Err(()) }
 }
 
-/// Whether a leader describes the bucket, or says that it does not exist.
+/// Whether a leader describes the bucket and answers a write, or says that the bucket does not exist.
 async fn is_healthy(connection: &Connection, settings: &Settings, answer_by: Moment) -> bool {
-    let reply = connection.request(&settings.subjects.api("INFO"), HeaderMap::new(), Vec::new(), answer_by).await;
-    let Ok(Some(reply)) = reply else { return false };
-    parse(&reply)
-        .is_ok_and(|info| info.map_or_else(|error| error.is_no_stream(), |info: Value| has_quorum(&info["cluster"])))
+    let subject = settings.subjects.api("INFO");
+    let info = connection.request(&subject, HeaderMap::new(), Vec::new(), answer_by);
+    let (info, passes_writes) = tokio::join!(info, passes_writes(connection, settings, answer_by));
+    let Ok(Some(info)) = info else { return false };
+    match parse::<Value>(&info) {
+        Ok(Ok(info)) => passes_writes && has_quorum(&info["cluster"]),
+        Ok(Err(error)) => error.is_no_stream(),
+        Err(_) => false,
+    }
+}
+
+/// Sends a write that the leader must refuse. Between the servers, it waits behind the client's unanswered writes, while requests to
+/// JetStream's API have a connection of their own.
+async fn passes_writes(connection: &Connection, settings: &Settings, answer_by: Moment) -> bool {
+    if settings.is_read_only {
+        return true;
+    }
+    let mut headers = HeaderMap::new();
+    headers.insert(EXPECTED_SEQUENCE, i64::MAX.to_string());
+    match connection.request(&settings.subjects.probe(), headers, Vec::new(), answer_by).await {
+        Ok(reply) => reply.is_some(),
+        // A missing permission says nothing about the server.
+        Err(error) => !error.is_retryable(),
+    }
 }
 
 /// A server that is cut off keeps describing the bucket, first as its leader and then without one.

@@ -53,6 +53,11 @@ impl Subjects {
         format!("$KV.{}.{}", self.bucket, key.to_plain_text("/"))
     }
 
+    /// The subject of a write that only tests the way to the bucket. No lock has it, because `=pr` is not an escape.
+    pub(crate) fn probe(&self) -> String {
+        self.write(&format!("$KV.{}.=probe", self.bucket))
+    }
+
     /// Returns the lock key for a record's subject. `None` if the subject does not belong to a lock.
     pub(crate) fn key(&self, subject: &str) -> Option<LockKey> {
         let name = subject.strip_prefix("$KV.")?.strip_prefix(self.bucket.as_str())?.strip_prefix('.')?;

@@ -9,3 +9,5 @@ mod lost_writes;
 mod notifications;
 #[path = "refusals.rs"]
 mod refusals;
+#[path = "routes.rs"]
+mod routes;
