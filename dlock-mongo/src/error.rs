@@ -55,10 +55,21 @@ pub(crate) fn refusal_of(error: &mongodb::error::Error) -> Option<(i32, &str)> {
     }
 }
 
+/// The driver reports each failure of a login alike, also if the server was shutting down, stepping down, or out of time or of reach.
+fn interruption_of_login(error: &mongodb::error::Error) -> Option<(i32, &str)> {
+    const CODES: [i32; 15] = [6, 7, 50, 89, 91, 133, 189, 262, 9_001, 10_107, 11_600, 11_601, 11_602, 13_435, 13_436];
+    let Cause::Authentication { .. } = &*error.kind else { return None };
+    let cause = std::error::Error::source(error)?.downcast_ref::<Box<mongodb::error::Error>>()?;
+    refusal_of(cause).filter(|(code, _)| CODES.contains(code))
+}
+
 /// The effect is that of a write.
 pub(crate) fn explain(error: &mongodb::error::Error) -> Error {
     if let Some((code, reason)) = refusal_of(error) {
         return refused(code, reason);
+    }
+    if let Some((code, reason)) = interruption_of_login(error) {
+        return refused(code, reason).with_effect(Effect::NotApplied);
     }
     let (kind, effect, message) = match &*error.kind {
         // The driver has no kind of error for a cargo feature that is off.

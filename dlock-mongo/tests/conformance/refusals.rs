@@ -4,7 +4,7 @@ use crate::common::{
     SECRET, add_idle_locks, add_user, as_user, assert_error, assert_finding, connect, raw_client, registry, root, run,
     until, use_lock, with_users,
 };
-use dlock_core::ErrorKind::{InvalidConfig, Unauthorized};
+use dlock_core::ErrorKind::{InvalidConfig, Unauthorized, Unavailable};
 use dlock_core::Severity::{Ok as Sound, Unknown, Warning};
 use dlock_fixtures::{MongoOptions, MongoServer};
 use mongodb::bson::doc;
@@ -32,11 +32,18 @@ pub(crate) async fn unsafe_collections_are_refused_or_reported() {
 }
 
 pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
-    let mut server = MongoServer::start_with(&with_users());
+    let mut server =
+        MongoServer::start_with(&MongoOptions { arguments: &["--setParameter=enableTestCommands=1"], ..with_users() });
     let url = server.url();
     let root = root(&url, SECRET).await;
     assert_error(connect(&as_user(&url, "root", "hunter2x")).await, Unauthorized, "refused the credentials");
     assert_error(connect(&url).await, Unauthorized, "log in");
+    // A server that shuts down interrupts a login, although the password is right.
+    for code in [91, 11_600] {
+        let data = doc! { "failCommands": ["saslContinue"], "errorCode": code, "appName": "interrupted" };
+        run(&root, "admin", doc! { "configureFailPoint": "failCommand", "mode": "alwaysOn", "data": data }).await;
+        assert_error(connect(&(as_user(&url, "root", SECRET) + "&appName=interrupted")).await, Unavailable, "");
+    }
     add_user(&root, "stranger", &["listIndexes"]).await;
     assert_error(
         connect(&as_user(&url, "stranger", SECRET)).await,
