@@ -6,6 +6,10 @@ use crate::sharding::indexes;
 use crate::store::StoreInner;
 use dlock_core::{Diagnosis, ErrorKind, Result};
 use mongodb::bson::{Bson, Document, doc};
+use std::time::Duration;
+
+/// A secondary takes about 20 s to leave a source that hangs. A lease of this TTL has more time left when its renewal is due.
+const TTL_FOR_CHAINING: Duration = Duration::from_secs(45);
 
 pub(crate) async fn diagnose(store: &StoreInner) -> Result<Diagnosis> {
     let deployment = &store.locks.deployment;
@@ -14,6 +18,7 @@ pub(crate) async fn diagnose(store: &StoreInner) -> Result<Diagnosis> {
     let build = ask(doc! { "buildInfo": 1 }).await?.body;
     let mut diagnosis = Diagnosis::new(format!("MongoDB {}", build.get_str("version").unwrap_or_default()));
     members(&mut diagnosis, &hello);
+    chaining(&mut diagnosis, store, &hello).await;
     if !store.settings.overridden.is_empty() {
         let names = store.settings.overridden.join(", ");
         diagnosis
@@ -43,6 +48,33 @@ fn members(diagnosis: &mut Diagnosis, hello: &Document) {
             2 => diagnosis.warn("replica", "the replica set has two members, and locks need both; add a third"),
             members => diagnosis.ok("replica", format!("the replica set has {members} members")),
         },
+    }
+}
+
+/// A secondary that replicates from another one confirms no write while that one hangs.
+async fn chaining(diagnosis: &mut Diagnosis, store: &StoreInner, hello: &Document) {
+    let count = |name| hello.get_array(name).map_or(0, Vec::len);
+    if count("hosts") + count("passives") < 3 {
+        return;
+    }
+    let deployment = &store.locks.deployment;
+    let reply = deployment.ask("admin", doc! { "replSetGetConfig": 1 }, deployment.answer_by()).await.ok();
+    let settings =
+        reply.as_ref().and_then(|reply| reply.body.get_document("config").ok()?.get_document("settings").ok());
+    let risk = format!(
+        "one secondary that hangs can stop all writes for 20 s, and holders then lose their locks; set settings.chainingAllowed to false \
+         with rs.reconfig(), or add ttl={TTL_FOR_CHAINING:?} to the URL"
+    );
+    match settings.and_then(|settings| settings.get_bool("chainingAllowed").ok()) {
+        Some(false) => diagnosis.ok("chaining", "each secondary replicates from the primary"),
+        _ if store.settings.ttl >= Some(TTL_FOR_CHAINING) => {
+            diagnosis.ok("chaining", "the URL's TTL outlasts a stall of chained replication");
+        }
+        Some(true) => diagnosis.warn("chaining", format!("the replica set allows chained replication, so {risk}")),
+        None => diagnosis.unknown(
+            "chaining",
+            format!("dlock needs the right replSetGetConfig to see whether replication may be chained, as by default; if so, {risk}"),
+        ),
     }
 }
 

@@ -31,6 +31,8 @@ pub(crate) struct Settings {
     pub(crate) collection: String,
     pub(crate) polling: Polling,
     pub(crate) op_timeout: Duration,
+    /// The TTL in the URL, for `dlock doctor`.
+    pub(crate) ttl: Option<Duration>,
     pub(crate) purges: bool,
     pub(crate) is_read_only: bool,
     /// The parameters of the URL that dlock does not obey.
@@ -63,6 +65,7 @@ impl Settings {
             collection: collection.to_owned(),
             polling: Polling { clock_margin: least, ..POLLING }.with_url(url)?,
             op_timeout: Config::op_timeout_of(url)?,
+            ttl: url.duration("ttl").ok().flatten(),
             purges: Purger::after_of(url)?.is_some(),
             is_read_only: url.is_read_only(),
             overridden: OVERRIDDEN.iter().copied().filter(|name| url.param(name).is_some()).collect(),

@@ -109,6 +109,15 @@ pub(crate) async fn secondary_alone_and_arbiter_are_named() {
     assert_error(connect_in_time(&servers[1].url()).await, Unavailable, "only a secondary");
     let locks = connect(&through_secondary).await.unwrap();
     assert_finding(&locks, "replica", Severity::Ok, "3 members").await;
+    assert_finding(
+        &locks,
+        "chaining",
+        Severity::Warning,
+        "chainingAllowed to false with rs.reconfig(), or add ttl=45s",
+    )
+    .await;
+    assert_finding(&connect(&format!("{through_secondary}&ttl=45s")).await.unwrap(), "chaining", Severity::Ok, "TTL")
+        .await;
 
     let primary = raw_client(&servers[0].url()).await;
     run(&primary, "admin", doc! { "setDefaultRWConcern": 1, "defaultWriteConcern": { "w": 1 } }).await;
@@ -116,9 +125,12 @@ pub(crate) async fn secondary_alone_and_arbiter_are_named() {
         let reply = run(&primary, "admin", doc! { "replSetGetConfig": 1 }).await;
         let mut config = reply.get_document("config").unwrap().clone();
         config.insert("version", config.get_i32("version").unwrap() + 1);
+        config.get_document_mut("settings").unwrap().insert("chainingAllowed", false);
         change(config.get_array_mut("members").unwrap());
         run(&primary, "admin", doc! { "replSetReconfig": config, "force": true }).await;
     };
+    reconfigure(&|_| {}).await;
+    assert_finding(&locks, "chaining", Severity::Ok, "from the primary").await;
     reconfigure(&|members| drop(members.pop())).await;
     assert_finding(&locks, "replica", Severity::Warning, "two members").await;
     let arbiter = doc! { "_id": 7, "host": servers[2].address(), "arbiterOnly": true };
