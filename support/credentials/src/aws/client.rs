@@ -12,6 +12,10 @@ use aws_smithy_runtime_api::client::runtime_components::RuntimeComponents;
 #[cfg(feature = "ring")]
 use dlock_core::backend::input::{TlsOptions, read_file};
 use dlock_core::{Error, Result};
+use std::time::Duration;
+
+/// The client closes idle connections after this time, because many proxies silently drop connections that are idle for a minute.
+const IDLE: Duration = Duration::from_secs(50);
 
 /// Creates a client that follows the proxy variables, and also trusts the authorities in `AWS_CA_BUNDLE`. Without `needs_tls`, the client
 /// works on a machine that has no trusted authorities.
@@ -56,7 +60,7 @@ fn tls_context() -> Result<TlsContext> {
 
 fn client(proxy: ProxyConfig, tls: Option<TlsContext>) -> SharedHttpClient {
     Builder::new().build_with_connector_fn(move |settings, components| {
-        let mut builder = Connector::builder().proxy_config(proxy.clone());
+        let mut builder = Connector::builder().proxy_config(proxy.clone()).pool_idle_timeout(IDLE);
         builder.set_connector_settings(settings.cloned());
         builder.set_sleep_impl(components.and_then(RuntimeComponents::sleep_impl));
         match &tls {
