@@ -3,7 +3,7 @@
 
 mod common;
 
-use common::{Server, connect};
+use common::Server;
 use dlock_core::record::RecordStore;
 use dlock_core::{ErrorKind, Locks};
 use dlock_sql::{MySqlBackend, MySqlStore, PostgresBackend, PostgresStore};
