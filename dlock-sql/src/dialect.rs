@@ -2,16 +2,17 @@
 
 use crate::prepared::Prepared;
 use crate::reply::Reply;
-use crate::statements::{Arg, Query, Statements};
+use crate::statements::{Arg, Query, Statements, Terms};
 use crate::target::{Endpoint, Target};
 use async_trait::async_trait;
 use dlock_sql_fence::SqlFence;
 use sqlx::{Connection, Database};
+use std::time::Duration;
 
 #[async_trait]
 pub trait Dialect: Database {
-    /// Prepares a new connection.
-    async fn on_connect(_connection: &mut Self::Connection) -> sqlx::Result<()> {
+    /// Prepares a new connection. `lock_wait` is `None` if the session belongs to a pooler.
+    async fn on_connect(_connection: &mut Self::Connection, _lock_wait: Option<Duration>) -> sqlx::Result<()> {
         Ok(())
     }
 
@@ -22,7 +23,10 @@ pub trait Dialect: Database {
     /// `has_pooler` is the parameter `pooler`.
     fn statements(table: &str, has_pooler: bool) -> Statements;
 
-    /// A form of the statement that changes no setting, if the statement may change one. It fails where the setting is needed.
+    /// The statements in front of each request. They return no row.
+    fn preamble(terms: &Terms<'_>) -> String;
+
+    /// A form of the statement in which a pooler sees no setting. It fails where the setting is needed.
     fn without_settings(_sql: &str) -> Option<String> {
         None
     }

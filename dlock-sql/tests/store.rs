@@ -9,8 +9,12 @@ mod failover;
 mod faults;
 #[path = "galera.rs"]
 mod galera;
+#[path = "index.rs"]
+mod index;
 #[path = "late_tasks.rs"]
 mod late_tasks;
+#[path = "locked_rows.rs"]
+mod locked_rows;
 #[path = "purge.rs"]
 mod purge;
 #[path = "refusals.rs"]
