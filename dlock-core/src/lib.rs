@@ -63,6 +63,13 @@ pub use url::StoreUrl;
 #[doc(hidden)]
 pub use jobs::internal;
 
+/// What only dlock's own crates use. It is no API, and any release may change it, so those crates require exactly this version.
+#[doc(hidden)]
+pub mod __private {
+    pub use crate::jobs::crontab::{Gate, LineOptions, OpenTime, Retired, crontab_line, open_time, reinstate, retire};
+    pub use crate::types::job_run::{JobState, JobStatus, status};
+}
+
 // Short paths for the names of `backend`.
 #[doc(hidden)]
 pub use backend::{

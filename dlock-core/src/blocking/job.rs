@@ -111,7 +111,8 @@ impl Job {
 
     /// Runs the job whenever it is due, until the client is closed: see [`crate::Job::spawn`]. Each run has a thread of its own.
     ///
-    /// Nothing can stop `work` if the lock is lost, so it should call [`Held::check`] between its steps.
+    /// Nothing can stop `work` if the lock is lost, so it should call [`Held::check`] between its steps. This replica starts no further run
+    /// until `work` returns.
     ///
     /// # Errors
     /// The same errors as [`crate::Job::spawn`].

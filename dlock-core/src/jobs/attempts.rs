@@ -1,7 +1,8 @@
 //! How often the work may start for one period or id, and how long the replicas pause in between (rules N5 and N7). It does no I/O.
 
 use crate::RunState;
-use crate::types::ledger::{Run, Tally};
+use crate::types::ledger::{Millis, Run, Tally, millis};
+use crate::types::span::Span;
 use std::time::Duration;
 
 /// The pauses of a spawned job after its failures are 10 s, 1 min, 6 min and so on, unless its period is short.
@@ -10,7 +11,7 @@ const PAUSE_FACTOR: u32 = 6;
 const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
 
 /// The default attempts of a schedule span at least this time, if its period is that long.
-pub(super) const TROUBLE: Duration = Duration::from_secs(65 * 60);
+const SHORTEST_SPREAD: Duration = Duration::from_secs(65 * 60);
 
 /// A rollout that kills ten replicas may hit the same run ten times. Work that kills its own process looks the same.
 const FREE_CRASHES: u32 = 10;
@@ -21,8 +22,9 @@ const FIRST_BRAKE: Duration = Duration::from_secs(60);
 const BRAKE_FACTOR: u32 = 3;
 
 /// What uses up a period or an id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Allowance {
+    #[default]
     Unlimited,
     /// From `attempts`: every start counts.
     Starts(u32),
@@ -51,6 +53,16 @@ impl Allowance {
     pub(super) fn is_used_up_by(self, used: u32) -> bool {
         matches!(self, Self::Starts(limit) | Self::Failures(limit) if used >= limit)
     }
+
+    /// When the next attempt may start after this failed run, with which `used` attempts are gone.
+    pub(super) fn end_of_backoff(self, failed: &Run, used: u32, period: Span) -> Millis {
+        let usual = failed.ended().saturating_add(millis(pause_after(used, period.duration())));
+        if self == Self::OF_SCHEDULE && self.is_used_up_by(used + 1) {
+            usual.max(period.start + millis(SHORTEST_SPREAD.min(period.duration() / 20 * 19)))
+        } else {
+            usual
+        }
+    }
 }
 
 /// How these runs have ended, and those that have made room for them. They come newest first, and none holds the lock.
@@ -69,13 +81,14 @@ pub(super) fn tally(runs: &[&Run]) -> Tally {
 }
 
 /// The pause after the end of a failed run, in a period of this length.
-pub(super) fn pause_after(failures: u32, length: Duration) -> Duration {
+fn pause_after(failures: u32, length: Duration) -> Duration {
     let factor = PAUSE_FACTOR.saturating_pow(failures.saturating_sub(1));
     FIRST_PAUSE.min(length / 30).saturating_mul(factor).min(LONGEST_PAUSE).min(length / 4)
 }
 
-/// The least time from the start of an interrupted run to the next start. `None` while a deployment could explain the interruptions.
-pub(super) fn brake(tally: Tally) -> Option<Duration> {
+/// When the work may start again after this interrupted run. `None` while a deployment could explain the interruptions.
+pub(super) fn end_of_brake(interrupted: &Run, tally: Tally) -> Option<Millis> {
     let excess = tally.crashes.saturating_sub(FREE_CRASHES).saturating_add(tally.stops.saturating_sub(FREE_STOPS));
-    Some(FIRST_BRAKE.saturating_mul(BRAKE_FACTOR.saturating_pow(excess.checked_sub(1)?)))
+    let brake = FIRST_BRAKE.saturating_mul(BRAKE_FACTOR.saturating_pow(excess.checked_sub(1)?));
+    Some(interrupted.started.saturating_add(millis(brake)))
 }

@@ -1,7 +1,8 @@
 //! The periods of the calendar, in a time zone.
 
 use crate::reading::bare;
-use crate::types::ledger::{Millis, Occasion};
+use crate::types::ledger::Millis;
+use crate::types::span::Span;
 use crate::{Error, Result};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan, ZonedDateTime};
@@ -57,10 +58,10 @@ impl Unit {
         }
     }
 
-    pub(super) fn around(self, time: Millis, zone: TimeZone) -> Result<Occasion> {
+    pub(super) fn span_at(self, time: Millis, zone: TimeZone) -> Result<Span> {
         let time = zoned(time, zone)?;
         let start = |later| self.start(&time, later).map(millis_of).map_err(outside_the_calendar);
-        Ok(Occasion::Period { start: start(0)?, end: start(1)?, next_end: start(2)? })
+        Ok(Span { start: start(0)?, end: start(1)? })
     }
 
     /// When the period begins that comes `later` periods after that of `time`.
@@ -157,17 +158,15 @@ mod tests {
             (Unit::Months(12), "UTC", "2028-12-31T12:00Z", "2028-01-01T00:00Z", 366 * 24),
             (Unit::Months(1), "UTC", "2028-02-29T12:00Z", "2028-02-01T00:00Z", 29 * 24),
         ] {
-            let period = unit.around(at(time), named_zone(zone).unwrap()).unwrap();
-            let Occasion::Period { start, end, .. } = period else { panic!("{period:?}") };
-            assert_eq!((start, end - start), (at(first), hours * 3_600_000), "{unit:?} of {time}");
+            let period = unit.span_at(at(time), named_zone(zone).unwrap()).unwrap();
+            assert_eq!((period.start, period.length()), (at(first), hours * 3_600_000), "{unit:?} of {time}");
         }
         for day in ["2026-04-04T13:00Z", "2026-10-03T13:00Z"] {
-            let hour =
-                |time| Unit::Hour.around(time, named_zone("Australia/Lord_Howe").unwrap()).unwrap().period().unwrap();
+            let hour = |time| Unit::Hour.span_at(time, named_zone("Australia/Lord_Howe").unwrap()).unwrap();
             for time in (0..30).map(|step| at(day) + step * 600_000) {
-                let [start, end, next_end] = hour(time);
-                assert_eq!([hour(start), hour(end - 1)], [[start, end, next_end]; 2], "{time}");
-                assert_eq!(hour(end)[..2], [end, next_end], "{time}");
+                let period = hour(time);
+                assert_eq!([hour(period.start), hour(period.end - 1)], [period; 2], "{time}");
+                assert_eq!(hour(period.end).start, period.end, "{time}");
             }
         }
         assert!(named_zone("Mars/Olympus").unwrap_err().to_string().contains("\"Mars/Olympus\" is unknown"));

@@ -1,11 +1,10 @@
 //! [`JobGuard`]: records the beginning and the end of one run.
 
 use super::attempts::{Allowance, tally};
-use super::book::{Book, Decision};
+use super::call::{JobCall, Try};
+use super::notes::{Decision, JobNotes};
+use super::outlook;
 use super::report::Report;
-use super::start::Begun;
-use super::timetable;
-use super::turn::Turn;
 use crate::client::call::Call;
 use crate::client::retry::Stake;
 use crate::types::label;
@@ -27,7 +26,7 @@ pub struct JobGuard {
 }
 
 struct OpenRun {
-    book: Book,
+    notes: JobNotes,
     run: Run,
     report: Report,
     /// `None` until the work starts.
@@ -40,64 +39,87 @@ struct OpenRun {
     max_hold: Option<Duration>,
 }
 
+/// What a call has decided under the lock.
+enum Decided {
+    Begin(Box<Beginning>),
+    Leave(Try),
+}
+
+/// A recorded beginning, and the notes that contain it.
+struct Beginning {
+    run: Run,
+    is_first_attempt: bool,
+    ledger: Ledger,
+    orders: Orders,
+}
+
 impl JobGuard {
     /// Looks whether the work is done, and otherwise records that it begins. The caller must not drop this future.
-    pub(super) async fn begin(turn: Turn, held: Held, lock: Option<LockGuard>, until: Moment) -> Result<Begun> {
-        let Turn { report, allowance, .. } = &turn;
-        let book = &turn.book.of_holder();
+    pub(super) async fn begin(call: JobCall, held: Held, lock: Option<LockGuard>, until: Moment) -> Result<Try> {
+        let allowance = call.rules.allowance;
+        let notes = &call.notes.of_holder();
         let run = Run {
             number: 0,
-            attempt: turn.id,
+            attempt: call.rules.call.unwrap_or_default(),
             state: RunState::Running,
-            started: turn.now(),
+            started: call.now(),
             token: held.token(),
-            occasion: turn.occasion.clone(),
+            occasion: call.occasion.clone(),
             duration: None,
             holder: Some(held.holder()),
-            label: Some(turn.label.clone()),
+            label: Some(call.label.clone()),
             detail: None,
             count: None,
             before: None,
             interrupted_after: None,
-            times: turn.times.clone(),
+            times: call.rules.times.clone(),
         };
         let may_be_written = AtomicBool::new(false);
-        let decide = |ledger: &mut Ledger, orders: Orders| {
-            if let Some(skip) = turn.skip(ledger, &orders, true) {
-                return Ok(Decision::Leave(Err(skip)));
+        let decide = |ledger: &mut Ledger, orders: &Orders| {
+            let mut timetable = call.timetable(ledger, orders);
+            timetable.facts.may_be_running = false;
+            if let Some(ended) = call.end_in(&timetable.decide(call.target())) {
+                return Ok(Decision::Leave(Decided::Leave(ended)));
             }
             // The note was read under the lock, so the write fails once a later holder has written (rule N2).
             held.check()?;
             may_be_written.store(true, Ordering::Relaxed);
-            let tried = turn.tried(ledger, &orders);
-            let is_first = tried.is_empty();
-            let count = matches!(allowance, Allowance::Starts(_)).then(|| allowance.used(&tried).saturating_add(1));
-            let run = Run { count, before: allowance.excuses_interruptions().then(|| tally(&tried)), ..run.clone() };
+            let attempts = timetable.attempts(call.target());
+            let is_first_attempt = attempts.is_empty();
+            let mut run = run.clone();
+            match allowance {
+                Allowance::Starts(_) => run.count = Some(allowance.used(&attempts).saturating_add(1)),
+                Allowance::Failures(_) => run.before = Some(tally(&attempts)),
+                Allowance::Unlimited => {}
+            }
             ledger.begin(&run);
-            ledger.excuse_crashes(|earlier| allowance.excuses_interruptions() && turn.is_for(earlier));
-            Ok(Decision::Write(Ok((run, is_first, ledger.clone(), orders))))
+            if allowance.excuses_interruptions() {
+                ledger.excuse_crashes(|earlier| call.is_served_by(earlier));
+            }
+            let beginning = Beginning { run, is_first_attempt, ledger: ledger.clone(), orders: orders.clone() };
+            Ok(Decision::Write(Decided::Begin(Box::new(beginning))))
         };
         let begin = || async {
             // A standby has read the orders before its wait, and must not take over a run that was paused and broken since.
-            let orders = if turn.is_forced { Orders::default() } else { book.try_read_orders().await? };
-            book.try_change(|ledger| decide(ledger, orders)).await
+            let orders = if call.rules.is_forced { Orders::default() } else { notes.try_read_orders().await? };
+            notes.try_change(|ledger| decide(ledger, &orders)).await
         };
-        let decided = book.store.retry(Stake::Nothing, until).run(begin).await;
-        let decided = decided.map_err(|error| book.store.in_context(error, "begin", &book.name));
-        let run = if let Ok(Ok((begun, ..))) = &decided { begun.clone() } else { run.clone() };
+        let decided = notes.store.retry(Stake::Nothing, until).run(begin).await;
+        let decided = decided.map_err(|error| notes.store.in_context(error, "begin", &notes.name));
+        let run = if let Ok(Decided::Begin(beginning)) = &decided { beginning.run.clone() } else { run.clone() };
         let mut open = Box::new(OpenRun {
-            book: book.clone(),
+            notes: notes.clone(),
             run,
-            report: report.clone(),
+            report: call.report.clone(),
             began: None,
             error: None,
             lock,
             max_hold: None,
         });
         let decided = match decided {
-            Ok(Err(skip)) if !may_be_written.load(Ordering::Relaxed) => {
+            Ok(Decided::Leave(ended)) if !may_be_written.load(Ordering::Relaxed) => {
                 open.release().await;
-                return Ok(Err(skip));
+                return Ok(ended);
             }
             // Dropping the lock releases it.
             Err(error) if !may_be_written.load(Ordering::Relaxed) && held.is_valid() => return Err(error),
@@ -109,25 +131,39 @@ impl JobGuard {
             let _only_history = guard.cancel().await;
             return Err(loss);
         }
-        Ok(decided?.map(|(_, is_first, ledger, orders)| {
-            let now = book.store.clock.wall();
-            let history = ledger.history(book.name.clone(), true, now);
-            if history.runs.get(1).is_some_and(|run| run.state == RunState::NeverEnded) {
-                report.took_over(&ledger.runs()[1]);
+        match decided? {
+            Decided::Begin(beginning) => {
+                guard.prepare(&call, &beginning);
+                Ok(Try::Begun(guard))
             }
-            let is_overdue = |history: &JobHistory| history.overdue_at.is_some_and(|at| at <= now);
-            // A pause or a longer period may excuse that.
-            let with_orders = || timetable::history(book.name.clone(), &ledger, &orders, true, now);
-            if turn.spawned.is_some() && is_first && is_overdue(&history) && is_overdue(&with_orders()) {
-                report.overdue();
-            }
-            let max_hold =
-                history.usual_max_hold().zip(turn.max_hold_from_history).map(|(usual, least)| usual.max(least));
-            guard.open.iter_mut().for_each(|open| open.max_hold = max_hold);
-            guard.start_max_hold(max_hold);
-            guard.set_scheduled_at(turn.bounds().map(|[start, _]| start));
-            guard
-        }))
+            Decided::Leave(ended) => Ok(ended),
+        }
+    }
+
+    /// Warns of what the history shows, and gives the run its time and its limit.
+    fn prepare(&mut self, call: &JobCall, beginning: &Beginning) {
+        let Beginning { is_first_attempt, ledger, orders, .. } = beginning;
+        let JobNotes { store, name, .. } = &call.notes;
+        let now = store.clock.wall();
+        let history = ledger.history(name.clone(), true, now);
+        if history.runs.get(1).is_some_and(|run| run.state == RunState::NeverEnded) {
+            call.report.took_over(&ledger.runs()[1]);
+        }
+        let is_overdue = |history: &JobHistory| history.overdue_at.is_some_and(|at| at <= now);
+        // A pause or a longer period may excuse that.
+        let with_orders = || outlook::history(name.clone(), call.timetable(ledger, orders).facts);
+        if call.rules.replica.is_some() && *is_first_attempt && is_overdue(&history) && is_overdue(&with_orders()) {
+            call.report.overdue();
+        }
+        let max_hold = match (history.usual_max_hold(), call.max_hold_from_history) {
+            (Some(usual), Some(shortest)) => Some(usual.max(shortest)),
+            _ => None,
+        };
+        if let Some(open) = &mut self.open {
+            open.max_hold = max_hold;
+        }
+        self.start_max_hold(max_hold);
+        self.set_scheduled_at(call.span().map(|period| period.start));
     }
 
     pub(super) fn take_lock(&mut self) -> Option<(LockGuard, Option<Duration>)> {
@@ -201,8 +237,9 @@ impl JobGuard {
     /// Every run ends here.
     pub(crate) fn end(&mut self, claimed: RunState, detail: &str) -> Call<()> {
         let store = self.held.store();
-        let Some(mut open) = self.open.take().filter(|_| store.runtime().is_in_this_process()) else {
-            return store.calls.call(async { Ok(()) });
+        let mut open = match self.open.take() {
+            Some(open) if store.runtime().is_in_this_process() => open,
+            _ => return store.calls.call(async { Ok(()) }),
         };
         let lost = self.held.lost_cause();
         let (state, detail) = match lost {
@@ -215,7 +252,7 @@ impl JobGuard {
             _ => (claimed, label::cut(detail, Request::MAX_LABEL_BYTES)),
         };
         open.run.state = state;
-        open.run.detail = Some(detail).filter(|detail| !detail.is_empty());
+        open.run.detail = if detail.is_empty() { None } else { Some(detail) };
         let took = open.began.map(|began| millis(store.clock.now().since(began)));
         let has_lost_its_lock = lost.is_some_and(|cause| cause != LostCause::MaxHold);
         if open.run.before.is_some() && (state == RunState::Cancelled || has_lost_its_lock) {
@@ -230,7 +267,7 @@ impl JobGuard {
         open.report.ended(&open.run, open.error.as_deref());
         let is_success = claimed == RunState::Succeeded;
         let lease_end = self.held.valid_until();
-        let until = open.book.in_op_timeout().max(if is_success { lease_end } else { Moment::MIN });
+        let until = open.notes.in_op_timeout().max(if is_success { lease_end } else { Moment::MIN });
         let mut unrecorded = Unrecorded {
             held: self.held(),
             why: is_success.then(crate::client::runtime::runtime_is_gone),
@@ -238,13 +275,21 @@ impl JobGuard {
         };
         let in_flight = is_success.then(|| store.before_close.token());
         let end = async move {
-            let Book { store, name, .. } = open.book.clone();
+            let JobNotes { store, name, .. } = open.notes.clone();
             let recorded = store.retry(Stake::Hold, until).run(|| open.record()).await;
-            let later = recorded.clone().err().filter(|error| error.may_pass_for_a_holder() && open.run.has_started());
-            let recorded = lost.filter(|_| is_success).map_or(recorded, |cause| Err(Error::lost(cause)));
+            let is_worth_recording =
+                open.run.has_started() && (state == RunState::Succeeded || store.clock.now() < lease_end);
+            let later = match &recorded {
+                Err(error) if error.may_pass_for_a_holder() && is_worth_recording => Some(error.clone()),
+                _ => None,
+            };
+            let recorded = match lost {
+                Some(cause) if is_success => Err(Error::lost(cause)),
+                _ => recorded,
+            };
             unrecorded.settle(&recorded);
             drop(in_flight);
-            match later.filter(|_| state == RunState::Succeeded || store.clock.now() < lease_end) {
+            match later {
                 Some(error) => {
                     if state == RunState::Succeeded {
                         unrecorded.go_on_with(&open.run);
@@ -265,7 +310,7 @@ impl JobGuard {
 impl OpenRun {
     /// Keeps trying, and keeps the lock, until the lease ends. A success is recorded even later, until a newer run begins (rule N2).
     async fn record_later(mut self: Box<Self>, error: Error, lease_end: Moment, mut unrecorded: Unrecorded) {
-        let store = self.book.store.clone();
+        let store = self.notes.store.clone();
         let mut recorded = store.retry(Stake::Background, lease_end).resume(error, || self.record()).await;
         self.release().await;
         if self.run.state == RunState::Succeeded {
@@ -273,14 +318,14 @@ impl OpenRun {
                 recorded = store.retry(Stake::Background, Moment::MAX).resume(error, || self.record()).await;
             }
             if recorded.is_ok() {
-                tracing::info!(key = %self.book.name, token = %self.run.token, "the success of the job is now recorded");
+                tracing::info!(key = %self.notes.name, token = %self.run.token, "the success of the job is now recorded");
             }
             unrecorded.settle(&recorded);
         }
     }
 
     async fn record(&self) -> Result<()> {
-        let change = self.book.try_change(|ledger| {
+        let change = self.notes.try_change(|ledger| {
             // Also if the end is there already: only a confirmed write is in all replicas, and in both stores of a move.
             if ledger.end(&self.run) {
                 Ok(Decision::Write(()))
@@ -301,7 +346,7 @@ impl OpenRun {
         let Some(lock) = self.lock.take() else { return };
         let seemed_valid = lock.is_valid();
         if lock.release().await.is_err_and(|error| error.lost_cause() == Some(LostCause::Revoked)) && seemed_valid {
-            tracing::warn!(key = %self.book.name, "the lock was broken during the job, so another holder may have worked beside it");
+            tracing::warn!(key = %self.notes.name, "the lock was broken during the job, so another holder may have worked beside it");
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Shows the runs and the coming times of jobs.
 
-use super::book::{Book, notes_of};
-use super::timetable;
-use crate::types::ledger::Ledger;
+use super::notes::{JobNotes, notes_of};
+use super::outlook;
+use super::timetable::Facts;
+use crate::types::ledger::{Ledger, millis_at};
 use crate::types::note::{MOVE_KEYS, decode};
 use crate::types::orders::Orders;
 use crate::{Job, JobHistory, LockKey, Locks, Result};
@@ -20,10 +21,10 @@ impl Job {
     /// # Errors
     /// The same errors as [`Locks::inspect`].
     pub async fn history(&self) -> Result<JobHistory> {
-        let book = self.book()?;
+        let notes = self.notes()?;
         self.locks.0.connect().await?;
-        let ledger = book.read().await?;
-        history(&self.locks, &book, ledger, &book.read_orders().await?).await
+        let ledger = notes.read().await?;
+        history(&self.locks, &notes, ledger, &notes.read_orders().await?).await
     }
 }
 
@@ -44,20 +45,20 @@ impl Locks {
 
 /// The two notes of a job.
 #[derive(Default)]
-struct Notes {
+struct Listed {
     ledger: Ledger,
     orders: Option<Orders>,
 }
 
 /// A store lists in any order, so no job is complete before the end of the listing.
-async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, Notes)>>> {
+async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, Listed)>>> {
     let client = &locks.0;
     client.connect().await?;
     let store = &client.store;
     let notes = notes_of(store)?;
     let texts = client.listing(&prefix, |prefix| notes.list_notes(prefix));
     let mut texts = texts.try_filter(|(name, _)| ready(!name.as_str().starts_with(MOVE_KEYS)));
-    let mut jobs = BTreeMap::<LockKey, Notes>::new();
+    let mut jobs = BTreeMap::<LockKey, Listed>::new();
     let mut errors = Vec::new();
     while let Some(text) = texts.next().await {
         let added = text.and_then(|(name, text)| {
@@ -84,26 +85,27 @@ async fn all_notes(locks: Locks, prefix: String) -> Result<Vec<Result<(LockKey, 
     Ok(jobs.into_iter().filter(|(name, _)| has_prefix(name)).map(Ok).chain(errors.into_iter().map(Err)).collect())
 }
 
-async fn listed(locks: Locks, name: LockKey, notes: Notes) -> Result<Option<JobHistory>> {
-    let book = Book::new(locks.0.store.clone(), name);
-    let orders = match notes.orders {
-        None if book.has_long_name() => book.read_orders().await?,
+async fn listed(locks: Locks, name: LockKey, found: Listed) -> Result<Option<JobHistory>> {
+    let notes = JobNotes::new(locks.0.store.clone(), name);
+    let orders = match found.orders {
+        None if notes.has_long_name() => notes.read_orders().await?,
         orders => orders.unwrap_or_default(),
     };
-    let history = history(&locks, &book, notes.ledger, &orders).await?;
+    let history = history(&locks, &notes, found.ledger, &orders).await?;
     let is_known = !history.runs.is_empty() || history.pause.is_some() || orders.active_plan().is_some();
     Ok(is_known.then_some(history))
 }
 
 /// A run without an end is still running only if it holds the lock.
-async fn history(locks: &Locks, book: &Book, ledger: Ledger, orders: &Orders) -> Result<JobHistory> {
-    let key = LockKey::new(book.store.name_of(&book.name))?;
-    let now = book.store.clock.wall();
-    let Some(holder) = ledger.running() else { return Ok(timetable::history(key, &ledger, orders, false, now)) };
+async fn history(locks: &Locks, notes: &JobNotes, ledger: Ledger, orders: &Orders) -> Result<JobHistory> {
+    let key = LockKey::new(notes.store.name_of(&notes.name))?;
+    let now = millis_at(notes.store.clock.wall());
+    let facts = Facts { ledger: &ledger, orders, now, may_be_running: false };
+    let Some(holder) = ledger.running() else { return Ok(outlook::history(key, facts)) };
     if locks.inspect(key.as_str()).await?.holders.iter().any(|other| other.id == *holder) {
-        return Ok(timetable::history(key, &ledger, orders, true, now));
+        return Ok(outlook::history(key, Facts { may_be_running: true, ..facts }));
     }
     // The run may have ended between the two reads.
-    let later = book.read().await?;
-    Ok(timetable::history(key, &later, orders, later.running() != Some(holder), now))
+    let later = notes.read().await?;
+    Ok(outlook::history(key, Facts { ledger: &later, may_be_running: later.running() != Some(holder), ..facts }))
 }

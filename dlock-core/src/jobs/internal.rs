@@ -1,9 +1,10 @@
-//! What the command and the Python package need. This module is no API: any release may change it.
+//! What the command and the Python package need. These names are released, so they stay. New ones go into `__private`.
 
 pub use crate::client::retry::{Retry, Stake, Verdict};
 pub use crate::pieces::background::End;
 
-use super::start::Command;
+use super::crontab::{self, LineOptions};
+use super::job::Caller;
 use crate::pieces::background::Work;
 use crate::types::ledger::{millis_at, time_at};
 use crate::{Held, HolderId, Job, JobGuard, LockGuard, Period, Result, RunState, SpawnedJob};
@@ -12,13 +13,13 @@ use std::time::{Duration, SystemTime};
 
 /// The first time after `after` at which a job with this [`schedule`](Job::schedule) is due.
 pub fn next_time(period: &Period, after: SystemTime) -> Result<SystemTime> {
-    period.clone().for_schedule().bounds_around(millis_at(after)).map(|[_, end]| time_at(end))
+    period.clone().for_schedule().span_at(millis_at(after)).map(|present| time_at(present.end))
 }
 
 /// The beginning of the period for which a call at this time counts.
 #[deprecated(note = "use `Held::scheduled_at`")]
 pub fn period_start(period: &Period, due: SystemTime) -> Option<SystemTime> {
-    period.for_call_at(millis_at(due)).ok()?.period().map(|[start, ..]| time_at(start))
+    period.for_call_at(millis_at(due)).ok().map(|period| time_at(period.start))
 }
 
 /// All times of these schedules.
@@ -39,20 +40,21 @@ pub fn zone_name(period: &Period) -> Option<String> {
 /// Makes the calls of a job those of `dlock run`, under the holders `outer` of the commands around it. The history sets no limit below
 /// `shortest_max_hold`.
 pub fn as_command(mut job: Job, outer: Vec<HolderId>, shortest_max_hold: Duration) -> Job {
-    job.command = Some(Command { outer });
-    job.max_hold_from_history = job.max_hold_from_history.map(|_| shortest_max_hold);
+    job.caller = Caller::Command { outer };
+    if let Some(shortest) = &mut job.max_hold_from_history {
+        *shortest = shortest_max_hold;
+    }
     job
 }
 
 /// Without `attempts`, a failure of the spawned job is final for its time. A failure after `stop` stays a failure.
-pub fn as_crontab_line(mut job: Job) -> Job {
-    job.is_crontab_line = true;
-    job
+pub fn as_crontab_line(job: Job) -> Job {
+    crontab::crontab_line(job, LineOptions::default())
 }
 
 /// The job has left this replica. No alert waits for it, until a replica that still has it runs or spawns it.
 pub async fn retire(job: &Job) -> Result<()> {
-    job.retire().await
+    crontab::retire(job).await.map(drop)
 }
 
 /// Takes the lock out of a run, so that the caller releases it after the run's end. Also returns the limit that the history has set.

@@ -1,20 +1,22 @@
 //! [`Job`]: the settings of a job, and its calls.
 
 use super::attempts::Allowance;
-use super::book::Book;
+use super::call::{JobCall, Try};
+use super::crontab::LineOptions;
+use super::notes::JobNotes;
 use super::report::Report;
-use super::start::Command;
-use super::turn::{Spawned, Turn};
+use super::rules::{Replica, Rules};
 use crate::api::body::until_lost;
 use crate::backend::{Note, random_id};
 use crate::pieces::into_lock::check_client;
 use crate::reading::bare;
 use crate::types::label;
-use crate::types::ledger::{self, Millis, Occasion, millis_at};
+use crate::types::ledger::{self, Millis, Occasion, millis, millis_at};
 use crate::types::note::MOVE_KEYS;
+use crate::types::span::Span;
 use crate::{
-    BoxFuture, Error, ErrorKind, Held, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode, Moment,
-    Period, Request, Result, RunState,
+    BoxFuture, Error, ErrorKind, Held, HolderId, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode,
+    Moment, Period, Request, Result, RunState,
 };
 use futures_util::TryFutureExt;
 use std::panic::resume_unwind;
@@ -52,8 +54,7 @@ impl Locks {
             attempts: None,
             is_forced: false,
             max_hold_from_history: None,
-            command: None,
-            is_crontab_line: false,
+            caller: Caller::Program,
         }
     }
 }
@@ -77,8 +78,18 @@ pub struct Job {
     pub(super) is_forced: bool,
     /// The shortest limit that the history may set. `None` if it sets no limit.
     pub(super) max_hold_from_history: Option<Duration>,
-    pub(super) command: Option<Command>,
-    pub(super) is_crontab_line: bool,
+    pub(super) caller: Caller,
+}
+
+/// Who calls a job.
+#[derive(Clone, Debug)]
+pub(super) enum Caller {
+    Program,
+    /// `dlock run`, under the holders of the commands around it.
+    Command {
+        outer: Vec<HolderId>,
+    },
+    CrontabLine(LineOptions),
 }
 
 /// What a call of a [`Job`] has done.
@@ -127,8 +138,9 @@ impl Job {
     ///
     /// - A time is due only if the job had this schedule then, so a new job waits for its first time. If no replica was running at
     ///   the last time, that time is made up for.
-    /// - A changed schedule repeats nothing: a success under the old one counts for the nearest time of the new one. If the change
-    ///   drops a time, the work runs at that time once more, or the time is reported as missed.
+    /// - A changed schedule repeats nothing: a success under the old one counts for the nearest time of the new one, unless that is
+    ///   over half of the old period later. If the change drops a time, the work runs at that time once more, or the time is reported as
+    ///   missed.
     /// - Runs from [`once_per`](Self::once_per) or `dlock run` count too, so a fleet can switch one machine at a time.
     ///
     /// A call of [`run`](Self::run) or [`begin`](Self::begin) counts for the last scheduled time, as with `once_per`.
@@ -181,7 +193,8 @@ impl Job {
 
     /// Limits how often the work may start for one period or id, on all machines together. Further calls fail with
     /// [`OutOfAttempts`](ErrorKind::OutOfAttempts). A run that has crashed or was cancelled counts, so one attempt suits work that must
-    /// not be repeated. A run does not count if its client knows that the work never started.
+    /// not be repeated. A run does not count if its client knows that the work never started. A start counts for every period for
+    /// which its success would count, so a changed schedule brings no new attempts.
     ///
     /// Without this setting, [`spawn`](Self::spawn) counts only failures, and other calls have no limit. `u32::MAX` means no limit.
     pub fn attempts(mut self, limit: u32) -> Self {
@@ -212,7 +225,7 @@ impl Job {
     /// # Errors
     /// [`InvalidConfig`](ErrorKind::InvalidConfig), or [`InvalidKey`](ErrorKind::InvalidKey). A job's key has at most 200 bytes.
     pub fn check(&self) -> Result<()> {
-        self.turn().map(drop)
+        self.call().map(drop)
     }
 
     /// Takes the lock, runs `body` unless the work is done, and records the outcome. If `body` fails, the next caller tries again.
@@ -268,8 +281,11 @@ impl Job {
     fn begin_unstarted(&self) -> BoxFuture<Result<JobOutcome<JobGuard>>> {
         let this = self.clone();
         Box::pin(async move {
-            let turn = this.turn()?;
-            this.start(&turn).await?.map_or_else(|skip| turn.outcome(skip), |guard| Ok(JobOutcome::Ran(guard)))
+            let call = this.call()?;
+            match this.start(&call).await? {
+                Ok(guard) => Ok(JobOutcome::Ran(guard)),
+                Err(skip) => call.outcome(skip),
+            }
         })
     }
 
@@ -282,17 +298,22 @@ impl Job {
     /// # Errors
     /// The errors of [`begin`](Self::begin). Another lock than the job's is [`InvalidConfig`](ErrorKind::InvalidConfig).
     pub async fn begin_with(&self, held: &Held) -> Result<JobOutcome<JobGuard>> {
-        let turn = self.turn()?;
-        let Book { store, name, .. } = &turn.book;
+        let call = self.call()?;
+        let JobNotes { store, name, .. } = &call.notes;
         if held.key() != name || held.mode() != Mode::Exclusive || !Arc::ptr_eq(held.store(), store) {
             return Err(Error::invalid_config(format!("the job needs the exclusive lock {name:?} of its own client")));
         }
-        self.warn_of_monday(&turn.report);
-        turn.wait_for_period().await;
+        self.warn_of_monday(&call.report);
+        call.wait_for_period().await;
         let limit = self.time_limit().map_or(Moment::MIN, |limit| limit.min(held.valid_until()));
-        let begin = JobGuard::begin(turn.clone(), held.clone(), None, limit.max(turn.book.in_op_timeout()));
-        let begun = held.store().calls.call(begin).await?;
-        begun.map_or_else(|skip| turn.outcome(skip), |guard| Ok(JobOutcome::Ran(guard).started()))
+        loop {
+            let begin = JobGuard::begin(call.clone(), held.clone(), None, limit.max(call.notes.in_op_timeout()));
+            match held.store().calls.call(begin).await? {
+                Try::Begun(guard) => return Ok(JobOutcome::Ran(guard).started()),
+                Try::Skipped(skip) => return call.outcome(skip),
+                Try::Waiting(_) | Try::Again => {}
+            }
+        }
     }
 
     /// Returns the run because of which a call would now skip the work. It takes no lock.
@@ -303,31 +324,39 @@ impl Job {
     /// # Errors
     /// The errors of [`Locks::inspect`] and [`check`](Self::check).
     pub async fn done(&self) -> Result<Option<JobRun>> {
-        let turn = self.turn()?;
-        Ok(turn.done_in(&self.read_runs(&turn).await?))
+        let call = self.call()?;
+        Ok(call.done_in(&self.read_runs(&call).await?))
     }
 
-    pub(super) fn book(&self) -> Result<Book> {
+    pub(super) fn notes(&self) -> Result<JobNotes> {
         check_client(&self.lock, &self.locks)?;
         let name = self.locks.0.key(&self.lock.0.key)?;
         check_name(&name)?;
-        Ok(Book::new(self.locks.0.store.clone(), name))
+        Ok(JobNotes::new(self.locks.0.store.clone(), name))
     }
 
     /// A call that something else has started, perhaps a little early.
-    pub(super) fn turn(&self) -> Result<Turn> {
-        self.turn_with(self.due_at.unwrap_or(self.locks.clock().wall()), Period::for_call_at)
+    pub(super) fn call(&self) -> Result<JobCall> {
+        self.call_with(self.due_at.unwrap_or(self.locks.clock().wall()), Period::for_call_at)
     }
 
-    /// A call of a spawned job, for the period that contains this time.
-    pub(super) fn spawned_turn(&self, time: SystemTime, spawned: Spawned) -> Result<Turn> {
-        let default = match self.schedule {
-            _ if self.is_crontab_line => Allowance::OF_CRONTAB,
-            Some(_) => Allowance::OF_SCHEDULE,
-            None => Allowance::OF_PERIOD,
+    /// A replica that spawns this job at the time `since`.
+    pub(super) fn replica(&self, since: Millis) -> Replica {
+        let late = if let Caller::CrontabLine(line) = &self.caller { line.late.map(millis) } else { None };
+        Replica { since, starts_at_once: self.schedule.is_none(), late, ..Replica::default() }
+    }
+
+    /// A call of a spawned job, for the present period.
+    pub(super) fn spawned_call(&self, replica: Replica) -> Result<JobCall> {
+        let mut call = self.call_with(self.locks.clock().wall(), Period::span_at)?;
+        call.rules.replica = Some(replica);
+        call.rules.allowance = match (self.attempts, &self.caller) {
+            (Some(limit), _) => Allowance::Starts(limit),
+            (None, Caller::CrontabLine(_)) => Allowance::OF_CRONTAB,
+            (None, _) if self.schedule.is_some() => Allowance::OF_SCHEDULE,
+            (None, _) => Allowance::OF_PERIOD,
         };
-        let allowance = self.attempts.map_or(default, Allowance::Starts);
-        Ok(Turn { allowance, spawned: Some(spawned), ..self.turn_with(time, Period::around)? })
+        Ok(call)
     }
 
     pub(super) fn warn_of_monday(&self, report: &Report) {
@@ -340,8 +369,8 @@ impl Job {
         label::cut(&label::unescape(&self.lock.0.label()), Request::MAX_LABEL_BYTES)
     }
 
-    fn turn_with(&self, time: SystemTime, select: fn(&Period, Millis) -> Result<Occasion>) -> Result<Turn> {
-        let book = self.book()?;
+    fn call_with(&self, time: SystemTime, select: fn(&Period, Millis) -> Result<Span>) -> Result<JobCall> {
+        let notes = self.notes()?;
         if self.lock.0.mode != Some(Mode::Exclusive) || self.lock.0.at_least.is_some_and(|time| !time.is_zero()) {
             return Err(Error::invalid_config("a job needs an exclusive lock without at_least; remove that setting"));
         }
@@ -351,7 +380,7 @@ impl Job {
         let period = self.schedule.as_ref().or(self.period.as_ref());
         let occasion = match (period, &self.id) {
             (Some(_), Some(_)) => return Err(Error::invalid_config("the job has a period and an id; use one of them")),
-            (Some(period), None) => Some(select(period, millis_at(time))?),
+            (Some(period), None) => Some(period.occasion(select(period, millis_at(time))?)?),
             (None, Some(id)) => Some(checked_id(id)?),
             (None, None) => None,
         };
@@ -361,18 +390,20 @@ impl Job {
         if self.attempts.is_some() && occasion.is_none() {
             return Err(Error::invalid_config("attempts are counted per period or id; add once_per or once_for"));
         }
-        Ok(Turn {
-            report: Report::new(book.name.clone(), occasion.as_ref(), book.store.metrics.of_group(self.lock.0.group)),
-            book,
-            id: u32::try_from(random_id() >> 32).unwrap_or_default(),
-            period: period.cloned(),
-            times: period.map(|period| period.to_text(millis_at(time))),
+        Ok(JobCall {
+            report: Report::new(notes.name.clone(), occasion.as_ref(), notes.store.metrics.of_group(self.lock.0.group)),
+            notes,
+            rules: Rules {
+                period: period.cloned(),
+                times: period.map(|period| period.to_text(millis_at(time))),
+                allowance: self.attempts.map_or(Allowance::Unlimited, Allowance::Starts),
+                is_forced: self.is_forced,
+                call: u32::try_from(random_id() >> 32).ok(),
+                replica: None,
+            },
             occasion,
             label: self.stored_label(),
-            allowance: self.attempts.map_or(Allowance::Unlimited, Allowance::Starts),
-            is_forced: self.is_forced,
             max_hold_from_history: self.max_hold_from_history,
-            spawned: None,
         })
     }
 }

@@ -1,31 +1,50 @@
 //! Jobs: work that succeeds once per period or id. The lock keeps two runs apart, and a note says which have succeeded (rules N1 to N8).
 //!
+//! Begin with `Timetable::decide`, which alone says whether work is due. These modules do no I/O:
+//!
 //! | module | job |
 //! |---|---|
-//! | `job` | the settings, and the calls |
-//! | `spawn`, `runner` | call a job whenever it is due |
+//! | `timetable` | decides what is due, what comes next, and what is missed |
+//! | `rules` | the settings of a caller that this decision depends on |
+//! | `outlook` | asks the timetable with the stored schedule, for operators and metrics |
+//! | `plan` | what a new schedule takes over from the stored one |
+//! | `attempts` | how often the work may start, and the pauses in between |
+//! | `period`, `calendar`, `schedule` | which period a time belongs to |
+//!
+//! These act on the decision:
+//!
+//! | module | job |
+//! |---|---|
+//! | `job` | the settings, and the public calls |
+//! | `call` | one call of a job, and its outcomes |
 //! | `start` | gets the lock for one call |
 //! | `guard` | records the beginning and the end of one run |
-//! | `turn` | decides whether one call runs |
-//! | `attempts` | how often the work may start, and the pauses in between |
-//! | `timetable` | which times are due, done or missed |
-//! | `report` | events and metrics |
+//! | `spawn`, `runner` | call a job whenever it is due |
+//! | `announce` | stores a replica's schedule as the job's plan |
+//! | `command`, `crontab` | what only `dlock run` or `dlock cron` needs |
 //! | `history` | shows the runs |
 //! | `steer` | pauses, resumes, retries and forgets a job |
-//! | `book` | reads and changes a job's notes |
+//! | `notes` | reads and changes a job's notes |
 //! | `shared` | what the jobs of one client tell each other |
-//! | `period`, `calendar`, `schedule` | which period a time belongs to |
+//! | `report` | events and metrics |
 
+mod announce;
 mod attempts;
-mod book;
 #[cfg(feature = "calendar")]
 mod calendar;
+mod call;
+mod command;
+pub(crate) mod crontab;
 pub(crate) mod guard;
 mod history;
 pub mod internal;
 pub(crate) mod job;
+mod notes;
+mod outlook;
 pub(crate) mod period;
+mod plan;
 mod report;
+mod rules;
 mod runner;
 #[cfg(feature = "calendar")]
 mod schedule;
@@ -34,4 +53,3 @@ pub(crate) mod spawn;
 mod start;
 mod steer;
 mod timetable;
-mod turn;

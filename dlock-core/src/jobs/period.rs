@@ -7,6 +7,7 @@ use super::schedule::Schedule;
 use crate::input::parse_duration;
 use crate::reading::bare;
 use crate::types::ledger::{Millis, Occasion, millis};
+use crate::types::span::Span;
 use crate::{Error, Result};
 use std::str::FromStr;
 use std::time::Duration;
@@ -48,6 +49,8 @@ enum Length {
     Schedule(Schedule, Option<jiff::tz::TimeZone>),
     /// The times of several lines of a crontab.
     Union(Vec<Period>),
+    /// The few times that are known of a stored schedule which this client can't read.
+    Times(Vec<Millis>),
 }
 
 /// How early a timer may fire.
@@ -82,7 +85,7 @@ impl Period {
     pub fn in_time_zone(self, name: &str) -> Result<Self> {
         let zone = || calendar::named_zone(name).map(Some);
         match self.0 {
-            Length::Fixed(_) => {
+            Length::Fixed(_) | Length::Times(_) => {
                 Err(Error::invalid_config("a duration has no time zone; use a schedule, or hour, day, week or month"))
             }
             Length::Union(all) => {
@@ -123,6 +126,10 @@ impl Period {
         self
     }
 
+    pub(super) fn of_times(times: Vec<Millis>) -> Self {
+        Self(Length::Times(times))
+    }
+
     pub(super) fn union(all: &[Self]) -> Result<Self> {
         match all {
             [] => Err(Error::invalid_config("the job has no schedule; give it at least one")),
@@ -134,7 +141,7 @@ impl Period {
     #[cfg(feature = "calendar")]
     fn zone(&self) -> Option<jiff::tz::TimeZone> {
         match &self.0 {
-            Length::Fixed(_) => None,
+            Length::Fixed(_) | Length::Times(_) => None,
             Length::Calendar(_, zone) | Length::Schedule(_, zone) => {
                 zone.clone().or_else(|| calendar::local_zone().ok())
             }
@@ -163,6 +170,7 @@ impl Period {
     pub(super) fn to_text(&self, now: Millis) -> String {
         let times = match &self.0 {
             Length::Fixed(length) => format!("{}ms", millis(*length)),
+            Length::Times(_) => String::new(),
             #[cfg(feature = "calendar")]
             Length::Calendar(unit, _) => unit.name(),
             #[cfg(feature = "calendar")]
@@ -191,55 +199,51 @@ impl Period {
         Self::union(&text.split(';').map(|text| one(text).map(Self)).collect::<Option<Vec<_>>>()?).ok()
     }
 
-    /// The beginning and the end of the period that contains a time.
-    pub(super) fn bounds_around(&self, time: Millis) -> Result<[Millis; 2]> {
-        Ok(self.around(time)?.period().map_or([time, time], |[start, end, _]| [start, end]))
-    }
-
     /// The period for which a call at this time counts (rule N3).
-    pub(super) fn for_call_at(&self, time: Millis) -> Result<Occasion> {
-        let present = self.around(time)?;
+    pub(super) fn for_call_at(&self, time: Millis) -> Result<Span> {
+        let present = self.span_at(time)?;
         // No timer aims at the beginnings of such short periods.
         let has_lead = !matches!(self.0, Length::Fixed(length) if length < Duration::from_secs(60));
-        match present {
-            Occasion::Period { start, end, .. } if has_lead && end - time <= lead(end - start) => self.around(end),
-            present => Ok(present),
-        }
+        if has_lead && present.end - time <= lead(present.length()) { self.span_at(present.end) } else { Ok(present) }
+    }
+
+    /// One of the periods, as a run records it.
+    pub(super) fn occasion(&self, Span { start, end }: Span) -> Result<Occasion> {
+        Ok(Occasion::Period { start, end, next_end: self.span_at(end)?.end })
     }
 
     /// The period that contains a time.
-    pub(super) fn around(&self, time: Millis) -> Result<Occasion> {
+    pub(super) fn span_at(&self, time: Millis) -> Result<Span> {
         match &self.0 {
             Length::Fixed(length) => {
                 let length = millis(checked(*length)?);
                 let start = time - time % length;
-                Ok(Occasion::Period {
-                    start,
-                    end: start.saturating_add(length),
-                    next_end: start.saturating_add(2 * length),
-                })
+                Ok(Span { start, end: start.saturating_add(length) })
             }
             #[cfg(feature = "calendar")]
-            Length::Calendar(unit, zone) => unit.around(time, zone.clone().map_or_else(calendar::local_zone, Ok)?),
+            Length::Calendar(unit, zone) => unit.span_at(time, zone.clone().map_or_else(calendar::local_zone, Ok)?),
             #[cfg(feature = "calendar")]
             Length::Schedule(schedule, zone) => {
-                schedule.around(time, zone.clone().map_or_else(calendar::local_zone, Ok)?)
+                schedule.span_at(time, zone.clone().map_or_else(calendar::local_zone, Ok)?)
             }
             Length::Union(all) => {
-                let overlap = |time| {
-                    all.iter().try_fold([0, Millis::MAX], |[start, end], one| {
-                        one.bounds_around(time).map(|own| [start.max(own[0]), end.min(own[1])])
-                    })
-                };
-                let [start, end] = overlap(time)?;
-                Ok(Occasion::Period { start, end, next_end: overlap(end)?[1] })
+                let mut common = Span::ALL_TIME;
+                for one in all {
+                    let own = one.span_at(time)?;
+                    common = Span { start: common.start.max(own.start), end: common.end.min(own.end) };
+                }
+                Ok(common)
             }
+            Length::Times(times) => Ok(Span {
+                start: times.iter().copied().filter(|known| *known <= time).max().unwrap_or(0),
+                end: times.iter().copied().filter(|known| *known > time).min().unwrap_or(Millis::MAX),
+            }),
         }
     }
 }
 
 fn shortened(text: String) -> String {
-    if text.len() > MAX_TEXT_BYTES { format!("{:016x}", super::book::stable_hash(&text)) } else { text }
+    if text.len() > MAX_TEXT_BYTES { format!("{:016x}", super::notes::stable_hash(&text)) } else { text }
 }
 
 fn checked(length: Duration) -> Result<Duration> {

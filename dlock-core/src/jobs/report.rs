@@ -1,6 +1,7 @@
 //! [`Report`]: the events and metrics of one call of a job.
 
-use super::turn::Skip;
+use super::call::Skip;
+use super::timetable::Wait;
 use crate::client::metrics::ClientMetrics;
 use crate::types::ledger::{Occasion, Run, time_at};
 use crate::{Error, FencingToken, LockKey, RunState};
@@ -24,7 +25,7 @@ macro_rules! event {
 impl Report {
     pub(super) fn new(key: LockKey, occasion: Option<&Occasion>, metrics: ClientMetrics) -> Self {
         let id = occasion.and_then(Occasion::id).map(str::to_owned);
-        let period = occasion.and_then(Occasion::period).map(|[start, ..]| rfc3339(start));
+        let period = occasion.and_then(Occasion::span).map(|period| rfc3339(period.start));
         Self { key, id, period, metrics }
     }
 
@@ -73,10 +74,19 @@ impl Report {
                 self.metrics.job("paused");
                 event!(warn, self, error = error.message(), "the job is paused");
             }
-            Skip::Covered => event!(info, self, "the job is skipped, because a pause has covered its time"),
-            Skip::NotBefore(due) => event!(info, self, due = rfc3339(*due), "the job waits for its first time"),
-            Skip::Wait { time, is_brake: false, .. } => event!(info, self, ?time, "the job pauses after a failure"),
-            Skip::Wait { time, is_brake: true, .. } => event!(
+        }
+    }
+
+    pub(super) fn waiting(&self, wait: Wait) {
+        match wait {
+            Wait::TooLate => event!(warn, self, "the job has missed its time, because it is later than late= allows"),
+            Wait::NotBefore(u64::MAX) => {
+                event!(info, self, "the job was forgotten, so this replica does not start it again")
+            }
+            Wait::Covered => event!(info, self, "the job is skipped, because a pause has covered its time"),
+            Wait::NotBefore(due) => event!(info, self, due = rfc3339(due), "the job waits for its first time"),
+            Wait::Backoff { time, is_brake: false, .. } => event!(info, self, ?time, "the job pauses after a failure"),
+            Wait::Backoff { time, is_brake: true, .. } => event!(
                 warn,
                 self,
                 ?time,
@@ -92,6 +102,14 @@ impl Report {
 
     pub(super) fn trying_again(&self, error: &Error) {
         event!(warn, self, error = %error.chain(), "could not begin the job; trying again");
+    }
+
+    pub(super) fn recovered(&self) {
+        event!(info, self, "the job reaches its store again");
+    }
+
+    pub(super) fn plan_unchecked(&self, error: &Error) {
+        event!(debug, self, error = %error.chain(), "could not check the job's stored schedule");
     }
 
     pub(super) fn skipped_for_the_future(&self, done: &Run) {

@@ -1,15 +1,16 @@
 //! [`Runner`]: the task of a spawned job. It calls the job whenever it is due.
 
-use super::book::Book;
-use super::start::Begun;
-use super::steer::give_order;
-use super::timetable;
-use super::turn::{Skip, Spawned, Turn};
+use super::call::{JobCall, Skip, Try};
+use super::crontab::{LineOptions, OpenTime, is_line_key};
+use super::job::Caller;
+use super::notes::JobNotes;
+use super::plan::Check;
+use super::rules::{Replica, Seen};
+use super::timetable::Wait;
 use crate::client::retry::{Stake, Verdict};
 use crate::pieces::background::{Control, Ended, Work};
 use crate::time::backoff::jitter;
-use crate::types::ledger::{Ledger, Millis, Occasion, time_at};
-use crate::types::orders::Orders;
+use crate::types::ledger::{Millis, Occasion, millis_at, time_at};
 use crate::{Error, ErrorKind, Job, JobGuard, Moment, Result, RunState};
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
@@ -17,7 +18,7 @@ use tokio::sync::watch;
 
 /// A job that waits for its time reads the wall clock this often, because an operator may set it.
 const LONGEST_SLEEP: Duration = Duration::from_secs(60);
-/// A job that is due but does not run reads its orders this often, so that it notices a retry or the end of a pause within a minute.
+/// A job whose present time has no success reads its orders this often, so that it notices a retry or the end of a pause within a minute.
 /// In a short period, it reads them six times, or a retry would come too late.
 const LOOK_INTERVAL: Duration = Duration::from_secs(45);
 const SHORTEST_LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,212 +30,294 @@ const LONGEST_ERROR_PAUSE: Duration = Duration::from_secs(60);
 const HEAD_START: Duration = Duration::from_secs(1);
 /// Each replica starts a random part of this time late. Otherwise, the one with the fastest clock would run all jobs.
 const SPREAD: Duration = Duration::from_millis(500);
-/// A replica replaces another's plan if that is this old, because a rollout that was given up may have left it.
-const PLAN_LIFE: Millis = 24 * 3_600_000;
+/// A replica compares its schedule with the stored plan this often.
+const PLAN_INTERVAL: Duration = Duration::from_secs(3_600);
+/// While the store keeps failing, a job repeats its warning this often.
+const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(super) struct Runner {
     job: Job,
-    book: Book,
+    notes: JobNotes,
     work: Work,
     control: Control,
-    bell: watch::Receiver<()>,
-    spawned: Spawned,
-    /// When this replica has last compared its schedule with the stored plan.
-    announced_at: Option<Millis>,
-    /// The run after which this replica is pausing, and the end of that pause.
-    pausing: Option<(u64, Moment)>,
+    /// `None` unless the job is a line of a crontab.
+    line: Option<LineOptions>,
+    bell: watch::Receiver<u64>,
+    /// The bell's last value.
+    times_forgotten: u64,
+    /// When the job was spawned.
+    since: Millis,
+    /// `None` until this replica has announced its schedule.
+    check_plan_at: Option<Moment>,
+    /// The last warning about the store, while it keeps failing.
+    warned: Option<(ErrorKind, Moment)>,
+    present: Present,
+}
+
+/// What a replica remembers of one period or id.
+#[derive(Default)]
+struct Present {
+    occasion: Option<Occasion>,
+    seen: Seen,
+    /// Whether the job has never had a run.
+    is_new: bool,
+    backoff: Option<Backoff>,
     has_just_failed: bool,
-    /// The last skip that was reported.
-    reported: Option<(Option<Occasion>, Discriminant<Skip>)>,
+    reported: Option<Reported>,
     /// Why an id is given up.
     given_up: Option<Error>,
+}
+
+/// The wait after the run with the number `after`.
+#[derive(Clone, Copy)]
+struct Backoff {
+    after: u64,
+    until: Moment,
+}
+
+/// The last reason for not running that was logged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reported {
+    Skip(Discriminant<Skip>),
+    Wait(Wait),
 }
 
 /// What the task does after a call.
 enum Next {
     /// It calls again at this moment, or in the next period if that comes first.
     LookAt(Moment),
-    /// It sends nothing before this time of the wall clock.
+    /// It calls again at this time of the wall clock.
     DueAt(Millis),
     /// The period or the id is settled.
     Done,
 }
 
 impl Runner {
-    /// `since` is the time from which the scheduled times are due.
-    pub(super) fn new(job: Job, book: Book, work: Work, control: Control, since: Millis) -> Self {
+    pub(super) fn new(job: Job, notes: JobNotes, work: Work, control: Control, since: Millis) -> Self {
         Self {
-            bell: book.store.jobs.listen(&book.name),
+            bell: notes.store.jobs.listen(&notes.name),
+            line: if let Caller::CrontabLine(line) = &job.caller { Some(line.clone()) } else { None },
             job,
-            book,
+            notes,
             work,
             control,
-            spawned: Spawned { since, paused_after: 0 },
-            announced_at: None,
-            pausing: None,
-            has_just_failed: false,
-            reported: None,
-            given_up: None,
+            times_forgotten: 0,
+            since,
+            check_plan_at: None,
+            warned: None,
+            present: Present::default(),
         }
     }
 
     pub(super) async fn serve(mut self) -> Result<()> {
         let ended = self.serve_until_stopped().await;
-        self.given_up.map_or(ended, Err)
+        match self.present.given_up {
+            Some(error) => Err(error),
+            None => ended,
+        }
     }
 
     async fn serve_until_stopped(&mut self) -> Result<()> {
-        let store = self.book.store.clone();
+        let store = self.notes.store.clone();
         let mut retry = store.retry(Stake::Duty, Moment::MAX).slowing_to(LONGEST_ERROR_PAUSE);
         // The period at whose end the lock was last seen held by others.
         let mut blocked_in = None;
+        let stop = self.control.stop.clone();
         while !self.control.is_stopping() {
-            let turn = self.turn()?;
-            let Some(begun) = Box::pin(self.begin(&turn)).await else { break };
+            let mut call = self.next_call()?;
+            let Some(tried) = stop.run_until_cancelled(Box::pin(self.try_begin(&mut call))).await else { break };
             let was_blocked_in = blocked_in.take();
-            let next = match begun {
-                Ok(Some(begun)) => {
-                    retry.answered();
-                    match begun {
-                        Ok(guard) => Box::pin(self.run(guard, &turn)).await,
-                        Err(skip) => self.after_skip(skip, &turn),
-                    }
+            if tried.is_ok() {
+                retry.answered();
+                if self.warned.take().is_some() {
+                    call.report.recovered();
                 }
-                Ok(None) => continue,
+            }
+            let next = match tried {
+                Ok(Try::Begun(guard)) => Box::pin(self.run(guard, &call)).await,
+                Ok(Try::Skipped(skip)) => self.after_skip(skip, &call),
+                Ok(Try::Waiting(wait)) => self.after_wait(wait, &call),
+                Ok(Try::Again) => continue,
                 Err(error) if error.kind() == ErrorKind::TimedOut => {
-                    blocked_in = turn.bounds();
+                    blocked_in = call.span();
                     if was_blocked_in.is_some() && was_blocked_in != blocked_in {
-                        turn.report.blocked(None);
+                        call.report.blocked(None);
                     }
                     continue;
                 }
                 Err(error) => match retry.judge(error) {
                     Verdict::Again(error) => {
-                        turn.report.trying_again(&error);
+                        self.warn(&error, &call);
                         Next::LookAt(store.clock.now() + retry.pause())
                     }
                     Verdict::TooLate(error) | Verdict::Final(error) => return Err(error),
                 },
             };
-            let end = turn.bounds().map(|[_, end]| end);
+            let end = call.span().map(|period| period.end);
             match next {
                 Next::Done if end.is_none() => break,
-                Next::Done => self.rest(&turn, end, Moment::MAX).await?,
-                Next::DueAt(due) => self.rest(&turn, Some(due), Moment::MAX).await?,
-                Next::LookAt(moment) => self.rest(&turn, end, moment).await?,
+                Next::Done => self.rest(&call, end, Moment::MAX).await?,
+                Next::DueAt(due) => self.rest(&call, Some(due), Moment::MAX).await?,
+                Next::LookAt(moment) => self.rest(&call, end, moment).await?,
             }
         }
         Ok(())
     }
 
-    fn turn(&mut self) -> Result<Turn> {
-        let clock = &self.book.store.clock;
-        if let Some((after, _)) = self.pausing.take_if(|(_, until)| clock.now() >= *until) {
-            self.spawned.paused_after = after;
+    fn next_call(&mut self) -> Result<JobCall> {
+        let times_forgotten = *self.bell.borrow_and_update();
+        if times_forgotten != self.times_forgotten {
+            self.times_forgotten = times_forgotten;
+            self.check_plan_at = None;
+            self.present = Present::default();
         }
-        if self.bell.borrow_and_update().has_changed() {
-            self.announced_at = None;
+        let call = self.job.spawned_call(self.job.replica(self.since))?;
+        if call.occasion != self.present.occasion {
+            self.present = Present { occasion: call.occasion.clone(), ..Present::default() };
         }
-        self.job.spawned_turn(clock.wall(), self.spawned)
+        Ok(call)
     }
 
-    /// `None` if the task must stop.
-    async fn begin(&mut self, turn: &Turn) -> Option<Result<Option<Begun>>> {
-        if self.announced_at.is_none_or(|at| turn.now().abs_diff(at) >= PLAN_LIFE) {
-            if let Err(error) = self.control.unless_stopped(self.announce(turn)).await? {
-                return Some(Err(error));
-            }
-            self.announced_at = Some(turn.now());
+    /// Asks the timetable, and if the work is due or running, waits for the lock until the period ends.
+    async fn try_begin(&mut self, call: &mut JobCall) -> Result<Try> {
+        let clock = &self.notes.store.clock;
+        if self.check_plan_at.is_none() {
+            self.job.announce(call.clone(), Check::AtStart).await?;
+            self.check_plan_at = Some(clock.now() + PLAN_INTERVAL);
         }
-        let clock = &self.book.store.clock;
-        let now = clock.now();
-        let left = turn.bounds().map(|[_, end]| time_at(end).duration_since(clock.wall()).unwrap_or_default());
-        let job = self.job.clone().wait();
-        self.control.unless_stopped(job.try_start(turn, Some(now + left.unwrap_or(WAIT_FOR_ID)))).await
-    }
-
-    /// Tells the store this replica's schedule, unless it knows it (rule N6).
-    fn announce(&self, turn: &Turn) -> impl Future<Output = Result<()>> + Send + use<> {
-        let is_new = self.announced_at.is_none();
-        let since = self.spawned.since;
-        let Turn { book, period, times, report, .. } = turn.clone();
-        let connect = self.job.locks.0.connect();
-        async move {
-            let Some(period) = period else { return Ok(()) };
-            connect.await?;
-            let announce = move |ledger: &Ledger, orders: &mut Orders, now: Millis| {
-                let stays = |since: Millis| !is_new && now.saturating_sub(since) < PLAN_LIFE;
-                if orders.plan.as_ref().is_some_and(|plan| plan.times == times || stays(plan.since)) {
-                    return Ok(false);
-                }
-                let plan = timetable::plan(&period, since, ledger, orders, now)?;
-                plan.dropped.into_iter().for_each(|time| report.dropped(time));
-                orders.announce(plan);
-                Ok(true)
-            };
-            let calls = book.store.calls.clone();
-            calls.call(async move { give_order(&book, announce).await.map(drop) }).await
+        let (ledger, orders) = self.job.look(call).await?;
+        self.present.is_new = ledger.last_number() == 0;
+        if let Some(run) = ledger.runs().iter().find(|run| call.rules.is_attempt(run, call.target())) {
+            self.present.seen = Seen::Attempt(run.number);
         }
-    }
+        let waited_after = match self.present.backoff {
+            Some(backoff) if clock.now() >= backoff.until => Some(backoff.after),
+            _ => None,
+        };
+        call.rules.replica = Some(Replica { seen: self.present.seen, waited_after, ..self.job.replica(self.since) });
 
-    fn after_skip(&mut self, skip: Skip, turn: &Turn) -> Next {
-        let now = self.book.store.clock.now();
-        let sixth = turn.bounds().map_or(LOOK_INTERVAL, |[start, end]| Duration::from_millis((end - start) / 6));
-        let next_look = now + sixth.clamp(SHORTEST_LOOK_INTERVAL, LOOK_INTERVAL);
-        let lets_others_try = std::mem::take(&mut self.has_just_failed);
-        let kind = Some((turn.occasion.clone(), discriminant(&skip)));
-        let is_same_pause =
-            matches!(skip, Skip::Wait { after, .. } if self.pausing.is_some_and(|(own, _)| own == after));
-        if std::mem::replace(&mut self.reported, kind.clone()) != kind
-            || matches!(skip, Skip::Wait { .. }) && !is_same_pause
+        let state = call.timetable(&ledger, &orders).decide(call.target());
+        if let Some(ended) = call.end_in(&state) {
+            return Ok(ended);
+        }
+        if let Some(LineOptions { gate: Some(gate), .. }) = &self.line
+            && let Some(period) = call.span()
+            && let Some(open) = OpenTime::of(&state, period)
         {
-            turn.report.skipped(&skip);
+            let has_passed = clock.timeout_at(call.moment_at(millis_at(open.closes_at)), gate(open)).await.is_some();
+            if !has_passed || clock.wall() >= open.closes_at {
+                return Ok(Try::Again);
+            }
         }
-        self.given_up = None;
+        let time_up = match call.span() {
+            Some(period) => call.moment_at(period.end),
+            None => clock.now() + WAIT_FOR_ID,
+        };
+        self.job.clone().wait().take_while_polled(call, ledger, Some(time_up)).await
+    }
+
+    fn warn(&mut self, error: &Error, call: &JobCall) {
+        let now = self.notes.store.clock.now();
+        if self.warned.is_none_or(|(kind, at)| kind != error.kind() || now >= at + WARNING_INTERVAL) {
+            self.warned = Some((error.kind(), now));
+            call.report.trying_again(error);
+        }
+    }
+
+    fn next_look(&self, call: &JobCall) -> Moment {
+        let sixth = call.target().span().duration() / 6;
+        self.notes.store.clock.now() + sixth.clamp(SHORTEST_LOOK_INTERVAL, LOOK_INTERVAL)
+    }
+
+    fn after_skip(&mut self, skip: Skip, call: &JobCall) -> Next {
+        let reason = Reported::Skip(discriminant(&skip));
+        if self.present.reported.replace(reason) != Some(reason) {
+            call.report.skipped(&skip);
+        }
+        self.present.has_just_failed = false;
+        self.present.given_up = None;
         match skip {
-            Skip::Done(_) => Next::Done,
-            Skip::NotBefore(due) => Next::DueAt(due),
-            Skip::Wait { after, time, .. } => {
-                let time = if lets_others_try { time + HEAD_START.min(time / 10) } else { time };
-                let until = self.pausing.filter(|_| is_same_pause).map_or(now + time, |(_, until)| until);
-                self.pausing = Some((after, until));
+            Skip::Done(_) => {
+                self.present.seen = Seen::Success;
+                return Next::Done;
+            }
+            Skip::OutOfAttempts(error) if call.span().is_none() => self.present.given_up = Some(error),
+            Skip::OutOfAttempts(_) | Skip::Paused(_) | Skip::Elsewhere(_) => {}
+        }
+        Next::LookAt(self.next_look(call))
+    }
+
+    fn after_wait(&mut self, wait: Wait, call: &JobCall) -> Next {
+        let next_look = self.next_look(call);
+        let lets_others_try = std::mem::take(&mut self.present.has_just_failed);
+        self.present.given_up = None;
+        if let (Wait::Backoff { after, .. }, Some(backoff)) = (wait, self.present.backoff)
+            && backoff.after == after
+        {
+            return Next::LookAt(backoff.until.min(next_look));
+        }
+        if self.present.reported.replace(Reported::Wait(wait)) != Some(Reported::Wait(wait)) {
+            call.report.waiting(wait);
+        }
+        match wait {
+            Wait::NotBefore(Millis::MAX) | Wait::Covered | Wait::TooLate => Next::LookAt(next_look),
+            Wait::NotBefore(due) => {
+                // A new job has nothing to retry. But a line gets a new key when its failed command is mended.
+                let may_be_retried = !self.present.is_new || is_line_key(self.notes.name.as_str());
+                if may_be_retried && next_look < call.moment_at(due) {
+                    Next::LookAt(next_look)
+                } else {
+                    Next::DueAt(due)
+                }
+            }
+            Wait::Backoff { after, time, .. } => {
+                let head_start = if lets_others_try { HEAD_START.min(time / 10) } else { Duration::ZERO };
+                let until = self.notes.store.clock.now() + time + head_start;
+                self.present.backoff = Some(Backoff { after, until });
                 Next::LookAt(until.min(next_look))
             }
-            Skip::OutOfAttempts(error) => {
-                self.given_up = turn.bounds().is_none().then_some(error);
-                Next::LookAt(next_look)
-            }
-            Skip::Paused(_) | Skip::Covered | Skip::Elsewhere(_) => Next::LookAt(next_look),
         }
     }
 
-    /// How long after the end of this turn's period this replica calls for the next one.
-    fn spread(&self, turn: &Turn) -> Duration {
+    /// How long after the end of this call's period this replica calls for the next one.
+    fn spread(&self, call: &JobCall) -> Duration {
         // A test moves its clock to the scheduled time, and then waits for the run.
-        let is_a_test = self.book.store.clock.is_manual();
+        let is_a_test = self.notes.store.clock.is_manual();
         #[cfg(test)]
         let is_a_test = is_a_test && !crate::simulation::is_running();
-        let next = turn.occasion.as_ref().and_then(Occasion::period).filter(|_| !is_a_test);
-        let longest =
-            next.map_or(Duration::ZERO, |[_, start, end]| SPREAD.min(Duration::from_millis((end - start) / 5)));
+        let longest = match call.next_span() {
+            Some(next) if !is_a_test => SPREAD.min(next.duration() / 5),
+            _ => Duration::ZERO,
+        };
         jitter(longest * 2).saturating_sub(longest)
     }
 
     /// Waits until the wall clock shows `time`, or is set back to an earlier period. Returns at the moment `latest` in any case, and at
-    /// once if this client gives an order.
-    async fn rest(&mut self, turn: &Turn, time: Option<Millis>, latest: Moment) -> Result<()> {
-        let clock = &self.book.store.clock;
+    /// once if this client gives an order, or the replica had to announce its schedule again.
+    async fn rest(&mut self, call: &JobCall, time: Option<Millis>, latest: Moment) -> Result<()> {
+        let clock = &self.notes.store.clock;
         loop {
             // A test may advance its clock at any time. In this order, that only shortens the sleep.
             let now = clock.now();
             let wall = clock.wall();
             let left = time.map_or(LONGEST_SLEEP, |time| time_at(time).duration_since(wall).unwrap_or_default());
-            let is_set_back = turn.bounds().is_some_and(|[start, _]| wall < time_at(start));
+            let is_set_back = call.span().is_some_and(|period| wall < time_at(period.start));
             let is_over = left.is_zero() || is_set_back || now >= latest;
-            let until = match time.filter(|_| left.is_zero()) {
-                Some(time) => now + (time_at(time) + self.spread(turn)).duration_since(wall).unwrap_or_default(),
-                None if is_over => now,
-                None => latest.min(now + left.min(LONGEST_SLEEP)),
+            if !is_over && self.check_plan_at.is_some_and(|at| now >= at) {
+                self.check_plan_at = Some(now + PLAN_INTERVAL);
+                match self.control.unless_stopped(Box::pin(self.job.check_plan(Check::Hourly))).await {
+                    None | Some(Ok(true)) => return Ok(()),
+                    Some(Ok(false)) => {}
+                    Some(Err(error)) => call.report.plan_unchecked(&error),
+                }
+                continue;
+            }
+            let until = match time {
+                Some(time) if left.is_zero() => {
+                    now + (time_at(time) + self.spread(call)).duration_since(wall).unwrap_or_default()
+                }
+                _ if is_over => now,
+                _ => latest.min(now + left.min(LONGEST_SLEEP)),
             };
             tokio::select! {
                 biased;
@@ -251,13 +334,9 @@ impl Runner {
     }
 
     /// If the work has succeeded, this replica does not repeat it, even if the record fails.
-    async fn run(&mut self, mut guard: JobGuard, turn: &Turn) -> Next {
+    async fn run(&mut self, mut guard: JobGuard, call: &JobCall) -> Next {
         let clock = self.job.locks.clock();
-        let overdue_at = turn
-            .occasion
-            .as_ref()
-            .and_then(Occasion::period)
-            .map_or(Moment::MAX, |[.., at]| clock.now() + Duration::from_millis(at.saturating_sub(turn.now())));
+        let overdue_at = call.next_span().map_or(Moment::MAX, |next| call.moment_at(next.end));
         let held = guard.held();
         held.set_stopping(self.control.stop.clone());
         if held.is_valid() {
@@ -268,25 +347,36 @@ impl Runner {
             match clock.timeout_at(overdue_at, &mut work).await {
                 Some(ended) => ended,
                 None => {
-                    turn.report.overrun();
+                    call.report.overrun();
                     work.await
                 }
             }
         };
         let has_succeeded = matches!(ended, Ended::Returned) && guard.is_valid();
         // A line of a crontab does not learn of a stop, so its failure is its own.
-        let was_told = self.control.is_stopping() && !self.job.is_crontab_line;
+        let was_told = self.control.is_stopping() && self.line.is_none();
+        // With explicit attempts, only the detail about the lost lock tells a broken run from a failed one.
+        let is_broken = self.job.attempts.is_some() && !guard.is_valid();
+        let success_detail = match &self.line {
+            Some(LineOptions { success_detail: Some(detail), .. }) if has_succeeded => detail,
+            _ => "",
+        };
         let end = match ended {
-            Ended::Returned => guard.end(RunState::Succeeded, ""),
+            Ended::Returned => guard.end(RunState::Succeeded, success_detail),
             Ended::Failed { log, .. } if was_told => guard.log_error(log).end(RunState::Cancelled, ""),
+            Ended::Failed { log, .. } if is_broken => guard.log_error(log).end(RunState::Failed, ""),
             Ended::Failed { log, detail } => guard.log_error(log).end(RunState::Failed, &detail),
             Ended::Panicked => guard.end(RunState::Failed, "the body panicked"),
             Ended::Dropped => guard.end(RunState::Cancelled, ""),
         };
         let _logged = end.await;
-        self.has_just_failed = !has_succeeded;
-        self.reported = None;
-        self.given_up = None;
-        if has_succeeded { Next::Done } else { Next::LookAt(Moment::MIN) }
+        self.present.has_just_failed = !has_succeeded;
+        self.present.reported = None;
+        self.present.given_up = None;
+        if !has_succeeded {
+            return Next::LookAt(Moment::MIN);
+        }
+        self.present.seen = Seen::Success;
+        Next::Done
     }
 }

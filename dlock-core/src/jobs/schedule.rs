@@ -1,7 +1,8 @@
 //! [`Schedule`]: the times of a cron expression, in a time zone.
 
 use super::calendar::{millis_of, outside_the_calendar, zoned};
-use crate::types::ledger::{Millis, Occasion};
+use crate::types::ledger::Millis;
+use crate::types::span::Span;
 use crate::{Error, Result};
 use croner::Cron;
 use croner::errors::CronError;
@@ -64,13 +65,14 @@ impl Schedule {
         Ok(Self { cron: Arc::new(cron), text: fields.join(" ").into() })
     }
 
-    pub(super) fn around(&self, time: Millis, zone: TimeZone) -> Result<Occasion> {
+    pub(super) fn span_at(&self, time: Millis, zone: TimeZone) -> Result<Span> {
         let time = zoned(time - time % 1000, zone)?;
         let start = self.cron.find_previous_occurrence(&time, true).map_err(outside_the_calendar)?;
         let end = self.cron.find_next_occurrence(&time, false).map_err(outside_the_calendar)?;
-        let next_end = self.cron.find_next_occurrence(&end, false).map_err(outside_the_calendar)?;
-        let [start, end, next_end] = [start, end, next_end].map(|time| millis_of(time.timestamp().as_millisecond()));
-        Ok(Occasion::Period { start, end, next_end })
+        Ok(Span {
+            start: millis_of(start.timestamp().as_millisecond()),
+            end: millis_of(end.timestamp().as_millisecond()),
+        })
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 pub(crate) struct SharedJobs {
     /// The successes that the client is still trying to record.
     unrecorded: Mutex<HashMap<LockKey, Run>>,
-    bells: Mutex<HashMap<LockKey, watch::Sender<()>>>,
+    bells: Mutex<HashMap<LockKey, watch::Sender<u64>>>,
 }
 
 impl SharedJobs {
@@ -33,19 +33,26 @@ impl SharedJobs {
         }
     }
 
-    /// The receiver changes at each [`wake`](Self::wake).
-    pub(super) fn listen(&self, name: &LockKey) -> watch::Receiver<()> {
+    /// The receiver changes at each [`wake`](Self::wake). Its value counts how often this client has forgotten the job.
+    pub(super) fn listen(&self, name: &LockKey) -> watch::Receiver<u64> {
         let mut bells = locked(&self.bells);
         if bells.len() == bells.capacity() {
             bells.retain(|_, bell| !bell.is_closed());
         }
-        bells.entry(name.clone()).or_insert_with(|| watch::Sender::new(())).subscribe()
+        bells.entry(name.clone()).or_insert_with(|| watch::Sender::new(0)).subscribe()
     }
 
     /// Makes the spawned jobs with this name read their notes again.
     pub(super) fn wake(&self, name: &LockKey) {
         if let Some(bell) = locked(&self.bells).get(name) {
-            bell.send_replace(());
+            bell.send_modify(|_| ());
+        }
+    }
+
+    /// Like [`wake`](Self::wake), and these jobs also forget the runs that they have seen.
+    pub(super) fn start_afresh(&self, name: &LockKey) {
+        if let Some(bell) = locked(&self.bells).get(name) {
+            bell.send_modify(|count| *count += 1);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! [`SpawnedJob`]: a job that runs itself.
 
-use super::book::notes_of;
+use super::notes::notes_of;
 use super::runner::Runner;
 use crate::pieces::background::{Task, Work};
 use crate::types::ledger::millis_at;
@@ -19,7 +19,8 @@ impl Job {
     ///   until someone calls [`retry`](Self::retry). Each failure is logged as a warning.
     /// - An interruption is no failure, unless you set [`attempts`](Self::attempts). If a run is stopped, or loses its process or its
     ///   lock, a standby takes over at once. After ten crashes in one period, the replicas warn and slow down.
-    /// - The task outlasts all errors of the store. After a success, it sends nothing until the next time.
+    /// - The task outlasts all errors of the store. From a success to the next time, it sends one request an hour, to check that the
+    ///   store still knows its schedule.
     ///
     /// If the lock is lost, the future of `work` is dropped. A job with an id ends when the id is done. The task runs on the caller's
     /// tokio runtime, or else on the client's. Dropping the handle does not stop it.
@@ -61,18 +62,18 @@ impl Job {
         }
         let client = &self.locks.0;
         client.store.check_open()?;
-        let turn = self.turn()?;
+        let call = self.call()?;
         self.lock.requested_ttl()?;
         if client.is_connected() {
             notes_of(&client.store)?;
         }
-        self.warn_of_monday(&turn.report);
+        self.warn_of_monday(&call.report);
         let job = self.clone();
-        let since = if self.schedule.is_some() { millis_at(self.locks.clock().wall()) } else { 0 };
+        let since = millis_at(self.locks.clock().wall());
         let is_on_client = !work.may_be_dropped();
         let serve = |control| async move {
-            let key = turn.book.name.clone();
-            let ended = Runner::new(job, turn.book, work, control, since).serve().await;
+            let key = call.notes.name.clone();
+            let ended = Runner::new(job, call.notes, work, control, since).serve().await;
             match &ended {
                 Err(error) if ![ErrorKind::Closed, ErrorKind::OutOfAttempts].contains(&error.kind()) => {
                     tracing::warn!(%key, error = %error.chain(), "the spawned job has ended");

@@ -1,7 +1,8 @@
 //! What an operator does to a job on all its machines: pause, resume, retry and forget.
 
-use super::book::{Book, Decision};
-use super::timetable::has_open_work;
+use super::notes::{Decision, JobNotes};
+use super::outlook::can_retry;
+use super::timetable::Facts;
 use crate::types::ledger::{Ledger, Millis, millis_at};
 use crate::types::orders::Orders;
 use crate::{Error, ErrorKind, Job, Result, RunState};
@@ -42,7 +43,7 @@ impl Job {
     }
 
     /// Ends a [pause](Self::pause). Returns `false` if there was none. A spawned job does not make up for the times that the pause has
-    /// covered, or for a run that was stopped during it; [`retry`](Self::retry) does.
+    /// covered, or for a run that was broken during it; [`retry`](Self::retry) does. A run that has failed by itself keeps its attempts.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -64,7 +65,8 @@ impl Job {
     }
 
     /// Gives new attempts to the present period and to each id, if they have no success. With [`once_for`](Self::once_for), only that
-    /// id gets them. A spawned job notices within a minute. Returns `false` if no work lacks a success.
+    /// id gets them. A spawned job notices within a minute. Returns `false` if that would start nothing: the work is done, or
+    /// the job is new, or has left its crontab.
     ///
     /// # Cancel safety
     /// Cancel-safe: a call that has started is completed in the background.
@@ -76,7 +78,7 @@ impl Job {
         let id = self.id.clone();
         let retry = move |ledger: &Ledger, orders: &mut Orders, now| {
             check_known(ledger, orders, now)?;
-            let is_open = has_open_work(ledger, orders, id.as_deref(), now);
+            let is_open = can_retry(Facts { ledger, orders, now, may_be_running: true }, id.as_deref());
             if is_open {
                 orders.retry(id.as_deref(), now, ledger.last_number());
             }
@@ -96,57 +98,43 @@ impl Job {
     /// # Errors
     /// The same errors as [`Locks::inspect`](crate::Locks::inspect).
     pub async fn forget(&self) -> Result<bool> {
-        self.steer("forget", async |book| {
+        self.steer("forget", async |notes| {
             let had_runs = AtomicBool::new(false);
-            let forget = book.change(|ledger| {
+            let forget = notes.change(|ledger| {
                 had_runs.fetch_or(!ledger.is_empty(), Ordering::Relaxed);
                 ledger.forget();
                 Ok(if had_runs.load(Ordering::Relaxed) { Decision::Write(()) } else { Decision::Leave(()) })
             });
             forget.await?;
             let retire = |ledger: &Ledger, orders: &mut Orders, now| {
-                let has_plan = orders.active_plan().is_some();
+                let has_plan = orders.active_plan().is_some() || orders.owed_by_retired().is_some();
                 if has_plan {
-                    orders.retire(now, ledger.last_number());
+                    orders.retire(now, ledger.last_number(), None);
                 }
                 Ok(has_plan)
             };
-            Ok(give_order(&book, retire).await? || had_runs.into_inner())
+            let had_plan = give_order(&notes, retire).await;
+            notes.store.jobs.start_afresh(&notes.name);
+            Ok(had_plan? || had_runs.into_inner())
         })
         .await
     }
 
-    /// Keeps the runs, but lets no alert wait for another one.
-    pub(super) async fn retire(&self) -> Result<()> {
-        let retire = |ledger: &Ledger, orders: &mut Orders, now| {
-            let after = orders.plan.as_ref().map_or(0, |plan| plan.after);
-            let is_expected =
-                orders.active_plan().is_some() || ledger.runs().first().is_some_and(|run| run.number > after);
-            if is_expected {
-                orders.retire(now, ledger.last_number());
-            }
-            Ok(is_expected)
-        };
-        let book = self.book()?;
-        self.locks.0.connect().await?;
-        self.locks.0.store.calls.call(async move { give_order(&book, retire).await.map(drop) }).await
-    }
-
     async fn order(&self, operation: &'static str, change: impl Order) -> Result<bool> {
-        self.steer(operation, move |book| async move { give_order(&book, change).await }).await
+        self.steer(operation, move |notes| async move { give_order(&notes, change).await }).await
     }
 
-    async fn steer<F>(&self, operation: &'static str, change: impl FnOnce(Book) -> F) -> Result<bool>
+    async fn steer<F>(&self, operation: &'static str, change: impl FnOnce(JobNotes) -> F) -> Result<bool>
     where
         F: Future<Output = Result<bool>> + Send + 'static,
     {
-        let book = self.book()?;
+        let notes = self.notes()?;
         self.locks.0.connect().await?;
-        let change = change(book.clone());
+        let change = change(notes.clone());
         let steer = async move {
             let changed = change.await;
-            book.store.jobs.wake(&book.name);
-            changed.map_err(|error| book.store.in_context(error, operation, &book.name).with_operation(operation))
+            notes.store.jobs.wake(&notes.name);
+            changed.map_err(|error| notes.store.in_context(error, operation, &notes.name).with_operation(operation))
         };
         self.locks.0.store.calls.call(steer).await
     }
@@ -158,20 +146,21 @@ pub(super) trait Order: Fn(&Ledger, &mut Orders, Millis) -> Result<bool> + Send 
 impl<F: Fn(&Ledger, &mut Orders, Millis) -> Result<bool> + Send + Sync + 'static> Order for F {}
 
 /// Returns whether the orders were changed. The caller must not drop this future.
-pub(super) async fn give_order(book: &Book, change: impl Order) -> Result<bool> {
-    let ledger = book.read().await?;
+pub(super) async fn give_order(notes: &JobNotes, change: impl Order) -> Result<bool> {
+    let ledger = notes.read().await?;
     let was_tried = AtomicBool::new(false);
     let decide = |orders: &mut Orders| {
-        let is_changed = change(&ledger, orders, millis_at(book.store.clock.wall()))?;
+        let is_changed = change(&ledger, orders, millis_at(notes.store.clock.wall()))?;
         // After a lost reply, only a confirmed write shows that the change is in all replicas, and in both stores of a move.
         let must_write = was_tried.fetch_or(is_changed, Ordering::Relaxed) || is_changed;
         Ok(if must_write { Decision::Write(true) } else { Decision::Leave(false) })
     };
-    book.change_orders(decide).await
+    notes.change_orders(decide).await
 }
 
 fn check_known(ledger: &Ledger, orders: &Orders, now: Millis) -> Result<()> {
-    if ledger.is_empty() && orders.active_plan().is_none() && orders.pause_at(now).is_none() {
+    let has_plan = orders.active_plan().is_some() || orders.owed_by_retired().is_some();
+    if ledger.is_empty() && !has_plan && orders.pause_at(now).is_none() {
         let message =
             "the store knows no job with this key; check the key, the prefix and the URL against `dlock jobs`";
         return Err(Error::new(ErrorKind::InvalidKey, message));

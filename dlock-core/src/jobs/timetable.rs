@@ -1,183 +1,295 @@
-//! Which times of a job are due, done or missed, also after a change of its schedule (rules N4 and N6). It does no I/O.
+//! [`Timetable`]: decides what is due, what comes next, and what is missed. It does no I/O.
 
-use super::period::{Period, lead};
-use crate::types::ledger::{Ledger, Millis, Run, millis_at, time_at};
-use crate::types::orders::{Orders, Plan};
-use crate::{JobHistory, LockKey, Result, RunState};
-use std::time::SystemTime;
+use super::attempts;
+use super::plan;
+use super::rules::{Replica, Rules, Target};
+use crate::types::ledger::{Ledger, Millis, Run};
+use crate::types::orders::Orders;
+use crate::types::span::Span;
+use crate::{JobPause, RunState};
+use std::time::Duration;
 
 /// A time without a run is missed after the length of its period, but within these bounds.
-const PATIENCE: [Millis; 2] = [5_000, 60_000];
+const SHORTEST_PATIENCE: Millis = 5_000;
+const LONGEST_PATIENCE: Millis = 60_000;
 
-/// One period of a job.
+/// What the store says about a job at one time.
 #[derive(Clone, Copy)]
-pub(super) struct Slot<'a> {
-    period: &'a Period,
-    pub(super) start: Millis,
-    pub(super) end: Millis,
-    /// Whether the work is meant to run at `start`, and not at just any time of the period.
-    is_punctual: bool,
+pub(super) struct Facts<'a> {
+    pub(super) ledger: &'a Ledger,
+    pub(super) orders: &'a Orders,
+    pub(super) now: Millis,
+    /// Whether a run without an end may still hold the lock. Otherwise, it has crashed.
+    pub(super) may_be_running: bool,
 }
 
-impl<'a> Slot<'a> {
-    pub(super) fn new(period: &'a Period, [start, end]: [Millis; 2], is_punctual: bool) -> Self {
-        Self { period, start, end, is_punctual }
-    }
+/// The facts, as a caller with these rules reads them.
+#[derive(Clone, Copy)]
+pub(super) struct Timetable<'a> {
+    pub(super) facts: Facts<'a>,
+    pub(super) rules: &'a Rules,
+}
 
-    fn around(period: &'a Period, time: Millis) -> Result<Self> {
-        period.bounds_around(time).map(|bounds| Self::new(period, bounds, true))
-    }
+/// Whether the work may start now, or why not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum State<'a> {
+    /// The work may start within this span.
+    Due(Span),
+    /// This run may still do the work, so the caller stands by.
+    Running(&'a Run),
+    Done(&'a Run),
+    Paused(JobPause),
+    OutOfAttempts {
+        used: u32,
+        last: &'a Run,
+    },
+    Waiting(Wait),
+}
 
-    /// Whether a run is for this period, perhaps under another schedule.
-    pub(super) fn has(&self, run: &Run) -> bool {
-        self.has_in_time(run) || self.is_nearest_to(run)
-    }
+/// The reasons that only a spawned job has for not starting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// The job did not have this schedule at the scheduled time, or was forgotten since.
+    NotBefore(Millis),
+    /// A pause has covered the scheduled time, or the run was broken during a pause.
+    Covered,
+    /// No run has started within [`Replica::late`].
+    TooLate,
+    /// The run with the number `after` has just failed, or was one interruption too many.
+    Backoff { after: u64, time: Duration, is_brake: bool },
+}
 
-    /// Whether the run's period contains this one's beginning, and the run has not started before that.
-    pub(super) fn has_in_time(&self, run: &Run) -> bool {
-        let Some([start, end, _]) = run.period() else { return false };
-        let has_started_in_time = run.started.saturating_add(lead(self.end - self.start)) >= self.start;
-        [start, end] == [self.start, self.end] || (start..end).contains(&self.start) && has_started_in_time
-    }
+/// A scheduled time that needs a run.
+#[derive(Clone, Copy)]
+pub(super) struct DueTime {
+    pub(super) period: Span,
+    /// The period's start, or the time of the earlier schedule that this period makes up for.
+    pub(super) at: Millis,
+}
 
-    /// Whether this is the nearest scheduled time to that of a run under another schedule. A tie goes to the later time, or two
-    /// schedules that run side by side would both run.
-    fn is_nearest_to(&self, run: &Run) -> bool {
-        let Some([start, end, _]) = run.period() else { return false };
-        if start > self.start {
-            return end >= self.end && self.is_nearer_to_start(start);
+impl<'a> Timetable<'a> {
+    /// Decides whether the work for `target` is due. Every caller and every report goes by this answer.
+    pub(super) fn decide(&self, target: Target<'_>) -> State<'a> {
+        if self.rules.is_forced {
+            return State::Due(target.span());
         }
-        let is_second_half = |before: Self| start > before.start && !before.is_nearer_to_start(start);
-        self.is_punctual
-            && end > self.start
-            && Self::around(self.period, self.start.saturating_sub(1)).is_ok_and(is_second_half)
-    }
-
-    fn is_nearer_to_start(&self, time: Millis) -> bool {
-        time.saturating_sub(self.start) < self.end.saturating_sub(time)
-    }
-
-    fn is_done_in(&self, ledger: &Ledger) -> bool {
-        ledger.successes().any(|run| self.has(run) || run.period().is_some_and(|[start, ..]| start >= self.start))
-    }
-}
-
-/// The plan of a replica that has `period` since `since`. With `once_per`, that is zero: the present period is due.
-pub(super) fn plan(period: &Period, since: Millis, ledger: &Ledger, orders: &Orders, now: Millis) -> Result<Plan> {
-    let present = Slot::around(period, now)?;
-    let unfinished = |run: &Run| run.period().filter(|_| ledger.done_for(run).is_none()).map(|[start, ..]| start);
-    // The time at which the earlier schedule would have run next.
-    let owed = match (orders.plan.as_ref(), run_since_plan(ledger, orders, now)) {
-        (_, Some(run)) => unfinished(run).or(run.period().map(|[_, end, _]| end)),
-        (plan, None) => plan.filter(|plan| plan.times.is_some()).map(|plan| plan.first),
-    };
-    let due = if since <= present.start { Some(present.start) } else { owed };
-    let due = due.filter(|due| present.is_nearer_to_start(*due) && !present.is_done_in(ledger));
-    let expected = Outlook::of(ledger, orders, now).and_then(|outlook| outlook.expected(orders));
-    Ok(Plan {
-        since: now,
-        after: ledger.last_number(),
-        times: Some(period.to_text(now)),
-        first: due.map_or(present.end, |due| due.max(present.start)),
-        dropped: expected.filter(|time| *time <= now && due.is_none()),
-    })
-}
-
-/// The run for the latest period, unless a replica has announced a plan since then.
-fn run_since_plan<'a>(ledger: &'a Ledger, orders: &Orders, now: Millis) -> Option<&'a Run> {
-    ledger.latest_period(now).filter(|run| orders.plan.as_ref().is_none_or(|plan| run.number > plan.after))
-}
-
-/// What the store knows of a job's coming times.
-struct Outlook {
-    /// `None` if no schedule is stored, or if this client can't read it.
-    period: Option<Period>,
-    /// The first time for which no run has begun.
-    next: Millis,
-    is_punctual: bool,
-}
-
-impl Outlook {
-    fn of(ledger: &Ledger, orders: &Orders, now: Millis) -> Option<Self> {
-        let by_run = run_since_plan(ledger, orders, now).and_then(|run| {
-            let period = run.times.as_deref().and_then(Period::from_text);
-            let is_punctual = period.as_ref().is_some_and(Period::is_schedule);
-            Some(Self { period, next: run.period()?[1], is_punctual })
-        });
-        let Some(plan) = orders.active_plan() else { return by_run };
-        let period = plan.times.as_deref().and_then(Period::from_text);
-        let after_last_run = period.as_ref().zip(ledger.latest_period(now)).and_then(|(period, run)| {
-            let next = Slot::around(period, period.bounds_around(run.period()?[0]).ok()?[1]).ok()?;
-            Some(if next.has(run) && next.is_done_in(ledger) { next.end } else { next.start })
-        });
-        // While two schedules run side by side, either replica may be the one that stays.
-        let next = plan.first.max(after_last_run.max(by_run.map(|outlook| outlook.next)).unwrap_or_default());
-        Some(Self { period, next, is_punctual: true })
-    }
-
-    /// The first time at which a run must begin.
-    fn expected(&self, orders: &Orders) -> Option<Millis> {
-        self.outside_pauses(self.next, orders).filter(|_| self.is_punctual)
-    }
-
-    /// The first scheduled time from `time` on that no pause covers.
-    fn outside_pauses(&self, mut time: Millis, orders: &Orders) -> Option<Millis> {
-        while let Some([_, until]) = orders.pauses().find(|[since, until]| (*since..*until).contains(&time)) {
-            time = self.time_after(until - 1).filter(|_| until != Millis::MAX)?;
+        match (self.decide_as_if_resumed(target), self.facts.orders.pause_at(self.facts.now)) {
+            (State::Done(run), _) => State::Done(run),
+            (_, Some(pause)) => State::Paused(pause),
+            (state, None) => state,
         }
-        Some(time)
     }
 
-    fn time_after(&self, time: Millis) -> Option<Millis> {
-        Some(self.period.as_ref()?.bounds_around(time).ok()?[1])
+    /// The rest of [`decide`](Self::decide). The first rule that applies gives the answer.
+    pub(super) fn decide_as_if_resumed(&self, target: Target<'_>) -> State<'a> {
+        if let Some(success) = self.success(target) {
+            return State::Done(success);
+        }
+        let window = match self.start_window(target) {
+            Ok(window) => window,
+            Err(wait) => return State::Waiting(wait),
+        };
+        let attempts = self.attempts(target);
+        let Some(&last) = attempts.first() else { return State::Due(window) };
+        if self.was_broken_in_pause(last) {
+            return State::Waiting(Wait::Covered);
+        }
+        if last.state == RunState::Running && self.facts.may_be_running {
+            return State::Running(last);
+        }
+        let used = self.rules.allowance.used(&attempts);
+        if self.rules.allowance.is_used_up_by(used) {
+            return State::OutOfAttempts { used, last };
+        }
+        match self.backoff(&attempts, target.span()) {
+            Some(backoff) => State::Waiting(backoff),
+            None => State::Due(window),
+        }
     }
 
-    fn is_missed(&self, time: Millis, now: Millis) -> bool {
-        let length = self.time_after(time).map_or(Millis::MAX, |next| next - time);
-        now >= time.saturating_add(length.clamp(PATIENCE[0], PATIENCE[1]))
+    /// The success that has done the work (rules N3 and N4).
+    pub(super) fn success(&self, target: Target<'_>) -> Option<&'a Run> {
+        let successes = || self.facts.ledger.successes();
+        let exact = successes().find(|run| target.has(run));
+        exact.or_else(|| successes().find(|run| self.rules.counts(run, target).is_some()))
     }
 
-    /// The end of the first period in which a run was due after the last success, if a pause or a longer period has delayed it.
-    fn overdue_not_before(&self, ledger: &Ledger, orders: &Orders) -> Option<Millis> {
-        let [start, end, _] = ledger.successes().filter_map(Run::period).max()?;
-        let due = self.outside_pauses(end, orders)?;
-        let is_changed =
-            orders.active_plan().is_some() && self.period.as_ref()?.bounds_around(start).ok()? != [start, end];
-        self.time_after(if is_changed { self.time_after(due - 1)? } else { due }).filter(|_| is_changed || due != end)
+    /// The attempts since the last retry, newest first.
+    pub(super) fn attempts(&self, target: Target<'_>) -> Vec<&'a Run> {
+        let after = self.facts.orders.new_attempts(target.id()).map_or(0, |retry| retry.after);
+        self.facts.ledger.runs().iter().filter(|run| run.number > after && self.rules.is_attempt(run, target)).collect()
+    }
+
+    /// When the work may start (rule N6). Only a spawned job has limits, because any other caller was started on purpose.
+    fn start_window(&self, target: Target<'_>) -> Result<Span, Wait> {
+        let Facts { ledger, now, .. } = self.facts;
+        let whole = target.span();
+        let Some(replica) = &self.rules.replica else { return Ok(whole) };
+        if self.is_retried(target) {
+            return Ok(whole);
+        }
+        let has_begun = self.begun_run(target).is_some();
+        if !has_begun && replica.seen.is_forgotten_in(ledger) {
+            return Err(Wait::NotBefore(whole.end));
+        }
+        let Target::Time(period) = target else { return Ok(whole) };
+        let at = if has_begun { period.start } else { self.due_from(period, replica) };
+        if at >= period.end || now < at {
+            return Err(Wait::NotBefore(at.min(period.end)));
+        }
+        if self.covering_pause(DueTime { period, at }).is_some() {
+            return Err(Wait::Covered);
+        }
+        match replica.late {
+            Some(late) if !has_begun && now - at >= late => Err(Wait::TooLate),
+            Some(late) if !has_begun => Ok(Span { start: at, end: period.end.min(at.saturating_add(late)) }),
+            _ => Ok(Span { start: at, end: period.end }),
+        }
+    }
+
+    /// From when a period is due. That is its end or later if it never is.
+    fn due_from(&self, period: Span, replica: &Replica) -> Millis {
+        let orders = self.facts.orders;
+        // Only a paused time of the earlier schedule holds `once_per` back.
+        if replica.since <= period.start || replica.starts_at_once && orders.pauses().next().is_none() {
+            return period.start;
+        }
+        match orders.active_plan() {
+            Some(plan) if plan.times == self.rules.times => plan.first.max(period.start),
+            _ => plan::taking_over(self, period).first,
+        }
+    }
+
+    fn begun_run(&self, target: Target<'_>) -> Option<&'a Run> {
+        self.facts.ledger.runs().iter().find(|run| run.has_started() && target.has(run))
+    }
+
+    /// Whether an operator has asked for a retry since the scheduled time, which no run for another time has used.
+    fn is_retried(&self, target: Target<'_>) -> bool {
+        let Facts { ledger, orders, .. } = self.facts;
+        let Some(retry) = orders.new_attempts(target.id()) else { return false };
+        let has_used_it = |run: &Run| run.number > retry.after && run.has_started() && run.span().is_some();
+        let first_user = ledger.runs().iter().rfind(|run| has_used_it(run));
+        retry.at >= target.span().start
+            && retry.after >= ledger.last_forgotten()
+            && first_user.is_none_or(|run| target.has(run))
+    }
+
+    fn covering_pause(&self, due: DueTime) -> Option<Span> {
+        self.facts.orders.pauses().find(|pause| pause.contains(due.period.start) || pause.contains(due.at))
+    }
+
+    /// Whether an operator has stopped this run of a spawned job with `pause` and `break`. For a run that has recorded no end, `resume`
+    /// extends the pause back over its start.
+    fn was_broken_in_pause(&self, run: &Run) -> bool {
+        if self.rules.replica.is_none() || run.span().is_none() {
+            return false;
+        }
+        let is_paused = |time| self.facts.orders.pauses().any(|pause| pause.contains(time));
+        match run.state {
+            RunState::Running => is_paused(run.started),
+            _ => run.has_lost_its_lock() && (is_paused(run.started) || is_paused(run.ended())),
+        }
+    }
+
+    /// All replicas wait after a failure, or a short fault of the work would use up the attempts at once.
+    fn backoff(&self, attempts: &[&Run], period: Span) -> Option<Wait> {
+        let last = attempts.first()?;
+        if self.rules.replica?.waited_after == Some(last.number) {
+            return None;
+        }
+        let allowance = self.rules.allowance;
+        let is_brake = allowance.excuses_interruptions() && !last.is_failure();
+        let until = if is_brake {
+            attempts::end_of_brake(last, attempts::tally(attempts))?
+        } else if last.state == RunState::Failed {
+            allowance.end_of_backoff(last, allowance.used(attempts), period)
+        } else {
+            return None;
+        };
+        // The clock of the run's machine may be ahead.
+        let time = Duration::from_millis(until.checked_sub(self.facts.now.max(last.ended()))?);
+        Some(Wait::Backoff { after: last.number, time, is_brake })
+    }
+
+    /// The next time at which a run will start.
+    pub(super) fn next_at(&self) -> Option<Millis> {
+        let from = self.after_last_run().max(self.facts.now + 1);
+        Some(self.first_unpaused(from, Self::settling_run)?.at)
+    }
+
+    /// Like [`next_at`](Self::next_at), but a pause may cover that time.
+    pub(super) fn next_as_if_resumed(&self) -> Option<Millis> {
+        let from = self.after_last_run().max(self.facts.now + 1);
+        Some(self.first_due(from, Self::settling_run)?.at)
+    }
+
+    /// The first time since the last run at which a run should have started.
+    pub(super) fn missed_at(&self) -> Option<Millis> {
+        let due = self.first_unpaused(self.after_last_run(), Self::settling_run)?;
+        let patience = due.period.length().clamp(SHORTEST_PATIENCE, LONGEST_PATIENCE);
+        if self.facts.now >= due.at.saturating_add(patience) { Some(due.at) } else { None }
+    }
+
+    /// The end of the first period from this time on that needs a success.
+    pub(super) fn overdue_at(&self, from: Millis) -> Option<Millis> {
+        let period = self.first_unpaused(from, Self::success)?.period;
+        if period.has_end() { Some(period.end) } else { None }
+    }
+
+    fn after_last_run(&self) -> Millis {
+        self.facts.ledger.latest_period(self.facts.now).and_then(Run::span).map_or(0, |period| period.start + 1)
+    }
+
+    /// The run because of which a time needs no first start.
+    fn settling_run(&self, target: Target<'_>) -> Option<&'a Run> {
+        if let Some(run) = self.begun_run(target).or_else(|| self.success(target)) {
+            return Some(run);
+        }
+        let attempts = self.attempts(target);
+        let allowance = self.rules.allowance;
+        if allowance.is_used_up_by(allowance.used(&attempts)) { attempts.first().copied() } else { None }
+    }
+
+    /// Like [`first_due`](Self::first_due), but leaves out the times that a pause covers.
+    fn first_unpaused(&self, mut from: Millis, settled_by: SettledBy<'a>) -> Option<DueTime> {
+        loop {
+            let due = self.first_due(from, settled_by)?;
+            match self.covering_pause(due) {
+                Some(pause) => from = pause.end.max(due.period.end),
+                None => return Some(due),
+            }
+        }
+    }
+
+    /// The first time from `from` on that is due, and that no run has settled.
+    fn first_due(&self, from: Millis, settled_by: SettledBy<'a>) -> Option<DueTime> {
+        let replica = self.rules.replica.unwrap_or_default();
+        let mut time = match self.facts.orders.active_plan() {
+            Some(plan) if from == 0 => plan.first,
+            _ => from,
+        };
+        while time != Millis::MAX {
+            let period = self.rules.period.as_ref()?.span_at(time).ok()?;
+            let at = self.due_from(period, &replica);
+            // A period may last a millisecond, so each step leaves out all periods for which the same reason holds.
+            let reason_ends = if at < from || at >= period.end {
+                at
+            } else if let Some(run) = settled_by(self, Target::Time(period))
+                && run.is_plausible(self.facts.now)
+            {
+                run.started.min(run.span()?.end)
+            } else {
+                return Some(DueTime { period, at });
+            };
+            time = period.end.max(reason_ends).max(time + 1);
+        }
+        None
     }
 }
 
-/// `is_held` says whether the holder of the newest run still has the lock.
-pub(super) fn history(key: LockKey, ledger: &Ledger, orders: &Orders, is_held: bool, wall: SystemTime) -> JobHistory {
-    let now = millis_at(wall);
-    let mut history = ledger.history(key, is_held, wall);
-    history.pause = orders.pause_at(now);
-    let outlook = Outlook::of(ledger, orders, now);
-    if let Some(outlook) = &outlook {
-        let next = Some(outlook.next).filter(|next| *next > now).or_else(|| outlook.time_after(now));
-        history.next_at = next.and_then(|next| outlook.outside_pauses(next, orders)).map(time_at);
-        let dropped = orders.active_plan().filter(|_| run_since_plan(ledger, orders, now).is_none());
-        let missed = outlook.expected(orders).filter(|time| outlook.is_missed(*time, now));
-        history.missed_at = dropped.and_then(|plan| plan.dropped).or(missed).map(time_at);
-        let delayed = outlook.overdue_not_before(ledger, orders).map(time_at);
-        history.overdue_at = history.overdue_at.map(|at| delayed.map_or(at, |delayed| at.max(delayed)));
-    }
-    let is_removed = outlook.is_none() && orders.plan.is_some() && ledger.latest_period(now).is_some();
-    if history.pause.is_some() || is_removed {
-        history.missed_at = None;
-        history.overdue_at = None;
-    }
-    history
-}
+type SettledBy<'a> = fn(&Timetable<'a>, Target<'_>) -> Option<&'a Run>;
 
-/// Whether a time has come, or an id has been tried, that has no success. With `id`, only that id counts.
-pub(super) fn has_open_work(ledger: &Ledger, orders: &Orders, id: Option<&str>, now: Millis) -> bool {
-    let is_open = |run: &Run| {
-        run.state != RunState::Succeeded
-            && run.occasion.is_some()
-            && id.is_none_or(|id| run.id() == Some(id))
-            && ledger.done_for(run).is_none()
-    };
-    ledger.runs().iter().any(is_open)
-        || id.is_none() && Outlook::of(ledger, orders, now).is_some_and(|outlook| outlook.next <= now)
-}
+#[cfg(test)]
+#[cfg(feature = "calendar")]
+mod tests;

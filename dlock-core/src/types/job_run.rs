@@ -30,6 +30,48 @@ pub struct JobHistory {
     pub missed_at: Option<SystemTime>,
     /// The pause that is in force.
     pub pause: Option<JobPause>,
+    #[serde(skip)]
+    pub(crate) status: JobStatus,
+}
+
+/// How a job's present time stands, apart from a pause that is in force.
+pub fn status(history: &JobHistory) -> JobStatus {
+    history.status
+}
+
+/// See [`status`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JobStatus {
+    /// Whether the time is due, or why not.
+    pub state: JobState,
+    /// The last scheduled time, if the store knows it.
+    pub scheduled_at: Option<SystemTime>,
+    /// Whether the job is spawned, and its replicas notice a retry.
+    pub is_polled: bool,
+}
+
+/// See [`status`]. The store does not know a job's limit of attempts, so that is a guess.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum JobState {
+    /// The job has no period.
+    #[default]
+    OnDemand,
+    /// The job has left its crontab.
+    Retired,
+    /// A success counts for the time.
+    Done,
+    /// The job did not have its schedule at the time.
+    NotDue,
+    /// A pause has covered the time, or its run was broken during a pause.
+    Covered,
+    /// The time waits for a start.
+    Due,
+    /// The last attempt has not succeeded, and nothing delays another.
+    Unfinished,
+    /// No attempt starts before this time.
+    Backoff(SystemTime),
+    /// The time has used this many attempts.
+    OutOfAttempts(u32),
 }
 
 /// A pause of a job: see [`Job::pause`](crate::Job::pause).
@@ -53,7 +95,10 @@ impl JobHistory {
     /// fewer than three successes. Each recorded run that was stopped at this limit doubles it, so that work which has grown can finish.
     pub fn usual_max_hold(&self) -> Option<Duration> {
         let successes = self.runs.iter().filter(|run| run.state == RunState::Succeeded).filter_map(|run| run.duration);
-        let longest = successes.clone().max().filter(|_| successes.count() >= 3)?;
+        if successes.clone().count() < 3 {
+            return None;
+        }
+        let longest = successes.max()?;
         let usual = longest.saturating_mul(3).max(Duration::from_secs(60));
         let stopped = self.runs.iter().rev().filter(|run| run.was_held_too_long()).filter_map(|run| run.duration);
         // The command stops a run up to a third before its limit. A shorter run has met the caller's own `max_hold`.

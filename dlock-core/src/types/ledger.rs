@@ -1,8 +1,10 @@
 //! [`Ledger`]: the text of a job's note, and the rules for changing it. It does no I/O.
 
+use super::job_run::JobStatus;
 use super::note::{Note, decode, encode};
 use super::orders::Orders;
-use crate::{FencingToken, HolderId, JobHistory, JobRun, LockKey, Result, RunState};
+use super::span::Span;
+use crate::{Error, FencingToken, HolderId, JobHistory, JobRun, LockKey, LostCause, Result, RunState};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -42,10 +44,15 @@ pub(crate) enum Occasion {
 }
 
 impl Occasion {
-    /// The beginning and the end of the period, and the end of the next one.
-    pub(crate) fn period(&self) -> Option<[Millis; 3]> {
-        let Self::Period { start, end, next_end } = *self else { return None };
-        Some([start, end, next_end])
+    pub(crate) fn span(&self) -> Option<Span> {
+        let Self::Period { start, end, .. } = *self else { return None };
+        Some(Span { start, end })
+    }
+
+    /// The period after this one.
+    pub(crate) fn next_span(&self) -> Option<Span> {
+        let Self::Period { end, next_end, .. } = *self else { return None };
+        Some(Span { start: end, end: next_end })
     }
 
     pub(crate) fn id(&self) -> Option<&str> {
@@ -124,8 +131,17 @@ impl Run {
         (self.attempt, self.token)
     }
 
-    pub(crate) fn period(&self) -> Option<[Millis; 3]> {
-        self.occasion.as_ref()?.period()
+    pub(crate) fn span(&self) -> Option<Span> {
+        self.occasion.as_ref()?.span()
+    }
+
+    pub(crate) fn next_span(&self) -> Option<Span> {
+        self.occasion.as_ref()?.next_span()
+    }
+
+    /// Whether the run is for a period that is not far in the future.
+    pub(crate) fn is_plausible(&self, now: Millis) -> bool {
+        self.span().is_some_and(|period| period.start <= now.saturating_add(millis(USUAL_SKEW)))
     }
 
     /// Whether the work may have started.
@@ -151,14 +167,21 @@ impl Run {
         self.state == RunState::Failed && self.interrupted_after.is_none()
     }
 
+    /// Whether the run has recorded the loss of its lock. With explicit attempts, only the detail says that it was broken.
+    pub(crate) fn has_lost_its_lock(&self) -> bool {
+        let names = |cause| self.detail == Some(Error::lost(cause).to_string());
+        self.state == RunState::Failed
+            && (self.interrupted_after.is_some() || names(LostCause::Revoked) || names(LostCause::SessionEnded))
+    }
+
     pub(crate) fn public(&self) -> JobRun {
         JobRun {
             label: self.label.clone().unwrap_or_default(),
             token: self.token,
             id: self.id().map(str::to_owned),
-            period: self.period().map(|[start, ..]| time_at(start)),
+            period: self.span().map(|period| time_at(period.start)),
             started: time_at(self.started),
-            duration: self.took().filter(|_| self.state != RunState::NeverEnded).map(Duration::from_millis),
+            duration: if self.state == RunState::NeverEnded { None } else { self.took().map(Duration::from_millis) },
             state: self.state,
             detail: self.detail.clone(),
         }
@@ -197,27 +220,21 @@ impl Ledger {
 
     /// The success for the latest period. Without one, the run for the earliest period, which says since when the job is overdue.
     fn deciding_period(&self) -> Option<&Run> {
-        let latest = self.successes().filter(|run| run.period().is_some());
-        let earliest = || self.runs.iter().filter(|run| run.period().is_some()).min_by_key(|run| run.period());
-        latest.max_by_key(|run| (run.period().map(|[start, ..]| start), run.number)).or_else(earliest)
+        let latest = self.successes().filter(|run| run.span().is_some());
+        let earliest = || self.runs.iter().filter(|run| run.span().is_some()).min_by_key(|run| run.span());
+        latest.max_by_key(|run| (run.span().map(|period| period.start), run.number)).or_else(earliest)
     }
 
-    /// The run that has done this work. A success also counts for all earlier periods (rule N3).
-    pub(crate) fn done(&self, occasion: &Occasion) -> Option<&Run> {
-        let is_later = |run: &&Run| run.period().zip(occasion.period()).is_some_and(|(done, own)| done[0] >= own[0]);
+    /// The success after which the note need not keep the attempts for this occasion.
+    fn done(&self, occasion: &Occasion) -> Option<&Run> {
+        let is_later = |run: &&Run| run.span().zip(occasion.span()).is_some_and(|(done, own)| done.start >= own.start);
         self.successes().find(|run| run.occasion.as_ref() == Some(occasion)).or_else(|| self.successes().find(is_later))
-    }
-
-    /// The success that has done the work of this run.
-    pub(crate) fn done_for(&self, run: &Run) -> Option<&Run> {
-        self.done(run.occasion.as_ref()?)
     }
 
     /// The newest started run for the latest period that is not far in the future.
     pub(crate) fn latest_period(&self, now: Millis) -> Option<&Run> {
-        let is_plausible = |[start, ..]: [Millis; 3]| start <= now.saturating_add(millis(USUAL_SKEW));
-        let runs = self.runs.iter().filter(|run| run.has_started() && run.period().is_some_and(is_plausible));
-        runs.max_by_key(|run| (run.period().map(|[start, ..]| start), run.number))
+        let runs = self.runs.iter().filter(|run| run.has_started() && run.is_plausible(now));
+        runs.max_by_key(|run| (run.span().map(|period| period.start), run.number))
     }
 
     /// Records that the earlier runs without an end were interrupted, if `is_excused` says so (rule N7).
@@ -255,6 +272,11 @@ impl Ledger {
         self.erased.extend(self.runs.drain(..).map(|run| run.number));
     }
 
+    /// The number of the newest forgotten run, or zero.
+    pub(crate) fn last_forgotten(&self) -> u64 {
+        self.erased.last().copied().unwrap_or(0)
+    }
+
     pub(crate) fn last_number(&self) -> u64 {
         self.runs.first().map(|run| run.number).max(self.erased.last().copied()).unwrap_or(0)
     }
@@ -286,19 +308,30 @@ impl Ledger {
         }
         let last_success = self.successes().next().map(Run::public);
         let overdue_at = self.overdue_at(now).map(time_at);
-        JobHistory { key, runs, last_success, overdue_at, next_at: None, missed_at: None, pause: None }
+        JobHistory {
+            key,
+            runs,
+            last_success,
+            overdue_at,
+            next_at: None,
+            missed_at: None,
+            pause: None,
+            status: JobStatus::default(),
+        }
     }
 
     /// A success in the future makes every caller skip the job, so it must not silence the alert.
     fn overdue_at(&self, now: SystemTime) -> Option<Millis> {
-        let is_plausible = |[start, ..]: &[Millis; 3]| *start <= millis_at(now + USUAL_SKEW);
-        let periods = || self.successes().filter_map(Run::period).filter(is_plausible);
+        let now = millis_at(now);
+        let following =
+            || self.successes().filter(|run| run.is_plausible(now)).map(|run| (run.span(), run.next_span()));
         // The newest success knows the present length of the period, but may have been for an earlier period.
-        let after_success = [periods().next(), periods().max()].into_iter().flatten().map(|[.., next_end]| next_end);
-        let ends = || {
-            self.runs.iter().filter_map(Run::period).map(|run| if is_plausible(&run) { run[1] } else { millis_at(now) })
-        };
-        after_success.max().or_else(|| ends().min())
+        if let (Some((_, Some(after_newest))), Some((_, Some(after_latest)))) = (following().next(), following().max())
+        {
+            return Some(after_newest.end.max(after_latest.end));
+        }
+        let end = |run: &Run| run.span().map(|period| if run.is_plausible(now) { period.end } else { now });
+        self.runs.iter().filter_map(end).min()
     }
 
     /// The runs without which the job could be repeated, or would not be reported as overdue.

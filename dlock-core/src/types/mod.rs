@@ -11,6 +11,7 @@ pub(crate) mod mode;
 pub(crate) mod mutex;
 pub(crate) mod note;
 pub(crate) mod orders;
+pub(crate) mod span;
 pub(crate) mod ttl;
 
 /// A hash map with a faster hash function than the standard one. Each acquisition uses several such maps.

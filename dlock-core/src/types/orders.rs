@@ -3,6 +3,7 @@
 //! The orders have a note of their own, because an earlier release drops unknown fields whenever it records a run (rule N8).
 
 use super::ledger::{Millis, time_at};
+use super::span::Span;
 use crate::{JobPause, LockKey};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -33,8 +34,8 @@ struct Pause {
     until: Option<Millis>,
     reason: Option<String>,
     by: String,
-    /// The beginnings and ends of the pauses before this one, newest first.
-    earlier: Vec<[Millis; 2]>,
+    /// The pauses before this one, newest first.
+    earlier: Vec<Span>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -54,7 +55,8 @@ pub(crate) struct Plan {
     pub(crate) times: Option<String>,
     /// No run is due before this time.
     pub(crate) first: Millis,
-    /// A time of the earlier schedule that had passed without a run, and that this schedule does not make up for.
+    /// A time of the earlier schedule that had passed without a run, and that this schedule does not make up for. For a removed
+    /// job, the time that it owes if it returns. Release 6 reads this field only beside `times`.
     pub(crate) dropped: Option<Millis>,
 }
 
@@ -74,17 +76,18 @@ impl Orders {
         })
     }
 
-    /// The beginning and the end of each remembered pause, newest first.
-    pub(crate) fn pauses(&self) -> impl Iterator<Item = [Millis; 2]> {
+    /// The remembered pauses, newest first.
+    pub(crate) fn pauses(&self) -> impl Iterator<Item = Span> {
         self.pause.iter().flat_map(|pause| {
-            std::iter::once([pause.since, pause.until.unwrap_or(Millis::MAX)]).chain(pause.earlier.iter().copied())
+            std::iter::once(Span { start: pause.since, end: pause.until.unwrap_or(Millis::MAX) })
+                .chain(pause.earlier.iter().copied())
         })
     }
 
     /// Begins a pause, or changes the one that is in force.
     pub(crate) fn pause(&mut self, now: Millis, until: Option<Millis>, reason: Option<String>, by: String) {
         let mut earlier: Vec<_> = self.pauses().collect();
-        let since = if self.pause_at(now).is_some() { earlier.remove(0)[0] } else { now };
+        let since = if self.pause_at(now).is_some() { earlier.remove(0).start } else { now };
         earlier.truncate(REMEMBERED_PAUSES);
         let changed = self.pause.as_ref().map_or(now, |pause| now.max(pause.changed.saturating_add(1)));
         self.pause = Some(Pause { changed, since, until, reason, by, earlier });
@@ -128,8 +131,16 @@ impl Orders {
     }
 
     /// Says that no time is due any more, unless a run comes after the one with the number `after`.
-    pub(crate) fn retire(&mut self, now: Millis, after: u64) {
-        self.announce(Plan { since: now, after, times: None, first: now, dropped: None });
+    pub(crate) fn retire(&mut self, now: Millis, after: u64, owed: Option<Millis>) {
+        self.announce(Plan { since: now, after, times: None, first: now, dropped: owed });
+    }
+
+    /// The time for which a retired job would have run next. A forgotten job owes none.
+    pub(crate) fn owed_by_retired(&self) -> Option<Millis> {
+        match self.plan {
+            Some(Plan { times: None, dropped, .. }) => dropped,
+            _ => None,
+        }
     }
 
     /// The newest of each order (rule M6).

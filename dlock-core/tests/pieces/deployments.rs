@@ -246,7 +246,7 @@ async fn replicas_share_the_jobs_that_are_due_together() {
     }
     let mut shares = [0; 4];
     for _ in 0..200 {
-        shares[reports.recv().await.unwrap()] += 1;
+        shares[tokio::time::timeout(SECOND * 60, reports.recv()).await.unwrap().unwrap()] += 1;
     }
     assert!(shares.iter().all(|share| *share <= 100), "{shares:?}");
 }

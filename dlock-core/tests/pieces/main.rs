@@ -3,6 +3,8 @@
 
 mod attempts;
 #[cfg(feature = "calendar")]
+mod changes;
+#[cfg(feature = "calendar")]
 mod deployments;
 mod events;
 #[cfg(feature = "calendar")]
@@ -11,6 +13,8 @@ mod fleet;
 mod interruptions;
 mod jobs;
 mod leaders;
+#[cfg(feature = "calendar")]
+mod lines;
 mod moves;
 #[cfg(feature = "calendar")]
 mod schedules;

@@ -233,25 +233,28 @@ async fn spawn_refuses_bad_settings_at_once() {
 
 #[test]
 fn blocking_job_waits_for_its_thread_even_after_the_loss_of_its_lock() {
+    const PATIENCE: Duration = Duration::from_secs(60);
     let memory = Memory::with_clock(Clock::manual());
-    let job = blocking::Locks::new(memory.clone()).unwrap().job("a").once_per(PERIOD);
+    // With further attempts, the work would start again if it ended before the other thread has called `stop`.
+    let job = blocking::Locks::new(memory.clone()).unwrap().job("a").once_per(PERIOD).attempts(1);
     let (report, started) = channel();
     let (proceed, told) = channel();
     let work = move |held: Held| {
         report.send(held.scheduled_at()).unwrap();
-        told.recv().unwrap();
+        told.recv_timeout(PATIENCE).unwrap();
         report.send(None).unwrap();
         held.check()
     };
     let spawned = job.spawn(work).unwrap();
-    assert_eq!(started.recv().unwrap(), Some(clock_start()));
+    assert_eq!(started.recv_timeout(PATIENCE).unwrap(), Some(clock_start()));
     memory.lose("a");
-    let stop = std::thread::spawn(move || spawned.stop());
+    let (report_stop, stopped) = channel();
+    std::thread::spawn(move || report_stop.send(spawned.stop()).unwrap());
     // The record is a round trip through the client's thread, which has seen the loss by then.
     assert_eq!(job.history().unwrap().runs[0].duration, None);
-    assert!(!stop.is_finished());
+    assert!(stopped.try_recv().is_err());
     proceed.send(()).unwrap();
-    stop.join().unwrap().unwrap();
+    stopped.recv_timeout(PATIENCE).unwrap().unwrap();
     assert_eq!(started.try_recv(), Ok(None));
     assert_eq!(job.history().unwrap().runs[0].state, RunState::Failed);
 }

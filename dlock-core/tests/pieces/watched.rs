@@ -8,12 +8,15 @@ use futures_core::stream::BoxStream;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 pub(crate) struct Watched {
     memory: Memory,
     /// The clock of the client, which may be a little ahead of the store's.
     pub(crate) clock: Clock,
     pub(crate) requests: Arc<AtomicUsize>,
+    /// How much of tokio's time passes before a note is written.
+    pub(crate) write_delay: Duration,
     after_first_note: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
@@ -23,6 +26,7 @@ impl Watched {
             memory: memory.another_client(),
             clock: memory.clock(),
             requests: Arc::default(),
+            write_delay: Duration::ZERO,
             after_first_note: Mutex::default(),
         }
     }
@@ -99,6 +103,9 @@ impl NoteStore for Watched {
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
+        if !self.write_delay.is_zero() {
+            tokio::time::sleep(self.write_delay).await;
+        }
         let is_written = self.reach().store().swap_note(name, expected, text).await;
         let act = self.after_first_note.lock().unwrap().take();
         act.into_iter().for_each(|act| act());

@@ -1,4 +1,4 @@
-//! [`Book`]: reads and changes the two notes of one job: its runs, and its orders.
+//! [`JobNotes`]: reads and changes the two notes of one job: its runs, and its orders.
 
 use crate::backend::admission::Lane;
 use crate::backend::{Note, NoteStore};
@@ -12,8 +12,11 @@ use std::sync::Arc;
 /// The name of the orders begins like that of the job, so that the same rights and the same listings cover both.
 const ORDERS: &str = "/dlock-orders";
 
+/// A client that loses more races for a note in a row pauses, as after an outage.
+const QUICK_TRIES: usize = 5;
+
 #[derive(Clone)]
-pub(super) struct Book {
+pub(super) struct JobNotes {
     pub(super) store: Arc<Store>,
     /// The key of the job's lock, with the prefix.
     pub(super) name: LockKey,
@@ -36,12 +39,12 @@ pub(super) fn stable_hash(text: &str) -> u64 {
     text.bytes().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-impl Book {
+impl JobNotes {
     pub(super) fn new(store: Arc<Store>, name: LockKey) -> Self {
         Self { store, name, lane: Lane::Notes }
     }
 
-    /// The same book for the holder of the job's lock, whose requests don't wait behind those of standbys (rule K5).
+    /// The same notes for the holder of the job's lock, whose requests don't wait behind those of standbys (rule K5).
     pub(super) fn of_holder(&self) -> Self {
         Self { lane: Lane::NotesOfHolder, ..self.clone() }
     }
@@ -100,20 +103,25 @@ impl Book {
         Ok(self.of_orders()?.try_read().await?.1.orders.unwrap_or_default())
     }
 
-    /// Reads, decides and writes once. After a lost reply, the next `decide` may see its own change.
+    /// Reads, decides and writes. If another client has written in between, it starts again at once. After a lost reply, the next
+    /// `decide` may see its own change.
     pub(super) async fn try_change<T: Send>(
         &self,
-        decide: impl FnOnce(&mut Ledger) -> Result<Decision<T>> + Send,
+        mut decide: impl FnMut(&mut Ledger) -> Result<Decision<T>> + Send,
     ) -> Result<T> {
-        let (note, mut ledger) = self.try_read().await?;
-        let answer = match decide(&mut ledger)? {
-            Decision::Leave(answer) => return Ok(answer),
-            Decision::Write(answer) => answer,
-        };
-        let text = ledger.into_text();
-        let swap = notes_of(&self.store)?.swap_note(&self.name, note.as_ref(), &text);
-        let conflict = || Error::new(ErrorKind::Unavailable, "other clients kept changing the job's note");
-        self.ask(Effect::Unknown, swap).await?.then_some(answer).ok_or_else(conflict)
+        for _ in 0..QUICK_TRIES {
+            let (note, mut ledger) = self.try_read().await?;
+            let answer = match decide(&mut ledger)? {
+                Decision::Leave(answer) => return Ok(answer),
+                Decision::Write(answer) => answer,
+            };
+            let text = ledger.into_text();
+            let swap = notes_of(&self.store)?.swap_note(&self.name, note.as_ref(), &text);
+            if self.ask(Effect::Unknown, swap).await? {
+                return Ok(answer);
+            }
+        }
+        Err(Error::new(ErrorKind::Unavailable, "other clients kept changing the job's note"))
     }
 
     /// Repeats [`try_change`](Self::try_change) for up to `op_timeout`.
