@@ -41,12 +41,14 @@ impl<'a> Outlook<'a> {
 
     /// For a client that does not know the job's attempts either. The store has no limit, so this assumes that explicit ones are used up.
     pub(super) fn for_operator(facts: Facts<'a>) -> Option<Self> {
-        let allowance = match facts.ledger.runs().iter().find(|run| run.has_started()) {
-            Some(Run { count: Some(used), .. }) => Allowance::Starts(*used),
-            _ if facts.orders.active_plan().is_none() => Allowance::Unlimited,
-            _ if is_line_key(&facts.orders.job) => Allowance::OF_CRONTAB,
-            _ => Allowance::OF_SCHEDULE,
-        };
+        // A success does not record how its attempts were counted.
+        let allowance =
+            match facts.ledger.runs().iter().find(|run| run.has_started() && run.state != RunState::Succeeded) {
+                Some(Run { count: Some(used), .. }) => Allowance::Starts(*used),
+                _ if facts.orders.active_plan().is_none() => Allowance::Unlimited,
+                _ if is_line_key(&facts.orders.job) => Allowance::OF_CRONTAB,
+                _ => Allowance::OF_SCHEDULE,
+            };
         Self::of(facts, allowance)
     }
 

@@ -1,4 +1,11 @@
-//! Jobs that run themselves, with a limit on their attempts.
+//! Jobs that run themselves, with a limit on their attempts. `life` is a simulation of its own, for real schedules over months.
+
+#[cfg(feature = "calendar")]
+mod life;
+#[cfg(feature = "calendar")]
+mod model;
+#[cfg(feature = "calendar")]
+mod times;
 
 use super::call::Call;
 use super::chance::{one_in, pick, up_to};

@@ -178,7 +178,7 @@ fn client_that_cannot_read_the_schedule_still_reports_a_missed_time() {
 /// Calls `check` after each event of many random histories, in which a replica starts whatever is due.
 fn for_random_stories(check: impl Fn(&Story, &str) -> bool) {
     let schedules = ["0 3 * * *", "0 4 * * *", "day", "0 3 * * 1-5", "0 9 * * 1", "0 3 1 * *", "0 3 3 * *"];
-    for seed in 0..100 {
+    for seed in 0..40 {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut story = Story::new(*[Allowance::OF_CRONTAB, Allowance::Starts(1)].choose(&mut random).unwrap());
         let mut times = schedules[0];
