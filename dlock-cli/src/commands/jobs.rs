@@ -1,9 +1,10 @@
 //! `dlock jobs` and `dlock forget`: the recorded runs of jobs.
 
-use super::ls::{as_json, collect, report_unreadable};
+use super::ls::{as_json, collect, report_unreadable, screen_width};
 use crate::cli::StoreArgs;
 use crate::exit::{Failure, HELD_BY_OTHERS, print_message};
 use crate::{keys, store, text};
+use dlocks::__private::{JobState, JobStatus, status};
 use dlocks::{JobHistory, JobPause, JobRun, RunState};
 use std::process::ExitCode;
 use std::time::SystemTime;
@@ -17,13 +18,78 @@ pub(crate) async fn jobs(store: &StoreArgs, prefix: &str, json: bool) -> Result<
         let under = if prefix.is_empty() { String::new() } else { format!(" under {prefix:?}") };
         text::print(&if json { String::new() } else { format!("no job has a recorded run{under}\n") })?;
     }
-    let as_text = |job: &JobHistory| summary(job) + &if job.key.as_str() == prefix { runs(job) } else { String::new() };
-    text::print(&if json { as_json(&found)? } else { found.iter().map(as_text).collect() })?;
+    text::print(&if json { as_json(&found)? } else { as_text(&found, prefix) })?;
     Ok(report_unreadable(unreadable))
 }
 
-/// One line, which begins with the last outcome.
-fn summary(job: &JobHistory) -> String {
+/// Each job has one line. If one is too wide for the screen, the keys get lines of their own. The job with the key `chosen` shows more.
+fn as_text(jobs: &[JobHistory], chosen: &str) -> String {
+    let width = screen_width().unwrap_or(usize::MAX);
+    let one_line = |job: &JobHistory| format!("{}: {}", job.key, summary(job).join(", "));
+    let is_stacked = jobs.iter().any(|job| one_line(job).chars().count() > width);
+    let mut lines = Vec::new();
+    for job in jobs {
+        if is_stacked {
+            lines.push(job.key.to_string());
+            lines.extend(filled(summary(job).iter().map(String::as_str), ", ", width));
+        } else {
+            lines.push(one_line(job));
+        }
+        if job.key.as_str() == chosen {
+            if running(job).is_none() {
+                lines.extend(filled(format!("not running: {}", why_not_running(job)).split(' '), " ", width));
+            }
+            lines.extend(runs(job, width));
+        }
+    }
+    lines.iter().map(|line| text::printable(line) + "\n").collect()
+}
+
+/// Puts as many parts on each indented line as fit. A part that is wider than the screen is broken between its words.
+fn filled<'a>(parts: impl Iterator<Item = &'a str>, separator: &str, width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for part in parts {
+        let length = part.chars().count();
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + separator.len() + length <= width => line.extend([separator, part]),
+            _ if length + 2 > width && part.contains(' ') => lines.extend(filled(part.split(' '), " ", width)),
+            _ => lines.push(format!("  {part}")),
+        }
+    }
+    lines
+}
+
+pub(super) fn running(job: &JobHistory) -> Option<&JobRun> {
+    job.runs.first().filter(|run| run.state == RunState::Running)
+}
+
+fn why_not_running(job: &JobHistory) -> String {
+    let JobStatus { state, scheduled_at, is_polled } = status(job);
+    let time = scheduled_at.map_or_else(|| "its last time".to_owned(), text::time);
+    match state {
+        JobState::Retired => "it is retired, because its line has left the crontab".to_owned(),
+        _ if job.pause.is_some() => "it is paused; `dlock resume` ends that".to_owned(),
+        JobState::OnDemand => "it has no schedule, and runs only when it is called".to_owned(),
+        JobState::Done => format!("the work for {time} is done"),
+        JobState::NotDue => "it waits for the first time of its schedule".to_owned(),
+        JobState::Covered => format!("a pause has covered {time}; `dlock retry` runs it"),
+        JobState::Due if is_polled && job.missed_at.is_some() => {
+            format!("no replica has started {time}; check that one runs, and read its log")
+        }
+        JobState::Due if is_polled => format!("{time} is due, and waits for a replica"),
+        JobState::Unfinished if is_polled => {
+            format!("{time} has no attempt left, or no replica runs; `dlock retry` gives new attempts")
+        }
+        JobState::Due | JobState::Unfinished => format!("{time} has no success, and waits for a call"),
+        JobState::Backoff(until) => format!("the next attempt, if one is left, starts at {}", text::time(until)),
+        JobState::OutOfAttempts(used) => {
+            format!("attempt {used} for {time} has not succeeded; if that was the last, `dlock retry` gives new ones")
+        }
+    }
+}
+
+/// What the list says of a job, beginning with the last outcome.
+fn summary(job: &JobHistory) -> Vec<String> {
     let last = job.runs.first();
     let success = match &job.last_success {
         _ if last.is_none_or(|last| last.state == RunState::Succeeded) => None,
@@ -33,12 +99,13 @@ fn summary(job: &JobHistory) -> String {
     let parts = [
         Some(last.map_or_else(|| "no run yet".to_owned(), outcome)),
         success,
-        job.overdue_at.filter(|at| *at <= SystemTime::now()).map(|_| "OVERDUE".to_owned()),
+        (status(job).state == JobState::Retired).then(|| "RETIRED".to_owned()),
+        job.overdue_at.is_some_and(|at| at <= SystemTime::now()).then(|| "OVERDUE".to_owned()),
         job.missed_at.map(|at| format!("MISSED {}", text::time(at))),
         job.pause.as_ref().map(|paused| pause(paused).replacen("paused", "PAUSED", 1)),
         job.next_at.map(|at| format!("next {}", text::time(at))),
     ];
-    text::printable(&format!("{}: {}", job.key, joined(parts))) + "\n"
+    parts.into_iter().flatten().collect()
 }
 
 fn outcome(run: &JobRun) -> String {
@@ -57,24 +124,27 @@ fn joined(parts: impl IntoIterator<Item = Option<String>>) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-fn runs(job: &JobHistory) -> String {
-    let width = job.runs.iter().map(|run| run.state.to_string().len()).fold(11, usize::max);
-    job.runs.iter().map(|run| run_as_text(run, width)).collect()
-}
-
-fn run_as_text(run: &JobRun, state_width: usize) -> String {
-    let took = run.duration.map_or_else(|| "-".to_owned(), text::rounded);
-    let first =
-        format!("  {}  {:state_width$}  {took:7}  {}", text::time(run.started), run.state.to_string(), run.label);
-    let more = [run.id.as_ref().map(|id| format!("for {id}")), run.detail.clone()];
-    let more = more.into_iter().flatten().map(|line| format!("      {line}"));
-    std::iter::once(first).chain(more).map(|line| text::printable(&line) + "\n").collect()
+fn runs(job: &JobHistory, width: usize) -> Vec<String> {
+    let state_width = job.runs.iter().map(|run| run.state.to_string().len()).fold(11, usize::max);
+    let mut lines = Vec::new();
+    for run in &job.runs {
+        let took = run.duration.map_or_else(|| "-".to_owned(), text::rounded);
+        let columns = format!("  {}  {:state_width$}  {took:7}  ", text::time(run.started), run.state);
+        if columns.len() + run.label.chars().count() <= width {
+            lines.push(columns + &run.label);
+        } else {
+            lines.extend([columns.trim_end().to_owned(), format!("      {}", run.label)]);
+        }
+        lines.extend(run.id.iter().map(|id| format!("      for {id}")));
+        lines.extend(run.detail.iter().map(|detail| format!("      {detail}")));
+    }
+    lines
 }
 
 pub(crate) async fn forget(store: &StoreArgs, key: &str) -> Result<ExitCode, Failure> {
     let locks = store::connect_existing(store, print_message).await?;
     // Its run could no longer record a success.
-    if let Some(run) = locks.job(key).history().await?.runs.first().filter(|run| run.state == RunState::Running) {
+    if let Some(run) = running(&locks.job(key).history().await?) {
         let message = format!("the job {key:?} is running as {:?}; forget it when that run has ended", run.label);
         return Err(Failure::new(HELD_BY_OTHERS, message));
     }

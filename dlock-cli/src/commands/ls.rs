@@ -76,7 +76,7 @@ fn table(found: &[LockInfo]) -> String {
 }
 
 /// `None` if a program reads the output, which gets one line per holder.
-fn screen_width() -> Option<usize> {
+pub(super) fn screen_width() -> Option<usize> {
     #[cfg(unix)]
     if let Ok(size @ rustix::termios::Winsize { ws_col: 1.., .. }) = rustix::termios::tcgetwinsize(std::io::stdout()) {
         return Some(size.ws_col.into());

@@ -4,8 +4,9 @@ use super::jobs;
 use crate::cli::{PauseArgs, StoreArgs};
 use crate::exit::{Failure, HELD_BY_OTHERS, USAGE, print_message};
 use crate::{store, text};
+use dlocks::__private::{JobState, status};
 use dlocks::internal::utc_offset;
-use dlocks::{Job, JobHistory, Period, RunState};
+use dlocks::{Job, JobHistory, Period};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
@@ -18,7 +19,7 @@ pub(crate) async fn pause(store: &StoreArgs, args: &PauseArgs) -> Result<ExitCod
     text::print(&format!("paused the job {key:?} until {end}\n"))?;
     // The pause is made, so a failure of this read must not look like its failure.
     if let Ok(history) = job.history().await
-        && let Some(run) = history.runs.first().filter(|run| run.state == RunState::Running)
+        && let Some(run) = jobs::running(&history)
     {
         text::print(&format!("the run by {:?} goes on; `dlock break` ends it\n", run.label))?;
     }
@@ -39,16 +40,36 @@ pub(crate) async fn resume(store: &StoreArgs, key: &str) -> Result<ExitCode, Fai
 
 pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Failure> {
     let job = job(store, key).await?;
+    let history = job.history().await?;
+    let status = status(&history);
     if !job.retry().await? {
-        let message =
-            format!("the job {key:?} has no failed period or id to retry; `dlock run --force` runs it anyway");
-        return Err(Failure::new(HELD_BY_OTHERS, message));
+        let advice = match status.state {
+            JobState::Retired => {
+                "is retired, so no replica would run it; if its line has changed, retry the new key that `dlock jobs` shows, or else \
+                 run the command by hand"
+            }
+            JobState::NotDue => "waits for the first time of its schedule; `dlock run --force` runs its command now",
+            _ => "has no failed period or id to retry; `dlock run --force` runs it anyway",
+        };
+        return Err(Failure::new(HELD_BY_OTHERS, format!("the job {key:?} {advice}")));
     }
-    text::print(&format!(
-        "the job {key:?} has new attempts; a service or `dlock cron` uses them within a minute, and `dlock run` at its next call\n"
-    ))?;
-    if let Ok(JobHistory { pause: Some(pause), .. }) = job.history().await {
-        print_message(&format!("warning: the job is {}; `dlock resume` ends that", jobs::pause(&pause)));
+    let time = status.scheduled_at.map(|at| format!(" for {}", text::time(at))).unwrap_or_default();
+    let what_follows = if history.pause.is_some() {
+        "none starts during its pause"
+    } else if jobs::running(&history).is_some() {
+        "none starts while its present run lasts"
+    } else if status.state == JobState::OnDemand {
+        "call it again, unless a running service has spawned it"
+    } else if !status.is_polled {
+        "no replica waits for them, so call it again, for example with `dlock run`"
+    } else if history.missed_at.is_some() {
+        "it has missed a time, so check that a replica runs, which then starts it within a minute"
+    } else {
+        "a running service or `dlock cron` uses them within a minute"
+    };
+    text::print(&format!("the job {key:?} has new attempts{time}; {what_follows}\n"))?;
+    if let Some(pause) = &history.pause {
+        print_message(&format!("warning: the job is {}; `dlock resume` ends that", jobs::pause(pause)));
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -151,7 +151,7 @@ fn list_has_one_line_per_job_with_its_last_outcome() {
     let store = TestStore::local();
     expect(&store, "dlock run --once-for s1 mig -- true; dlock run --history mig/2 -- true", 0, "");
     expect(&store, "dlock run --once-for s2 mig -- false", 1, "");
-    for (prefix, lines) in [("", 2), ("mi", 2), ("mig", 7), ("mig/2", 2)] {
+    for (prefix, lines) in [("", 2), ("mi", 2), ("mig", 8), ("mig/2", 3)] {
         let shown = expect(&store, &format!("dlock jobs {prefix}"), 0, "mig/2: succeeded (");
         assert_eq!(shown.lines().count(), lines, "{shown}");
     }

@@ -59,6 +59,28 @@ fn retry_gives_new_attempts_but_repeats_no_success() {
 }
 
 #[test]
+fn operator_learns_why_a_job_is_not_running_and_what_a_retry_does() {
+    let store = TestStore::local();
+    expect(&store, &format!("{YEARLY} --attempts 1 -- false; dlock jobs k"), 0, "not running: attempt 1 for ");
+    expect(&store, "dlock retry k", 0, "no replica waits for them, so call it again");
+    expect(&store, "dlock jobs k", 0, "has no success, and waits for a call");
+    expect(&store, "dlock pause k && dlock jobs k", 0, "not running: it is paused");
+    expect(&store, "dlock retry k", 0, "none starts during its pause");
+    let during_the_run = expect(&store, &format!("dlock resume k && {YEARLY} -- dlock jobs k"), 0, "k: running");
+    assert!(!during_the_run.contains("not running"), "{during_the_run}");
+    expect(&store, "dlock jobs k", 0, "Z is done");
+}
+
+#[test]
+fn jobs_fit_a_screen_of_80_columns() {
+    let store = TestStore::local();
+    let reason = "the disk is full, and the new one arrives only next week";
+    expect(&store, &format!("{YEARLY} -- false; dlock pause k --until 2100-01-31T08:00Z --reason '{reason}'"), 0, "");
+    let shown = expect(&store, "COLUMNS=80 dlock jobs k", 0, "\n  PAUSED until 2100-01-31T08:00:00Z");
+    assert!(shown.starts_with("k\n  failed (") && shown.lines().all(|line| line.len() <= 80), "{shown}");
+}
+
+#[test]
 fn pause_holds_through_a_move() {
     let store = TestStore::local();
     expect(&store, "dlock run --history k -- true && dlock pause k", 0, "");

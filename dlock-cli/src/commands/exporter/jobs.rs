@@ -1,5 +1,6 @@
 //! [`Jobs`]: the jobs of one listing.
 
+use dlocks::__private::{JobState, status};
 use dlocks::{JobHistory, JobRun, LockKey, RunState};
 use std::collections::{BTreeSet, HashSet};
 use std::time::SystemTime;
@@ -40,7 +41,7 @@ impl Jobs {
         let is_taken_over =
             |run: &&JobRun| is_running && [RunState::Cancelled, RunState::NeverEnded].contains(&run.state);
         let mut runs = history.runs.iter().filter(|run| !is_taken_over(run));
-        let has_failed = !is_retired(history) && runs.find_map(has_failed).unwrap_or(false);
+        let has_failed = status(history).state != JobState::Retired && runs.find_map(has_failed).unwrap_or(false);
         let is_missed = history.missed_at.is_some();
         let is_paused = history.pause.is_some();
         if is_running {
@@ -63,13 +64,6 @@ impl Jobs {
             self.named.pop_last();
         }
     }
-}
-
-/// Whether the job has left its crontab. Any other job with a period is either due or paused.
-fn is_retired(history: &JobHistory) -> bool {
-    history.runs.first().is_some_and(|run| run.period.is_some())
-        && history.overdue_at.is_none()
-        && history.pause.is_none()
 }
 
 /// `None` if the run says nothing about that.
