@@ -8,11 +8,12 @@ use dlocks::backend::locked;
 use dlocks::internal::End;
 use dlocks::{Held, Result, SpawnedJob};
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, select};
 use pyo3::prelude::*;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 /// One call of the work. Dropping it reports an interruption.
 pub(crate) struct Run {
@@ -44,6 +45,10 @@ pub(crate) fn end_of_term(end: End) -> std::result::Result<(), String> {
 #[derive(Default)]
 struct Offer {
     run: Option<Run>,
+    /// The token of the present run.
+    token: u64,
+    /// Ends the wait for the present run.
+    abandon: Arc<Notify>,
     /// Python takes no further run.
     is_closed: bool,
 }
@@ -58,13 +63,18 @@ impl Offering {
     /// Ends when Python has done the work.
     pub(crate) fn work(&self, held: Held) -> BoxFuture<'static, End> {
         let patience = held.ttl();
-        let (end, mut ended) = oneshot::channel();
+        let (end, ended) = oneshot::channel();
         let mut offer = locked(&self.offer);
+        offer.token = held.token().0;
         offer.run = (!offer.is_closed).then_some(Run { held, end });
+        let abandon = Arc::<Notify>::default();
+        offer.abandon = abandon.clone();
         drop(offer);
         self.changed.send_replace(());
         let offer = self.offer.clone();
         Box::pin(async move {
+            let abandoned = pin!(abandon.notified().map(|()| Ok(End::Interrupted)));
+            let mut ended = select(ended, abandoned).map(|first| first.factor_first().0);
             let ended = match within(Some(patience), &mut ended).await {
                 Some(ended) => ended,
                 // Otherwise, an event loop that no longer runs would keep the other replicas waiting for ever.
@@ -142,6 +152,15 @@ impl Runs {
         Ok(run.filter(|run| run.held.is_valid()).map_or(Ok(()), |run| slot.fill(Guard::Run(run)))?)
     }
 
+    /// Lets the job go on without the run that has this token, and has lost its lock. That run may have just ended.
+    fn abandon(&self, token: u64) -> Raises<()> {
+        let offer = locked(&self.0.get()?.offer);
+        if offer.token == token {
+            offer.abandon.notify_one();
+        }
+        Ok(())
+    }
+
     /// Starts no further run, and waits for the present one. A forked child has nothing to stop.
     fn stop(&self, leaders_limit: Duration) -> Call {
         let task = self.task().cloned();
@@ -158,7 +177,9 @@ impl Runs {
     fn close(&self, _owner: Option<&Bound<'_, PyAny>>) {
         self.ask_to_stop();
         if let Ok(taking) = self.0.get() {
-            *locked(&taking.offer) = Offer { run: None, is_closed: true };
+            let mut offer = locked(&taking.offer);
+            offer.run = None;
+            offer.is_closed = true;
         }
     }
 }

@@ -14,6 +14,7 @@ from ._block import Block
 from ._connection import Connection
 from ._context import Context
 from ._held import Held
+from ._hung import HungThreads
 from ._info import JobHistory, JobRun, Json, LockInfo
 from ._log import logger
 from ._native import Call, JobSettings, Slot
@@ -166,7 +167,8 @@ class Job:
         function end the program, as in any task.
 
         A thread can't be stopped. If its lock is lost, for example in a long outage, the run does not count even if it
-        finishes, and is repeated. Call `held.check()` between steps.
+        finishes, and is repeated. Call `held.check()` between steps. Five seconds after the loss, the job stops waiting
+        for that thread, and further runs start beside it. While 16 such threads live, this process starts no run.
 
         The thread does not keep a program alive. The end of `asyncio.run` cancels the task, so await `stop_async`
         first.
@@ -174,7 +176,7 @@ class Job:
         _worker.check(work)
         runs = self._connection.client().spawn_job(self._settings)
         around = functools.partial(_as_current, job=self._settings)
-        return SpawnedJob(Worker(self._turn.key, runs, work, around))
+        return SpawnedJob(Worker(self._turn.key, runs, work, around, HungThreads()))
 
     @overload
     def __call__(self, body: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T | None]]: ...
@@ -276,7 +278,7 @@ class Job:
         return bool(await wait_async(self._connection.client().resume_job(self._settings)))
 
     def retry(self) -> bool:
-        """Gives new attempts to a period or id without a success. Returns whether there was one.
+        """Gives new attempts to a period or id without a success. Returns `False` if that would start nothing.
 
         Raises `InvalidKey` if the store does not know the job.
         """

@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -20,6 +21,7 @@ from ._block import Block
 from ._context import Context
 from ._errors import Closed, Deadlock, Error
 from ._held import Held
+from ._hung import HungThreads
 from ._info import Json
 from ._log import logger
 from ._native import Runs, Slot
@@ -70,7 +72,10 @@ def check(work: Work) -> None:
 
 
 class Worker:
-    """Calls `work` for each of `runs`, inside the context manager that `around` returns."""
+    """Calls `work` for each of `runs`, inside the context manager that `around` returns.
+
+    Without `hung`, it waits for each thread, also after the loss of its lock.
+    """
 
     def __init__(
         self,
@@ -78,13 +83,15 @@ class Worker:
         runs: Runs,
         work: Work,
         around: Callable[[Held], AbstractContextManager[object]] = nullcontext,
+        hung: HungThreads | None = None,
     ) -> None:
         self._run = _Run(key, runs)
         self._runs = runs
         self._work = work
         self._around = around
         self._process = os.getpid()
-        self._caller: int | None = None
+        self._hung = hung
+        self._callers: set[int] = set()
         self._is_working = False
         self._thread: threading.Thread | None = None
         self._task: asyncio.Task[None] | None = None
@@ -114,35 +121,42 @@ class Worker:
             # gevent copies its threads into a forked child, where the runs are closed.
             with suppress(Closed):
                 while wait(self._runs.next(), in_background=True):
+                    self._is_working = True
                     self._work_on_new_thread()
+                    self._is_working = False
         finally:
             self._end()
 
     def _work_on_new_thread(self) -> None:
-        thread = threading.Thread(target=self._work_once, name=threading.current_thread().name, daemon=True)
+        started: Future[Held] = Future()
+        name = threading.current_thread().name
+        thread = threading.Thread(target=self._work_once, args=[started], name=name, daemon=True)
         try:
             thread.start()
         except RuntimeError:
             # The system has no thread left, or Python refuses one because the main thread has ended.
-            self._work_once()
-        else:
+            self._work_once(started)
+            return
+        if not self._hung:
             thread.join()
+        elif not self._hung.join_or_leave(thread, started):
+            self._runs.abandon(started.result().token)
 
-    def _work_once(self) -> None:
-        self._caller = _deadlock.caller()
-        self._is_working = True
+    def _work_once(self, started: Future[Held]) -> None:
+        caller = _deadlock.caller()
+        self._callers.add(caller)
         held = None
         try:
             with self._run as held:
                 if held:
+                    started.set_result(held)
                     with self._around(held):
                         _body.finished(self._work(held))
         except BaseException:
             self._log_failure(held)
         finally:
-            self._is_working = False
             # A later thread can get the same id.
-            self._caller = None
+            self._callers.discard(caller)
             _django.close_connections()
 
     async def _serve_async(self) -> None:
@@ -161,7 +175,8 @@ class Worker:
             raise
 
     async def _work_once_async(self) -> None:
-        self._caller = _deadlock.caller()
+        caller = _deadlock.caller()
+        self._callers.add(caller)
         held = None
         try:
             async with self._run as held:
@@ -174,7 +189,7 @@ class Worker:
             if not self._is_cancelled():
                 self._log_failure(held)
         finally:
-            self._caller = None
+            self._callers.discard(caller)
 
     async def _await_work(self, held: Held) -> None:
         try:
@@ -196,7 +211,7 @@ class Worker:
         logger.log(level, "the work under %r has raised an exception", self._run.key.name, exc_info=True)
 
     def _is_caller(self) -> bool:
-        return self._caller == _deadlock.caller() and self in _workers
+        return _deadlock.caller() in self._callers and self in _workers
 
     def _check_blocking_wait(self) -> None:
         """Refuses a wait for the work that would block the work's own event loop."""
