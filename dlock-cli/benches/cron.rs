@@ -26,7 +26,10 @@ fn main() -> Result<()> {
     };
     let mut cron = dlock().arg("cron").arg(&file).spawn()?;
     wait_until("all jobs wait", Duration::from_secs(60), || {
-        dlock().arg("jobs").output().is_ok_and(|jobs| String::from_utf8_lossy(&jobs.stdout).lines().count() == LINES)
+        dlock()
+            .args(["jobs", "--json"])
+            .output()
+            .is_ok_and(|jobs| String::from_utf8_lossy(&jobs.stdout).lines().count() == LINES)
     });
     let measured = measure(cron.id());
     cron.kill()?;

@@ -27,10 +27,11 @@ impl Cli {
         if !cfg!(feature = "local") {
             command = command.mut_arg("url", |url| url.help("The store; `dlock --help` lists the forms of its URL"));
         }
-        // `run` gets its own copies of the global options, so that its short help can leave some out.
+        // `run` gets its own copies of the global options, so that its short help can leave some out. `cron` has no default store.
         let globals: Vec<_> = command.get_arguments().cloned().collect();
         command = command.mut_subcommands(|subcommand| match subcommand.get_name() {
             "run" => help::with_usual_options_first(subcommand.args(&globals)),
+            "cron" => subcommand.args(globals.iter().cloned().map(help::for_cron)),
             _ => subcommand,
         });
         command.long_version(&*help::version(registry).leak()).after_help(help::overview(registry))
@@ -229,6 +230,9 @@ pub(crate) struct CronArgs {
     /// Run nothing, and print each job's key, time zone and next time; needs no store
     #[arg(long)]
     pub(crate) check: bool,
+    /// Begin each line of a command's output with its job's key
+    #[arg(long)]
+    pub(crate) tag_output: bool,
 }
 
 #[derive(Args, Debug)]
@@ -372,7 +376,7 @@ pub(crate) struct RunArgs {
     pub(crate) job: JobArgs,
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct WaitArgs {
     /// Give up at once if another client holds the lock
     #[arg(short = 'n', long = "try", aliases = ["nonblock", "nonblocking", "nb"], conflicts_with = "wait")]
@@ -433,11 +437,6 @@ impl RunArgs {
     /// The text of the ticket, if the user has given one in place of a key.
     pub(crate) fn ticket(&self) -> Option<&str> {
         Some(self.keys[0].as_str()).filter(|text| !self.any && !self.all && Ticket::is_meant_by(text))
-    }
-
-    /// Whether a skipped run is worth no message.
-    pub(crate) fn is_quiet(&self) -> bool {
-        self.skip_code == 0 && !self.verbose
     }
 
     /// The program to run, and its arguments.

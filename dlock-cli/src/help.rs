@@ -114,7 +114,7 @@ Exit status:
   75     others hold the lock (`run` returns --skip-code instead)
   76     the lock was lost while CMD ran, or a ticket is used up
   77     the job has no --attempts left, or a job with --once-for is paused
-  78     the store is not set up: its URL, credentials, rights or table
+  78     the store is not set up: its URL, credentials, permissions or table
   126    CMD can't be executed
   127    CMD was not found";
 
@@ -126,7 +126,10 @@ Examples:
 Options in a comment above a line:
   # dlock: everywhere    run it on each replica, as log rotation needs
   # dlock: name=report   its key is cron/report, even if its command changes
-  # dlock: attempts=3    try again after a failure; with 1, nothing repeats
+  # dlock: attempts=3    start it up to 3 times for each scheduled time
+  # dlock: overlap       start each time, even if earlier runs still work
+  # dlock: late=10m      skip a time that can't start within 10 minutes
+  # dlock: timeout=1h    end a run and its processes after an hour, as a failure
 
 Signals:
   At SIGTERM, dlock starts no further run, and waits for the present ones. A
@@ -214,6 +217,15 @@ fn place_option(option: Arg) -> Arg {
     let needs_heading = option.get_help_heading().is_none() && !option.is_positional();
     let option = option.hide_short_help(true);
     if needs_heading { option.help_heading("More options") } else { option }
+}
+
+/// Describes a global option for `dlock cron`, which requires a store and a prefix.
+pub(crate) fn for_cron(option: Arg) -> Arg {
+    match option.get_id().as_str() {
+        "url" => option.help("The store that all replicas share, for example redis://host:6379"),
+        "prefix" => option.help("The prefix of this crontab's keys; required, unless the URL has one"),
+        _ => option,
+    }
 }
 
 /// The text of `--version`. `-V` prints only the first line.

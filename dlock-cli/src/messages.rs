@@ -28,10 +28,13 @@ const NOT_PRINTED: [&str; 6] = [
     "the job has failed",
     "the job was cancelled",
     "the job is given up",
-    "the job is paused",
+    "the job's run has lasted through the whole next period",
     // The request is repeated, and its error is printed if that does not help.
     "the store throttles requests; sending the request again",
 ];
+
+/// A command with a single job has its own message for this warning.
+const PAUSED: &str = "the job is paused";
 
 enum Entry {
     Message(String),
@@ -39,6 +42,7 @@ enum Entry {
 }
 
 static QUEUE: OnceLock<SyncSender<Entry>> = OnceLock::new();
+static PREFIX: OnceLock<String> = OnceLock::new();
 
 /// Prints a message to standard error without waiting.
 pub(crate) fn queue(message: &str) {
@@ -75,6 +79,12 @@ pub(crate) fn print_warnings_with_keys() {
     print_events(false, true);
 }
 
+/// Lets the library's warnings name each key without this prefix, as `dlock jobs` does.
+#[cfg(unix)]
+pub(crate) fn leave_out_prefix(prefix: &str) {
+    PREFIX.get_or_init(|| format!("{prefix}/"));
+}
+
 fn print_events(verbose: bool, names_keys: bool) {
     let is_printed =
         filter_fn(move |event| event.target().starts_with("dlock") && (verbose || *event.level() <= LevelFilter::WARN));
@@ -96,11 +106,15 @@ impl<S: Subscriber> Layer<S> for Sentences {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut sentence = Sentence::default();
         event.record(&mut sentence);
-        if !self.verbose && NOT_PRINTED.contains(&sentence.message.as_str()) {
+        let is_needless =
+            NOT_PRINTED.contains(&sentence.message.as_str()) || sentence.message == PAUSED && !self.names_keys;
+        if is_needless && !self.verbose {
             return;
         }
         if self.names_keys && !sentence.key.is_empty() {
-            sentence.message = format!("{}: {}", sentence.key, sentence.message);
+            let prefix = PREFIX.get().map_or("", String::as_str);
+            let key = sentence.key.strip_prefix(prefix).unwrap_or(&sentence.key);
+            sentence.message = format!("{key}: {}", sentence.message);
         }
         if !self.verbose {
             let mut last_printed = self.last_printed.lock().unwrap_or_else(PoisonError::into_inner);

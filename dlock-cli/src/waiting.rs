@@ -86,9 +86,9 @@ impl<'a> Wanted<'a> {
     /// The message after a wait. Fails if the wait has timed out because the store is down.
     pub(crate) async fn why_timed_out(&self) -> Result<String, Failure> {
         let is_over = self.store.context.wait_until.is_some_and(|until| until <= self.locks.clock().now());
-        let within = match self.limit.wait.filter(|_| is_over) {
-            Some(limit) => format!(" within {}", text::duration(limit)),
-            None => " before the job's next time".to_owned(),
+        let within = match self.limit.wait {
+            Some(limit) if is_over => format!(" within {}", text::duration(limit)),
+            _ => " before the job's next time".to_owned(),
         };
         let Some(seen) = self.look().await else {
             let message = format!("could not get {}{within}, and the store did not answer at the end", self.name());

@@ -17,7 +17,10 @@ pub(crate) async fn break_lock(
     let info = locks.inspect(key).await?;
     let id = choose(&info, holder, token.map(FencingToken))?;
     let is_waiter = info.waiters.iter().flatten().any(|waiter| waiter.id == id);
-    if let Some(message) = text::foreign_data(&info).filter(|_| !force && !is_waiter) {
+    if !force
+        && !is_waiter
+        && let Some(message) = text::foreign_data(&info)
+    {
         return Err(Failure::new(USAGE, message));
     }
     let name = text::printable(id.as_str());

@@ -57,7 +57,9 @@ pub(crate) async fn run(mut cli: Cli) -> Result<ExitCode, Failure> {
         }
     };
     messages::flush().await;
-    if let Some(signals) = signals.filter(|_| done.is_ok()) {
+    if done.is_ok()
+        && let Some(signals) = signals
+    {
         signals.die_if_interrupted();
     }
     done.map_err(|mut failure| {

@@ -24,7 +24,10 @@ impl Named {
     fn new(registry: &Registry, url: StoreUrl, typed: Option<&str>) -> Self {
         let harmless = format!("{url:#}");
         let is_exact = harmless.contains(HIDDEN) || registry.parse(&harmless).ok().as_ref() == Some(&url);
-        let shown = typed.filter(|_| !is_exact).map_or(harmless, |typed| typed.trim().to_owned());
+        let shown = match typed {
+            Some(typed) if !is_exact => typed.trim().to_owned(),
+            _ => harmless,
+        };
         Self { url, shown: shown.replace('|', "%7C") }
     }
 }

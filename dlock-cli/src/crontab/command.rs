@@ -58,7 +58,7 @@ pub(super) fn default_name(command: &str, bytes: &[u8]) -> String {
 }
 
 /// Skips `cd FOLDER &&`, and assignments, whose values may be secret.
-fn program(command: &str) -> Option<&str> {
+pub(super) fn program(command: &str) -> Option<&str> {
     let mut words = shell_words(command.trim_start_matches(['(', '{'])).into_iter();
     let mut word = words.next()?;
     while word.contains('=') || ["cd", "exec", "export"].contains(&word) {
@@ -69,8 +69,13 @@ fn program(command: &str) -> Option<&str> {
     (is_name && name.chars().all(|c| c.is_ascii() && options::is_in_name(c))).then_some(name)
 }
 
-/// Splits at blanks and operators that stand outside quotes and brackets.
-fn shell_words(command: &str) -> Vec<&str> {
+/// Splits at blanks and operators.
+pub(super) fn shell_words(command: &str) -> Vec<&str> {
+    split_unquoted(command, " \t;&|<>)")
+}
+
+/// Splits at the `separators` that stand outside quotes and brackets.
+pub(super) fn split_unquoted<'a>(command: &'a str, separators: &str) -> Vec<&'a str> {
     let mut closers = Vec::new();
     let mut is_escaped = false;
     let is_separator = |c: char| {
@@ -83,7 +88,7 @@ fn shell_words(command: &str) -> Vec<&str> {
             ('{', _) => closers.push('}'),
             ('\'', Some('"')) => {}
             ('"' | '\'' | '`', _) => closers.push(c),
-            (_, closer) => return closer.is_none() && " \t;&|<>)".contains(c),
+            (_, closer) => return closer.is_none() && separators.contains(c),
         }
         false
     };

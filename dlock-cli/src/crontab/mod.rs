@@ -4,6 +4,7 @@
 
 mod command;
 mod options;
+mod pitfalls;
 mod reader;
 mod times;
 mod variables;

@@ -4,7 +4,7 @@ use super::command::{self, Machine};
 use super::options::{self, Heading};
 use super::times::{self, Times};
 use super::variables::{self, Variables};
-use super::{BLANKS, CronJob, KEYS, Remark};
+use super::{BLANKS, CronJob, KEYS, Remark, pitfalls};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -144,8 +144,18 @@ impl Reader<'_> {
         self.machine.check_user_column(&command, &self.variables, warnings)?;
         let bytes = encode(&command);
         let Heading { name, options } = above.heading;
+        let is_shared = !options.is_everywhere && matches!(times, Times::Schedule(_));
+        if is_shared && name.is_none() {
+            pitfalls::warn_of_changing_key(&command, warnings);
+        }
+        if is_shared {
+            pitfalls::warn_of_final_filter(&command, warnings);
+        }
         let name = name.unwrap_or_else(|| command::default_name(&command, bytes.as_encoded_bytes()));
         let (key, schedules) = match times {
+            Times::Start if options.may_overlap || options.late.is_some() => {
+                return Err("@reboot has no scheduled times; remove overlap and late from its options".to_owned());
+            }
             // The same command often has a line with a schedule too.
             Times::Start => (format!("{KEYS}{name}@reboot"), Vec::new()),
             Times::Schedule(schedule) => (format!("{KEYS}{name}"), vec![schedule]),

@@ -100,15 +100,15 @@ fn split(line: &str) -> Result<([String; 6], &str), String> {
         _ => {}
     }
     let count = fields.len();
-    let fields = fields.try_into().map_err(|_| {
-        match first_word(rest).0.chars().find(|c| !c.is_ascii_graphic()).filter(|_| count < 5) {
-            Some(c) => format!("the character U+{:04X} stands among the time fields; use plain ASCII", u32::from(c)),
-            None if count == 0 => format!("this is no job, variable or comment; {FORM}"),
-            None if count < 5 => {
-                format!("the {} is missing, or is no number, range or list; {FORM}", FIELDS[count + 1].0)
-            }
-            None => format!("the line has more than seven time fields; {FORM}"),
+    let fields = fields.try_into().map_err(|_| match first_word(rest).0.chars().find(|c| !c.is_ascii_graphic()) {
+        Some(c) if count < 5 => {
+            format!("the character U+{:04X} stands among the time fields; use plain ASCII", u32::from(c))
         }
+        None if count == 0 => format!("this is no job, variable or comment; {FORM}"),
+        None if count < 5 => {
+            format!("the {} is missing, or is no number, range or list; {FORM}", FIELDS[count + 1].0)
+        }
+        _ => format!("the line has more than seven time fields; {FORM}"),
     })?;
     Ok((fields, rest))
 }

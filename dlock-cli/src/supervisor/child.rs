@@ -254,7 +254,9 @@ impl Supervisor {
         // A process that is stopping may still need the others.
         if now >= kill_at && stopping.is_empty() && fresh.is_empty() {
             self.job.signal(&deaf, Signal::KILL);
-            if let Some(names) = names(&deaf).filter(|_| !self.job.has_other_user) {
+            if !self.job.has_other_user
+                && let Some(names) = names(&deaf)
+            {
                 self.notice(format!("sent SIGKILL to what ignored SIGTERM: {names}"));
             }
         }
@@ -266,7 +268,7 @@ impl Supervisor {
         if self.settings.signal_all || takes_the_commands_place {
             let members = self.job.members();
             self.job.signal(&members, signal);
-            if let Some(names) = names(&members).filter(|_| takes_the_commands_place) {
+            if takes_the_commands_place && let Some(names) = names(&members) {
                 self.notice(format!("passed signal {} on to what the command left running: {names}", signal.as_raw()));
             }
         } else if self.exit.is_none() {
@@ -324,7 +326,10 @@ impl Supervisor {
             self.job.signal(&self.job.members(), Signal::CONT);
         }
         let code = status.exit_status().or(status.terminating_signal().map(|number| i32::from(SIGNAL) + number));
-        if let Some(code) = code.filter(|_| pid == self.command && self.exit.is_none()) {
+        if pid == self.command
+            && self.exit.is_none()
+            && let Some(code) = code
+        {
             let status = u8::try_from(code).unwrap_or(SOFTWARE);
             let at = self.clock.now();
             self.exit = Some(Exit {

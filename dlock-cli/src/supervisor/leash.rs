@@ -1,46 +1,124 @@
-//! [`Leash`]: passes the renewals and the loss of a lock on to a supervised command.
+//! [`Leash`]: keeps a supervised command within its leases and its time limit, for `dlock run` and `dlock cron`.
 
-use super::{Settings, SupervisedCommand};
+use super::parent::Event;
+use super::{Leases, Settings, SupervisedCommand};
 use dlocks::{LostCause, Moment};
+use std::io;
 use std::time::Duration;
 
 /// The pause before `dlock` kills the job again. A process may have forked during the last attempt.
 const KILL_PAUSE: Duration = Duration::from_millis(10);
 
-/// The supervisor may be suspended, so `dlock` also kills the job directly at [`kill_at`](Self::kill_at).
+/// Passes renewals and the loss of a lock on to the supervisor. The caller passes signals on.
 pub(crate) struct Leash {
+    pub(crate) command: SupervisedCommand,
+    leases: Leases,
     settings: Settings,
-    pub(crate) valid_until: Moment,
-    pub(crate) kill_at: Moment,
-    pub(crate) lost_cause: Option<LostCause>,
-    pub(crate) has_killed: bool,
+    /// The deadline that the supervisor knows.
+    valid_until: Moment,
+    timeout_at: Moment,
+    /// Why and when `dlock` has told the supervisor to end the job.
+    stopped: Option<(Stop, Moment)>,
+    killed_at: Option<Moment>,
+}
+
+#[derive(Clone, Copy)]
+enum Stop {
+    Lost(LostCause),
+    TimedOut,
+}
+
+/// What [`Leash::next`] has waited for.
+pub(crate) enum Step<T> {
+    /// The caller's own future has resolved.
+    Caller(T),
+    /// The command has exited with this status. The rest of the job may still run.
+    Exited(u8),
+    /// No process of the job is left.
+    Ended(Fate),
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Fate {
+    /// The job has ended under its locks, and the command had this status.
+    Finished(u8),
+    /// The command was not executed. `dlock run` exits with this status.
+    NotExecuted(u8),
+    TimedOut,
+    /// A lock was lost. Without a cause, the job was ended because its deadline was near.
+    Lost(Option<LostCause>),
 }
 
 impl Leash {
-    pub(crate) fn new(settings: Settings, valid_until: Moment) -> Self {
-        Self { settings, valid_until, kill_at: valid_until - settings.margin, lost_cause: None, has_killed: false }
+    /// The command was started with `settings` and the deadline `valid_until`.
+    pub(crate) fn new(command: SupervisedCommand, leases: Leases, settings: Settings, valid_until: Moment) -> Self {
+        Self { command, leases, settings, valid_until, timeout_at: Moment::MAX, stopped: None, killed_at: None }
     }
 
-    /// Whether a renewal still gives the job more time.
-    pub(crate) fn is_intact(&self) -> bool {
-        self.lost_cause.is_none() && !self.has_killed
+    /// After this time, the job gets SIGTERM, and SIGKILL after the grace period. It keeps its locks until it has ended.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout_at = self.leases.clock.now() + timeout;
     }
 
-    pub(crate) async fn extend(&mut self, command: &mut SupervisedCommand, valid_until: Moment) {
-        self.valid_until = valid_until;
-        self.kill_at = valid_until - self.settings.margin;
-        command.set_deadline(valid_until).await;
+    pub(crate) fn valid_until(&self) -> Moment {
+        self.valid_until
     }
 
-    pub(crate) async fn end(&mut self, command: &mut SupervisedCommand, cause: LostCause, now: Moment) {
-        self.lost_cause = Some(cause);
-        self.kill_at = self.kill_at.min(now + self.settings.grace);
-        command.end().await;
+    /// Supervises the job until its next step, or until the cancel-safe future `caller` resolves.
+    ///
+    /// # Cancel safety
+    /// Not cancel-safe: the supervisor might miss an instruction.
+    pub(crate) async fn next<T: Send>(&mut self, caller: impl Future<Output = T> + Send) -> io::Result<Step<T>> {
+        let clock = self.leases.clock.clone();
+        let mut caller = std::pin::pin!(caller);
+        loop {
+            let kill_at = self.kill_at();
+            let may_run = self.stopped.is_none() && self.killed_at.is_none();
+            tokio::select! {
+                biased;
+                event = self.command.next_event() => match event? {
+                    Event::Ready => self.command.proceed().await?,
+                    Event::Exited(status) => return Ok(Step::Exited(status)),
+                    last => return Ok(Step::Ended(self.fate(last))),
+                },
+                cause = self.leases.lost(), if self.stopped.is_none() => self.stop(Stop::Lost(cause)).await,
+                renewed = self.leases.renewed(self.valid_until), if may_run => {
+                    self.valid_until = renewed;
+                    self.command.set_deadline(renewed).await;
+                }
+                () = clock.sleep_until(kill_at) => {
+                    self.command.kill();
+                    self.killed_at = Some(clock.now());
+                }
+                () = clock.sleep_until(self.timeout_at), if may_run => self.stop(Stop::TimedOut).await,
+                output = &mut caller => return Ok(Step::Caller(output)),
+            }
+        }
     }
 
-    pub(crate) fn kill(&mut self, command: &mut SupervisedCommand, now: Moment) {
-        self.has_killed = true;
-        command.kill();
-        self.kill_at = now + KILL_PAUSE;
+    /// When `dlock` kills the job directly, because the supervisor may be suspended.
+    fn kill_at(&self) -> Moment {
+        let before_deadline = self.valid_until - self.settings.margin;
+        match (self.killed_at, self.stopped) {
+            (Some(at), _) => at + KILL_PAUSE,
+            (None, Some((_, at))) => before_deadline.min(at + self.settings.grace),
+            (None, None) => before_deadline,
+        }
+    }
+
+    async fn stop(&mut self, why: Stop) {
+        self.stopped = Some((why, self.leases.clock.now()));
+        self.command.end().await;
+    }
+
+    fn fate(&self, last: Event) -> Fate {
+        let why = self.stopped.map(|(why, _)| why);
+        match (last, why, self.leases.lost_cause()) {
+            (_, Some(Stop::Lost(cause)), _) | (_, _, Some(cause)) => Fate::Lost(Some(cause)),
+            (Event::Ended(status), ..) if self.killed_at.is_none() => Fate::Finished(status),
+            (_, Some(Stop::TimedOut), _) => Fate::TimedOut,
+            (Event::NotExecuted(status), ..) => Fate::NotExecuted(status),
+            _ => Fate::Lost(None),
+        }
     }
 }

@@ -19,6 +19,7 @@ mod child;
 mod handoff;
 mod job;
 mod launcher;
+mod leases;
 mod leash;
 mod message;
 mod parent;
@@ -28,8 +29,9 @@ mod start_error;
 mod terminal;
 mod witness;
 
-pub(crate) use leash::Leash;
-pub(crate) use parent::{Event, SupervisedCommand};
+pub(crate) use leases::Leases;
+pub(crate) use leash::{Fate, Leash, Step};
+pub(crate) use parent::{Output, SupervisedCommand};
 pub(crate) use process::is_in_job_of;
 pub(crate) use reaper::reap_orphans;
 pub(crate) use terminal::has_terminal;
@@ -104,7 +106,7 @@ impl Settings {
     }
 
     /// How much of its lease a command needs at its start, so that the supervisor does not terminate it at once.
-    pub(crate) fn time_to_start(self) -> Duration {
+    fn time_to_start(self) -> Duration {
         self.grace.max(self.margin).mul_f64(1.7)
     }
 

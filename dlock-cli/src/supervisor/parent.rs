@@ -18,6 +18,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream as StdStream;
 use std::os::unix::process::ExitStatusExt;
+use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -30,6 +31,18 @@ static SUPERVISORS: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 fn pid_of(process: &Child) -> Option<Pid> {
     Pid::from_raw(i32::try_from(process.id()?).ok()?)
+}
+
+/// Where a command writes.
+pub(crate) struct Output {
+    pub(crate) stdout: Stdio,
+    pub(crate) stderr: Stdio,
+}
+
+impl Output {
+    pub(crate) fn inherited() -> Self {
+        Self { stdout: Stdio::inherit(), stderr: Stdio::inherit() }
+    }
 }
 
 /// A command that runs under a supervisor.
@@ -55,7 +68,7 @@ pub(crate) struct SupervisedCommand {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Event {
+pub(super) enum Event {
     /// The command is ready to start. Call [`SupervisedCommand::proceed`].
     Ready,
     /// The command has exited with this status. The rest of the job may still run.
@@ -80,7 +93,7 @@ impl SupervisedCommand {
         let stdin = io::stdin().as_fd().try_clone_to_owned()?;
         terminal::undo_ctrl_z()?;
         let handoff = Handoff { deadline, stdin, lock_keeper: lock_keeper.map(File::from) };
-        Self::spawn(command, environment, handoff, settings, false)
+        Self::spawn(command, environment, Output::inherited(), handoff, settings, false)
     }
 
     /// Like [`Self::start`], for one of several commands. It has no input, and neither the terminal nor a signal to the caller's
@@ -88,18 +101,20 @@ impl SupervisedCommand {
     pub(crate) fn start_unattended(
         command: &[OsString],
         environment: &[(&str, Option<OsString>)],
+        output: Output,
         deadline: Moment,
         settings: Settings,
         lock_keeper: Option<OwnedFd>,
     ) -> Result<Self, Failure> {
         let handoff =
             Handoff { deadline, stdin: File::open("/dev/null")?.into(), lock_keeper: lock_keeper.map(File::from) };
-        Self::spawn(command, environment, handoff, settings, true)
+        Self::spawn(command, environment, output, handoff, settings, true)
     }
 
     fn spawn(
         command: &[OsString],
         environment: &[(&str, Option<impl AsRef<OsStr>>)],
+        output: Output,
         handoff: Handoff,
         settings: Settings,
         is_unattended: bool,
@@ -113,6 +128,7 @@ impl SupervisedCommand {
         let outsiders = Process::own().map(|_| children(getpid())).unwrap_or_default();
         let mut supervisor = Command::from(internal_subcommand("__supervisor", there)?);
         supervisor.args(settings.arguments()).args(has_own_group.then_some("--own-group")).arg("--").args(command);
+        supervisor.stdout(output.stdout).stderr(output.stderr);
         if is_unattended {
             supervisor.process_group(0);
         }
@@ -158,7 +174,7 @@ impl SupervisedCommand {
     }
 
     /// Lets the command start, after [`Event::Ready`].
-    pub(crate) async fn proceed(&mut self) -> io::Result<()> {
+    pub(super) async fn proceed(&mut self) -> io::Result<()> {
         if !self.is_unattended {
             self.witness = Witness::start()?;
             self.outsiders.extend(self.witness.as_ref().map(Witness::pid));
@@ -174,10 +190,10 @@ impl SupervisedCommand {
     }
 
     fn own_group(&self) -> Option<Pid> {
-        self.command.filter(|_| self.has_own_group)
+        if self.has_own_group { self.command } else { None }
     }
 
-    pub(crate) async fn set_deadline(&mut self, at: Moment) {
+    pub(super) async fn set_deadline(&mut self, at: Moment) {
         self.instruct(Instruction::Deadline(at.as_nanos())).await;
     }
 
@@ -196,12 +212,12 @@ impl SupervisedCommand {
     }
 
     /// Makes the supervisor send SIGTERM to the job now, and SIGKILL after the grace period.
-    pub(crate) async fn end(&mut self) {
+    pub(super) async fn end(&mut self) {
         self.instruct(Instruction::End).await;
     }
 
     /// Kills the job directly, and resumes the supervisor if it was suspended.
-    pub(crate) fn kill(&self) {
+    pub(super) fn kill(&self) {
         if let Some(supervisor) = pid_of(&self.supervisor) {
             Job::new(supervisor, self.own_group(), Vec::new()).kill();
             let _ = kill_process(supervisor, Signal::CONT);
@@ -219,7 +235,7 @@ impl SupervisedCommand {
     ///
     /// # Cancel safety
     /// Cancel-safe. Once the supervisor's final report has been read, it is kept for the next call even if this future is dropped.
-    pub(crate) async fn next_event(&mut self) -> io::Result<Event> {
+    pub(super) async fn next_event(&mut self) -> io::Result<Event> {
         while self.last_report.is_none() {
             match Report::read(&mut self.reports).await {
                 Some(Report::Starting(command)) => {
@@ -284,7 +300,6 @@ impl SupervisedCommand {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
-    use std::process::Stdio;
 
     #[tokio::test]
     async fn last_report_survives_a_dropped_wait() {

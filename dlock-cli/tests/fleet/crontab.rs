@@ -136,3 +136,36 @@ on_every!(@tests each_time_has_one_success;
     on_redis redis "redis" "full: thirty periods of ten seconds";
     on_postgres postgres "sql" "full: thirty periods of ten seconds";
 );
+
+/// Like Laravel's scheduler, the command leaves a task in the background. Each task outlasts the whole deployment.
+#[test]
+#[ignore = "full: twenty periods of three seconds"]
+fn dispatcher_starts_each_time_once_across_a_deployment() {
+    const SECONDS: u64 = 3;
+    let store = TestStore::redis();
+    let task = "until [ -e go ]; do sleep 1; done; echo task ends >>$J";
+    let crontab = format!(
+        "# dlock: name=tick overlap\n*/{SECONDS} * * * * * * echo tick $DLOCK_SCHEDULED_AT >>$J; ({task}) >/dev/null 2>&1 &\n"
+    );
+    let old = ["a", "b", "c"].map(|name| Replica::start(&store, name, &crontab));
+    let mut new = Vec::new();
+    for (replica, round) in old.iter().zip(1..) {
+        store.wait_for_entries("tick", 5 * round);
+        new.push(Replica::start(&store, &round.to_string(), &crontab));
+        replica.signal(Signal::TERM);
+    }
+    store.wait_for_entries("tick", 20);
+    let listed = |what| crate::printed(&store, &[what, "--json"]).lines().count();
+    assert!(listed("jobs") == 1 && listed("ls") <= 2, "a run has a job or a lock of its own");
+    assert!(store.cron_job("tick")["runs"].as_array().unwrap().len() < 20);
+    fs::write(store.path("go"), "").unwrap();
+    new.into_iter().for_each(|replica| drop(replica.stop()));
+    assert_eq!(old.map(|mut replica| replica.exit_code()), [Some(0); 3]);
+
+    let mut times: Vec<_> = store.entries("tick").iter().map(|time| humantime::parse_rfc3339(time).unwrap()).collect();
+    times.sort();
+    assert!(times.is_sorted_by(|a, b| a < b), "a time has started twice:\n{}", store.journal());
+    assert_eq!(store.entries("task").len(), times.len());
+    let has_no_gap = times.windows(2).all(|pair| pair[0] + Duration::from_secs(SECONDS) == pair[1]);
+    assert!(has_no_gap, "[delay] a time has not started:\n{}", store.journal());
+}

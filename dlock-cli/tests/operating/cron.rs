@@ -7,13 +7,13 @@ use std::fs;
 
 const EACH_SECOND: &str = "* * * * * * *";
 /// Blocks until the test creates the file `go`.
-const UNTIL_GO: &str = "until [ -e go ]; do sleep 0.05; done";
+pub(crate) const UNTIL_GO: &str = "until [ -e go ]; do sleep 0.05; done";
 
-fn named(name: &str, command: &str) -> String {
+pub(crate) fn named(name: &str, command: &str) -> String {
     format!("# dlock: name={name}\n{EACH_SECOND} {command}\n")
 }
 
-fn go(store: &TestStore) {
+pub(crate) fn go(store: &TestStore) {
     fs::write(store.path("go"), "").unwrap();
 }
 
@@ -127,7 +127,7 @@ fn line_that_a_new_container_lacks_raises_no_alarm() {
     }
 }
 
-fn shown(store: &TestStore) -> String {
+pub(crate) fn shown(store: &TestStore) -> String {
     String::from_utf8(store.output(&["--prefix", "shop", "jobs"]).stdout).unwrap()
 }
 
@@ -137,6 +137,7 @@ fn run_never_overlaps_and_a_shutdown_waits_for_its_background_children() {
     let crontab = named("a", &format!("echo a starts >>$J; ({UNTIL_GO}; echo a ends >>$J) &"));
     let mut replica = Replica::start(&store, "r", &crontab);
     replica.wait_for("cron/a: warning: this run has reached the job's next time");
+    replica.wait_for("is lost, because an earlier run still works; `# dlock: overlap`");
     // Ctrl-C reaches the whole process group.
     kill_process_group(Pid::from_child(&replica.process), Signal::INT).unwrap();
     replica.wait_for("waiting for the present runs (1)");
@@ -203,6 +204,8 @@ fn pause_and_break_stop_a_hung_run_for_good() {
     assert!(steer("pause").contains("`dlock break` ends it"));
     steer("break");
     replica.wait_for("cron/a: interrupted");
+    replica.wait_for("dlock: cron/a: the job is paused");
+    assert!(!replica.log().contains("shop/cron"));
     store.wait_for_entries("b", store.entries("b").len() + 3);
     assert_eq!(store.entries("a").len(), 1);
     go(&store);
@@ -220,7 +223,7 @@ fn first_process_leaves_no_zombie(runs: usize) {
     let mut replica = Replica::start_as(unshare, &store, "r", &lines.collect::<String>());
     let first = children(Pid::from_child(&replica.process))[0];
     wait_until("all runs", 20 * SOON, || store.entries("ran").len() >= runs);
-    replica.edit("");
+    replica.edit("# no job");
     wait_until("no child is left", SOON, || children(first).is_empty());
     kill_process(first, Signal::TERM).unwrap();
     assert_eq!(replica.exit_code(), Some(0));

@@ -132,6 +132,16 @@ fn doubtful_line_gets_a_warning_with_its_number() {
         ("PATH=$PATH:/opt\n@daily /a", 1, "line 1: as in cron, $PATH is not expanded"),
         ("@daily nosuchuser /bin/true", 1, "line 1: \"nosuchuser\" is no program"),
         ("# dlock: name=a\n\n@daily b", 1, "line 3: the options in line 1"),
+        ("@daily /bin/bash -l -c 'cd /app/releases/20270101090000 && bin/rake a'", 1, "line 1: the command seems"),
+        ("@daily /srv/releases/17/artisan schedule:run", 1, "next deployment changes the job's key"),
+        ("@daily /srv/app-2027-01-01T09-00/run", 1, "/app/current"),
+        ("@daily /srv/0123456789abcdef0123456789abcdef01234567/run", 1, "/app/current"),
+        (
+            "* * * * * /m/bin/magento cron:run 2>&1 | grep -v \"Ran jobs by schedule\" >> /m/log",
+            1,
+            "line 1: the command ends in `grep -v`",
+        ),
+        ("@daily /a | /bin/grep -Ev 'b|c' 2>&1", 1, "`grep -v`"),
         ("# nothing", 0, "has no job"),
     ] {
         let (found, warnings) = accepted(crontab);
@@ -141,6 +151,39 @@ fn doubtful_line_gets_a_warning_with_its_number() {
         );
     }
     only_job("@daily date +\\%F # 100\\%\nMAILTO=");
+    only_job("# dlock: name=a\n@daily /app/releases/20270101090000/run");
+    only_job("@daily /app/releases/current/run --limit 1000000000 https://example.com/20270101090000");
+    only_job("@daily /a | grep -v b || true");
+    only_job("@daily /a | grep -q ok");
+}
+
+#[test]
+fn options_are_read_as_people_type_them_and_leave_the_key_alone() {
+    let key = &only_job("@daily x")[0];
+    for (comment, shown) in [
+        ("# dlock: overlap late=10m timeout=1h30m", "overlap late=10m timeout=1h30m"),
+        (
+            "\u{feff}#DLOCK:\ttimeout=\"1.5h\",\u{a0}late='600'\r\n## dlock : overlap \r",
+            "overlap late=10m timeout=1h30m",
+        ),
+        ("# dlock overlap", "overlap"),
+        ("# dlock timeout=90s attempts=2", "attempts=2 timeout=1m30s"),
+        ("# dlock overlaps nothing", ""),
+    ] {
+        let job = only_job(format!("{comment}\n@daily x"));
+        assert!(job[0] == *key && job[5..].join(" ") == shown, "{comment}: {job:?}");
+    }
+}
+
+#[test]
+fn crontabs_of_the_manual_are_accepted_without_a_warning() {
+    let pages = crate::shell::pages();
+    let blocks = pages.iter().flat_map(|page| crate::shell::blocks(page));
+    let crontabs: Vec<_> = blocks.filter(|(language, _)| *language == "crontab").collect();
+    assert!(crontabs.len() >= 4);
+    for (_, crontab) in crontabs {
+        assert_eq!(accepted(crontab).1, "", "{crontab}");
+    }
 }
 
 #[test]
@@ -171,6 +214,19 @@ fn wrong_or_ambiguous_line_is_refused_with_its_number_and_without_its_command() 
         ("A=\"hunter2\" # b", 2, "quote"),
         ("# dlock: everywere\n@daily x", 2, "is no option"),
         ("# dlock: attempts=0\n@daily x", 2, "at least 1"),
+        ("# dlock: late=soon\n@daily x", 2, "late=\"soon\" is not valid"),
+        ("# dlock: late=0\n@daily x", 2, "at least 1s"),
+        ("# dlock: late=10M\n@daily x", 2, "minutes or months"),
+        ("# dlock: late=10 min\n@daily x", 2, "is no option"),
+        ("# dlock: timeout=0s\n@daily x", 2, "leave it out"),
+        ("# dlock timeout=-1h\n@daily x", 2, "negative"),
+        ("# dlock: timeout\n@daily x", 2, "timeout=1h"),
+        ("# dlock: timeout=1h timeout=2h\n@daily x", 2, "repeats"),
+        ("# dlock: overlap=false\n@daily x", 2, "takes no value"),
+        ("# dlock: overlap attempts=1\n@daily x", 2, "conflicts"),
+        ("# dlock: attempts=2\n# dlock: overlap\n@daily x", 3, "conflicts"),
+        ("# dlock: late=1m\n@reboot x", 3, "no scheduled times"),
+        ("@daily x hunter2 # dlock: overlap", 2, "line of its own"),
         ("# dlock: name=cron/a\n@daily x", 2, "write name=a"),
         ("# dlock: name=a name=b\n@daily x", 2, "repeats"),
         ("# dlock everywhere", 2, "no job follows"),
@@ -199,6 +255,7 @@ fn file_that_is_endless_missing_or_a_folder_is_refused() {
 
 #[test]
 fn fleet_needs_a_store_and_a_prefix() {
+    assert!(!crate::succeeds(&["cron", "--help"]).contains("default"));
     assert!(crate::fails(78, &["--prefix", "shop", "cron", "/dev/null"]).contains("DLOCK_URL"));
     assert!(crate::fails(64, &["--url", "memory:", "cron", "/dev/null"]).contains("--prefix"));
     assert!(crate::fails(64, &["--url", "memory:", "--prefix", "", "cron", "/dev/null"]).contains("--prefix"));

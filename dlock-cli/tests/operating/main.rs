@@ -5,6 +5,9 @@
 #[path = "../common/mod.rs"]
 mod common;
 mod cron;
+mod cron_late;
+mod cron_options;
+mod cron_retiring;
 mod crontab;
 #[cfg(feature = "exporter")]
 mod exporter;

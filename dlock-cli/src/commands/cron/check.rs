@@ -1,7 +1,7 @@
 //! `dlock cron --check`: shows what a crontab would run.
 
 use super::file::File;
-use crate::crontab::CronJob;
+use crate::crontab::{CronJob, Options};
 use crate::exit::Failure;
 use crate::text;
 use comfy_table::Table;
@@ -14,14 +14,35 @@ pub(crate) async fn check(path: &Path) -> Result<ExitCode, Failure> {
     let (_, crontab) = File::open(path).await?;
     let now = SystemTime::now();
     let mut table = Table::new();
-    table.load_preset(comfy_table::presets::NOTHING).set_header(["KEY", "LINE", "RUNS", "ZONE", "NEXT"]);
+    let has_options = crontab.jobs.iter().any(|job| !options(job.options).is_empty());
+    let last = if has_options { "OPTIONS" } else { "" };
+    table.load_preset(comfy_table::presets::NOTHING).set_header(["KEY", "LINE", "RUNS", "ZONE", "NEXT", last]);
     for job in &crontab.jobs {
         let runs = if job.is_local() { "everywhere" } else { "once" };
-        table.add_row([job.key.clone(), job.line.to_string(), runs.to_owned(), zones(job), next(job, now)?]);
+        table.add_row([
+            job.key.clone(),
+            job.line.to_string(),
+            runs.to_owned(),
+            zones(job),
+            next(job, now)?,
+            options(job.options),
+        ]);
     }
     let folder = text::printable(&std::env::current_dir()?.display().to_string());
     text::print(&format!("{}commands start in {folder}\n", text::lines(&mut table)))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// The options that no other column shows.
+fn options(options: Options) -> String {
+    let duration = |time| humantime::format_duration(time).to_string().replace(' ', "");
+    let words = [
+        options.attempts.map(|limit| format!("attempts={limit}")),
+        options.may_overlap.then(|| "overlap".to_owned()),
+        options.late.map(|time| format!("late={}", duration(time))),
+        options.timeout.map(|time| format!("timeout={}", duration(time))),
+    ];
+    words.into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
 fn zones(job: &CronJob) -> String {

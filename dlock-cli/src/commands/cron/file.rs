@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// Reading the path again also finds a file that was replaced, or a link that leads elsewhere, as in a ConfigMap of Kubernetes.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// A file is empty while `generate > crontab` runs. So it must be seen empty this often, which takes a minute.
+const LOOKS_AT_EMPTY: u32 = 60;
 const MOST_REFUSALS: usize = 20;
 
 /// The file's bytes, or why it can't be read.
@@ -35,6 +37,15 @@ impl File {
         self.path.display().to_string()
     }
 
+    /// Treats an empty file as not yet loaded, because it may be being written. Returns whether that is the case.
+    pub(super) fn postpone_if_empty(&mut self) -> bool {
+        let must_wait = self.can_change && is_empty(&self.known);
+        if must_wait {
+            self.known = Err("it is not written yet".to_owned());
+        }
+        must_wait
+    }
+
     /// Waits for a new content, unless `is_asked` is set. Cancel-safe.
     pub(super) async fn changed(&mut self, is_asked: bool) -> Result<Crontab, Failure> {
         match (self.can_change, is_asked) {
@@ -50,14 +61,21 @@ impl File {
 
     /// A new content must be seen twice, because half a line of a file that is being written may be a harmful command.
     async fn next_content(&self) -> Content {
-        let mut last = None;
+        let mut last = self.known.clone();
+        let mut looks = 0;
         loop {
             tokio::time::sleep(LOOK_EVERY).await;
             let content = read(&self.path).await;
-            if last.as_ref() == Some(&content) {
-                return content;
+            looks = if content == last && content != self.known { looks + 1 } else { 1 };
+            match (is_empty(&content), looks) {
+                (false, 2) | (true, LOOKS_AT_EMPTY) => return content,
+                (true, 2) => messages::queue(&format!(
+                    "{} is empty, which takes effect after a minute, or at SIGUSR2",
+                    self.name()
+                )),
+                _ => {}
             }
-            last = Some(content).filter(|content| *content != self.known);
+            last = content;
         }
     }
 
@@ -81,6 +99,10 @@ impl File {
         }
         Ok(crontab)
     }
+}
+
+fn is_empty(content: &Content) -> bool {
+    content.as_ref().is_ok_and(|bytes| bytes.trim_ascii().is_empty())
 }
 
 /// Reads on a thread of its own, because a pipe or a network drive may block.

@@ -2,14 +2,15 @@
 
 mod check;
 mod file;
-mod line;
-mod removed;
+mod fleet;
+mod order;
+mod output;
 mod replica;
+mod run;
 
 pub(crate) use check::check;
 
 use crate::cli::{CronArgs, StoreArgs};
-use crate::crontab::Crontab;
 use crate::exit::{self, CONFIG, Failure, USAGE};
 use crate::signals::Signals;
 use crate::{messages, store, supervisor};
@@ -50,7 +51,9 @@ pub(crate) async fn cron(store: &StoreArgs, args: &CronArgs, signals: &mut Signa
             }
         }
     }
-    Ok(shut_down(replica, signals).await.into())
+    let status = shut_down(replica, signals).await;
+    signals.finish(output::flush()).await;
+    Ok(status.into())
 }
 
 async fn start(store: &StoreArgs, args: &CronArgs) -> Result<(File, Replica), Failure> {
@@ -59,19 +62,21 @@ async fn start(store: &StoreArgs, args: &CronArgs) -> Result<(File, Replica), Fa
             "`dlock cron` needs the store that all replicas share; set DLOCK_URL in its environment, or use --url";
         return Err(Failure::new(CONFIG, message));
     };
-    if store.prefix.as_deref().or(url.param("prefix")).is_none_or(str::is_empty) {
+    let prefix = store.prefix.as_deref().or(url.param("prefix")).unwrap_or_default();
+    if prefix.is_empty() {
         let message = "`dlock cron` needs a prefix, so that two applications with the same line don't take each other's runs; \
                        add --prefix APPLICATION, or prefix=APPLICATION to the URL";
         return Err(Failure::new(USAGE, message));
     }
-    let (file, crontab): (File, Crontab) = File::open(&args.file).await?;
+    messages::leave_out_prefix(prefix);
+    let (mut file, crontab) = File::open(&args.file).await?;
     let mut config = store::config(url, store);
     // The runs need this runtime, which handles the signals.
     config.own_thread = Some(false);
     let shared = connect(store, config).await?;
     let local = store::open(store, &Config::new("memory:".parse()?)).await?;
-    let mut replica = Replica::new(store.clone(), shared, local);
-    let jobs = replica.load(crontab)?;
+    let mut replica = Replica::new(store.clone(), shared, local, args.tag_output);
+    let jobs = if file.postpone_if_empty() { "0 jobs".to_owned() } else { replica.load(crontab)? };
     messages::queue(&format!("running {}, which has {jobs}", file.name()));
     Ok((file, replica))
 }

@@ -1,41 +1,59 @@
 //! [`Replica`]: the spawned jobs of the crontab that is in force.
 
-use super::line::{Line, Runs};
-use super::removed::Removed;
+use super::fleet::Fleet;
+use super::order::{Order, Peer};
+use super::run::{Run, Runs, log};
 use crate::cli::StoreArgs;
 use crate::crontab::{CronJob, Crontab};
 use crate::exit::Failure;
+use crate::text;
+use dlocks::__private::{LineOptions, OpenTime, crontab_line};
 use dlocks::backend::locked;
-use dlocks::internal::{as_crontab_line, spawn_reporting, union};
+use dlocks::internal::{End, spawn_reporting, union};
 use dlocks::{Job, Locks, SpawnedJob};
+use futures_util::FutureExt;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+/// How many runs of a job with `overlap` one replica may have. A command that always hangs must not exhaust the machine.
+const MOST_OVERLAPPING: usize = 100;
+/// What the history says about each run with `overlap`.
+const ONLY_STARTED: &str = "only started (overlap); the result is in the replica's log";
+
 pub(super) struct Replica {
-    store: StoreArgs,
+    store: Arc<StoreArgs>,
+    tags_output: bool,
     shared: Locks,
     /// A store in memory, for the lines that run on every replica.
     local: Locks,
     spawned: HashMap<String, Spawned>,
     /// The jobs that only finish their present run.
     stopping: JoinSet<()>,
-    removed: Removed,
+    fleet: Fleet,
+    order: Order,
+    /// A job's permits for overlapping runs. They outlast its line for as long as such a run does.
+    room: HashMap<String, Arc<Semaphore>>,
     runs: Runs,
     has_started: bool,
 }
 
 struct Spawned {
     handle: SpawnedJob,
+    peer: Arc<Peer>,
     /// Each run reads this, so a new command or variable needs no new task.
     present: Arc<Mutex<Arc<CronJob>>>,
 }
 
 impl Replica {
-    pub(super) fn new(store: StoreArgs, shared: Locks, local: Locks) -> Self {
+    pub(super) fn new(store: StoreArgs, shared: Locks, local: Locks, tags_output: bool) -> Self {
         Self {
-            removed: Removed::new(shared.clone()),
-            store,
+            fleet: Fleet::new(shared.clone()),
+            order: Order::default(),
+            room: HashMap::new(),
+            store: Arc::new(store),
+            tags_output,
             shared,
             local,
             spawned: HashMap::new(),
@@ -54,8 +72,10 @@ impl Replica {
         let count = crontab.jobs.len();
         // All that can fail comes before the first change.
         let jobs: Vec<_> = crontab.jobs.iter().map(|job| self.job(job)).collect::<dlocks::Result<_>>()?;
-        let shared_keys = crontab.jobs.iter().filter(|job| !job.is_local()).map(|job| job.key.clone());
-        self.removed.keep_only(shared_keys.collect());
+        let shared = crontab.jobs.iter().zip(&jobs).filter(|(line, _)| !line.is_local());
+        self.fleet.set_jobs(shared.map(|(line, job)| (line.key.clone(), job.clone())).collect());
+        // A late line must see all others, also if its task starts before they are spawned.
+        self.order.set_peers(None);
         let mut earlier = std::mem::take(&mut self.spawned);
         for (line, job) in crontab.jobs.into_iter().zip(jobs) {
             let key = line.key.clone();
@@ -73,11 +93,13 @@ impl Replica {
                 None => {}
             }
             if !(self.has_started && line.schedules.is_empty()) {
-                let spawned = self.spawn(line, &job)?;
+                let spawned = self.spawn(line, job)?;
                 self.spawned.insert(key, spawned);
             }
         }
         earlier.into_values().for_each(|spawned| self.let_finish(spawned));
+        self.order.set_peers(Some(self.spawned.values().map(|spawned| spawned.peer.clone()).collect()));
+        self.room.retain(|_, room| Arc::strong_count(room) > 1);
         self.has_started = true;
         Ok(format!("{count} job{}", if count == 1 { "" } else { "s" }))
     }
@@ -89,41 +111,88 @@ impl Replica {
     fn job(&self, line: &CronJob) -> dlocks::Result<Job> {
         let job = self.locks_of(line).job(line.key.as_str());
         let job = if line.schedules.is_empty() { job.once_for("start") } else { job.schedule(union(&line.schedules)?) };
-        let job = as_crontab_line(line.options.attempts.into_iter().fold(job, Job::attempts));
+        let job = match line.options.attempts {
+            Some(limit) => job.attempts(limit),
+            // The command starts after its beginning is recorded. That uses up the only attempt, whatever happens next (rule N5).
+            None if line.options.may_overlap => job.attempts(1),
+            None => job,
+        };
+        let job = crontab_line(job, options_of(line));
         job.check().map(|()| job)
     }
 
-    fn spawn(&self, line: CronJob, job: &Job) -> dlocks::Result<Spawned> {
+    fn spawn(&mut self, line: CronJob, job: Job) -> dlocks::Result<Spawned> {
         let locks = self.locks_of(&line).clone();
-        let store = Arc::new(self.store.clone());
-        let runs = self.runs.clone();
+        let peer = Arc::new(Peer::new(line.key.clone(), job.clone()));
+        let room =
+            self.room.entry(line.key.clone()).or_insert_with(|| Arc::new(Semaphore::new(MOST_OVERLAPPING))).clone();
+        let mut options = options_of(&line);
         let present = Arc::new(Mutex::new(Arc::new(line)));
+        let gate = Gate { present: present.clone(), order: self.order.clone(), room: room.clone() };
+        options.gate = Some(Arc::new(move |time| gate.clone().wait(time).boxed()));
+
+        let store = self.store.clone();
+        let runs = self.runs.clone();
+        let tags_output = self.tags_output;
         let read = present.clone();
         let work = move |held| {
-            let line = Line { job: locked(&read).clone(), locks: locks.clone(), store: store.clone(), held };
-            Box::pin(line.run(runs.join()))
+            let job = locked(&read).clone();
+            let run = Run { job, locks: locks.clone(), store: store.clone(), held, tags_output, signals: runs.join() };
+            if !run.job.options.may_overlap {
+                return run.carry_out().boxed();
+            }
+            let permit = room.clone().try_acquire_owned();
+            tokio::spawn(run.carry_out().map(|_logged| drop(permit)));
+            std::future::ready(End::Succeeded).boxed()
         };
-        Ok(Spawned { handle: spawn_reporting(job, work)?, present })
+        Ok(Spawned { handle: spawn_reporting(&crontab_line(job, options), work)?, peer, present })
     }
 
     fn let_finish(&mut self, spawned: Spawned) {
         while self.stopping.try_join_next().is_some() {}
-        let line = locked(&spawned.present).clone();
-        let removed = self.removed.clone();
-        self.stopping.spawn(async move {
-            // Each failed run is already reported.
-            let _ = spawned.handle.stop().await;
-            if !line.is_local() {
-                removed.notice(&line.key).await;
-            }
-        });
+        // Each failed run is already reported.
+        self.stopping.spawn(async move { drop(spawned.handle.stop().await) });
     }
 
     /// Starts no further run, and waits for the present ones.
     pub(super) async fn stop(mut self) {
-        for spawned in self.spawned.into_values() {
-            self.stopping.spawn(async move { drop(spawned.handle.stop().await) });
+        for spawned in std::mem::take(&mut self.spawned).into_values() {
+            self.let_finish(spawned);
         }
+        drop(self.fleet);
         while self.stopping.join_next().await.is_some() {}
+        self.runs.ended().await;
+    }
+}
+
+fn options_of(line: &CronJob) -> LineOptions {
+    LineOptions {
+        late: line.options.late,
+        success_detail: line.options.may_overlap.then_some(ONLY_STARTED),
+        gate: None,
+    }
+}
+
+/// What a time that is due waits for, before this replica asks for the job's lock.
+#[derive(Clone)]
+struct Gate {
+    present: Arc<Mutex<Arc<CronJob>>>,
+    order: Order,
+    room: Arc<Semaphore>,
+}
+
+impl Gate {
+    async fn wait(self, time: OpenTime) {
+        let line = locked(&self.present).clone();
+        if line.options.may_overlap && self.room.available_permits() == 0 {
+            let message = format!(
+                "warning: this replica leaves {} to others, because {MOST_OVERLAPPING} of its earlier runs still work; \
+                 `# dlock: timeout=DURATION` ends runs that hang",
+                text::time(time.scheduled_at)
+            );
+            log(&line, &message);
+            drop(self.room.acquire().await);
+        }
+        self.order.wait_for_earlier_lines(&line, time).await;
     }
 }

@@ -88,7 +88,7 @@ impl Census {
         let waiters = || lock.waiters.iter().flatten();
         let wait = waiters().map(|waiter| (age(&waiter.id, false, waiter.since), &waiter.label)).max();
         // The standbys of a running job wait on purpose.
-        let wait = wait.filter(|_| !count.jobs.running.contains(&lock.key));
+        let wait = if count.jobs.running.contains(&lock.key) { None } else { wait };
         let group = count.groups.entry(name.clone()).or_default();
         let holders = working().count() as u64;
         group.held += u64::from(holders > 0);

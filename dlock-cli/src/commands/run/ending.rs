@@ -1,8 +1,8 @@
 //! [`Ending`]: releases the locks after the job, or keeps them for `--at-least`.
 
 use super::hold::{Outcome, Taken, lost};
-use super::options;
-use crate::cli::{RunArgs, StoreArgs};
+use super::plan::Plan;
+use crate::cli::StoreArgs;
 use crate::exit::Failure;
 use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
 use crate::{messages, store, text};
@@ -15,35 +15,38 @@ const NEAR_THE_END: Duration = Duration::from_secs(2);
 
 pub(super) struct Ending<'a> {
     pub(super) store: &'a StoreArgs,
-    pub(super) args: &'a RunArgs,
+    pub(super) plan: &'a Plan,
     pub(super) taken: Taken,
 }
 
 impl Ending<'_> {
     /// Fails only if a lock turns out to have been lost during the job.
     pub(super) async fn carry_out(mut self, outcome: &Outcome, signals: &mut Signals) -> Result<(), Failure> {
-        let Self { args, .. } = self;
-        let clock = self.taken.locks.clock().clone();
-        let until = args.at_least.map(|least| self.taken.started + least).filter(|until| clock.now() < *until);
-        if until.is_some() && outcome.was_told_to_end && outcome.status == 0 {
+        let Some(at_least) = self.plan.at_least else { return self.release(None, signals).await.map(drop) };
+        let until = self.taken.started + at_least.time;
+        let is_early = self.taken.locks.clock().now() < until;
+        if is_early && outcome.was_told_to_end && outcome.status == 0 {
             messages::queue(&format!(
                 "a signal has ended --at-least for {}, so the job may run again",
                 self.taken.name()
             ));
         }
         let keeps =
-            outcome.has_started && !outcome.was_told_to_end && (outcome.status == 0 || !args.release_on_failure);
-        let Some(until) = until.filter(|_| keeps) else { return self.release(None, signals).await.map(drop) };
-        if options::parked_for(&self.taken.locks, args).is_some() {
+            outcome.has_started && !outcome.was_told_to_end && (outcome.status == 0 || !at_least.releases_on_failure);
+        if !is_early || !keeps {
+            return self.release(None, signals).await.map(drop);
+        }
+        if self.plan.parked_for(&self.taken.locks).is_some() {
             let pause = self.taken.guards[0].ttl() / 3;
-            if self.release(Some(until), signals).await? && !args.exit_early {
+            if self.release(Some(until), signals).await? && !at_least.exits_early {
                 self.stay_with_finished_job(until, pause, signals).await;
             }
             return Ok(());
         }
         // The store can't keep these locks, so `dlock` holds them.
         let lost = async {
-            let (key, cause) = self.taken.lost().await;
+            let cause = self.taken.leases().lost().await;
+            let key = self.taken.first_to_end();
             format!("the lock {key:?} was lost after the command had ended: {cause}")
         };
         if self.stay(until, lost, signals).await {
@@ -56,7 +59,7 @@ impl Ending<'_> {
     /// Waits until the time is over or a signal ends it. If `lost` resolves first, prints its message and returns `false`.
     async fn stay(&self, until: Moment, lost: impl Future<Output = String> + Send, signals: &mut Signals) -> bool {
         let clock = self.taken.locks.clock();
-        if self.args.verbose {
+        if self.plan.verbose {
             let left = text::duration(until.since(clock.now()));
             messages::queue(&format!("keeping the lock for another {left} because of --at-least"));
         }
@@ -80,7 +83,7 @@ impl Ending<'_> {
             guards.iter().for_each(|guard| guard.cancel_at_least());
         }
         let keys: Vec<_> = guards.iter().map(|guard| guard.name().to_owned()).collect();
-        let is_ticket = self.args.ticket().is_some();
+        let is_ticket = self.plan.has_ticket();
         let released = signals.finish(join_all(guards.into_iter().map(LockGuard::release))).await;
         let is_confirmed = released.as_ref().is_some_and(|each| each.iter().all(Result::is_ok));
         if released.is_none() && !is_ticket {
@@ -97,7 +100,7 @@ impl Ending<'_> {
                 // already warned about a lock that it could not keep.
                 (Err(_), Some(_)) => {}
                 (Err(error), None) => messages::queue(&format!("{}; the lock is free after its TTL", error.chain())),
-                _ if !self.args.verbose => {}
+                _ if !self.plan.verbose => {}
                 (Ok(()), None) => messages::queue(&format!("released the lock {key:?}")),
                 (Ok(()), Some(until)) => {
                     let left = text::duration(until.since(self.taken.locks.clock().now()));

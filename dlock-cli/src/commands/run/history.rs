@@ -1,71 +1,71 @@
 //! `--once-per`, `--once-for` and `--history`: reads and writes the record of a job's runs.
 
 use super::hold::Outcome;
-use crate::cli::RunArgs;
+use super::plan::{Plan, Recording, Repeat};
 use crate::exit::Failure;
 use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
 use crate::waiting::Wanted;
 use crate::{messages, text};
-use dlocks::{ErrorKind, Job, JobGuard, JobOutcome, JobRun, Period};
+use dlocks::{ErrorKind, Job, JobGuard, JobOutcome, JobRun};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::SystemTime;
 
 const LEFTOVERS: &str = "dlock ended what the command had left running in the background; see --linger";
 
-/// `None` unless the user wants the run recorded.
-pub(super) fn job(
-    wanted: &Wanted<'_>,
-    args: &RunArgs,
-    period: Option<Period>,
-    due: SystemTime,
-) -> Result<Option<Job>, Failure> {
-    let job = || wanted.locks.job(wanted.limited(wanted.parts[0].1.clone())).due_at(due);
-    let mut job = match (period, &args.job.once_for) {
-        (Some(period), _) => job().once_per(period),
-        (None, Some(id)) => job().once_for(id),
-        (None, None) if args.job.history => job(),
-        (None, None) => return Ok(None),
+pub(super) fn job(wanted: &Wanted<'_>, plan: &Plan, recording: &Recording, due: SystemTime) -> Result<Job, Failure> {
+    let job = wanted.locks.job(wanted.limited(wanted.parts[0].1.clone())).due_at(due);
+    let mut job = match &recording.repeat {
+        Repeat::OncePer(period) => job.once_per(period.clone()),
+        Repeat::OnceFor(id) => job.once_for(id),
+        Repeat::Always => job,
     };
-    job = args.job.attempts.into_iter().fold(job, Job::attempts);
-    job = if args.job.force { job.force() } else { job };
-    job = if args.job.max_hold_from_history { job.max_hold_from_history() } else { job };
-    job = if args.limit.is_single_attempt() { job } else { job.wait() };
+    if let Some(limit) = recording.attempts {
+        job = job.attempts(limit);
+    }
+    if recording.is_forced {
+        job = job.force();
+    }
+    if recording.has_max_hold_from_history {
+        job = job.max_hold_from_history();
+    }
+    if !wanted.limit.is_single_attempt() {
+        job = job.wait();
+    }
     job.check()
         .map_err(|error| if error.kind() == ErrorKind::Unsupported { error.into() } else { Failure::usage(error) })?;
-    // The history never makes `--grace` too long.
-    let shortest_max_hold = args.grace.unwrap_or_default().saturating_mul(3);
-    Ok(Some(dlocks::internal::as_command(job, wanted.outer_holders(), shortest_max_hold)))
+    Ok(dlocks::internal::as_command(job, wanted.outer_holders(), plan.shortest_max_hold()))
 }
 
 /// Breaks with the exit status if the command must not run. The library warns about each skip that looks wrong.
 pub(super) async fn begin(
     job: &Job,
     wanted: &Wanted<'_>,
-    args: &RunArgs,
+    plan: &Plan,
+    recording: &Recording,
 ) -> Result<ControlFlow<u8, JobGuard>, Failure> {
+    let has_id = matches!(recording.repeat, Repeat::OnceFor(_));
     let why = match wanted.reporting_the_wait(job.begin()).await {
         Ok(JobOutcome::Ran(guard)) => return Ok(Continue(guard)),
         Ok(JobOutcome::AlreadyDone(run)) => {
-            report_done(&run, args);
+            report_done(wanted.parts[0].0, &run, plan);
             return Ok(Break(0));
         }
         Ok(_) => wanted.why_refused().await,
         Err(error) if error.kind() == ErrorKind::TimedOut => wanted.why_timed_out().await?,
         // A caller with an id relies on its work being done.
-        Err(error) if error.kind() == ErrorKind::Paused && args.job.once_for.is_none() => Failure::from(error).message,
+        Err(error) if error.kind() == ErrorKind::Paused && !has_id => Failure::from(error).message,
         Err(error) => return Err(error.into()),
     };
-    if !args.is_quiet() {
+    if !plan.is_quiet() {
         messages::queue(&why);
     }
-    Ok(Break(args.skip_code))
+    Ok(Break(plan.skip_code))
 }
 
-pub(super) fn report_done(run: &JobRun, args: &RunArgs) {
-    if !args.is_quiet() {
+pub(super) fn report_done(key: &str, run: &JobRun, plan: &Plan) {
+    if !plan.is_quiet() {
         messages::queue(&format!(
-            "the job {:?} is already done: {:?} ran it at {}; --force runs it again",
-            args.keys[0],
+            "the job {key:?} is already done: {:?} ran it at {}; --force runs it again",
             run.label,
             text::time(run.started)
         ));

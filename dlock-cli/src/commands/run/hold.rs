@@ -1,14 +1,13 @@
 //! [`Hold`]: runs the command while the lock is held.
 
-use crate::cli::{RunArgs, StoreArgs};
+use super::plan::Plan;
+use crate::cli::StoreArgs;
 use crate::environment::Holding;
 use crate::exit::{self, Failure, LOST};
 use crate::signals::Signals;
-use crate::supervisor::{Event, Leash, Settings, SupervisedCommand};
+use crate::supervisor::{Fate, Leases, Leash, Settings, Step, SupervisedCommand};
 use crate::{environment, messages, text};
 use dlocks::{JobGuard, LockGuard, Locks, LostCause, Moment};
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
 use std::time::Duration;
 
 /// How long `dlock` holds back a signal, to see whether the sender also signals the whole process group.
@@ -34,42 +33,16 @@ impl Taken {
         text::locks(self.named.iter().map(|(key, _)| key.as_str()))
     }
 
-    /// The end of `max_hold`. The guard of a ticket does not know it, and neither does an outer job.
-    fn limit(&self) -> Moment {
-        self.max_hold.map_or(Moment::MAX, |limit| self.started + limit)
-    }
-
-    fn valid_until(&self) -> Moment {
-        self.guards.iter().map(|guard| guard.valid_until()).fold(self.limit(), Moment::min)
-    }
-
-    /// Waits until [`Self::valid_until`] differs from `since`.
-    async fn renewed(&self, since: Moment) -> Moment {
-        loop {
-            let mut each: FuturesUnordered<_> =
-                self.guards.iter().map(|guard| guard.renewed(guard.valid_until())).collect();
-            let until = self.valid_until();
-            if until != since {
-                return until;
-            }
-            if each.next().await.is_none() {
-                return std::future::pending().await;
-            }
+    pub(super) fn leases(&self) -> Leases {
+        Leases {
+            clock: self.locks.clock().clone(),
+            held: self.guards.iter().map(LockGuard::held).collect(),
+            limit: self.max_hold.map_or(Moment::MAX, |limit| self.started + limit),
         }
     }
 
-    /// Waits until a lock is lost, and returns its key.
-    pub(super) async fn lost(&self) -> (&str, LostCause) {
-        let mut each: FuturesUnordered<_> = self.guards.iter().map(|guard| guard.lost()).collect();
-        let cause = tokio::select! {
-            biased;
-            Some(cause) = each.next() => cause,
-            () = self.locks.clock().sleep_until(self.limit()) => LostCause::MaxHold,
-        };
-        (self.first_to_end(), cause)
-    }
-
-    fn first_to_end(&self) -> &str {
+    /// The key of the lock that is lost first.
+    pub(super) fn first_to_end(&self) -> &str {
         self.guards.iter().min_by_key(|guard| guard.valid_until()).map_or(&self.named[0].0, |guard| guard.name())
     }
 }
@@ -77,7 +50,7 @@ impl Taken {
 pub(super) struct Hold<'a> {
     pub(super) taken: &'a Taken,
     pub(super) store: &'a StoreArgs,
-    pub(super) args: &'a RunArgs,
+    pub(super) plan: &'a Plan,
     pub(super) may_have_started: bool,
 }
 
@@ -100,27 +73,30 @@ struct HeldBack {
 impl Hold<'_> {
     /// Runs the command under a supervisor, and waits until the whole job has ended.
     pub(super) async fn run_command(&mut self, signals: &mut Signals) -> Result<Outcome, Failure> {
-        let held = self.taken;
-        let mut valid_until = held.valid_until();
-        // If the lease is about to expire, wait for its renewal, so that the supervisor does not terminate the command at once.
-        while valid_until.since(self.taken.locks.clock().now()) < self.taken.settings.time_to_start() {
-            tokio::select! {
-                biased;
-                (key, cause) = held.lost() => return Err(lost(key, cause)),
-                renewed = held.renewed(valid_until) => valid_until = renewed,
-                number = signals.next() => if Signals::is_terminating(number) {
-                    let status = exit::of_signal(number);
-                    return Ok(Outcome { status, has_started: false, was_told_to_end: true, has_ended_leftovers: false });
-                },
+        let taken = self.taken;
+        let leases = taken.leases();
+        let deadline = tokio::select! {
+            biased;
+            deadline = leases.first_deadline(taken.settings) => deadline.map_err(|cause| lost(taken.first_to_end(), cause))?,
+            number = signals.terminated() => {
+                let status = exit::of_signal(number);
+                return Ok(Outcome { status, has_started: false, was_told_to_end: true, has_ended_leftovers: false });
             }
-        }
-        let mut variables = environment::for_command(self.store, &held.named, &held.outer).to_vec();
-        variables.extend(held.job.as_ref().map(environment::of_job));
-        let lock_keeper = self.taken.locks.backend().liveness_fd();
-        let command =
-            SupervisedCommand::start(&self.args.command(), &variables, valid_until, self.taken.settings, lock_keeper)?;
+        };
+        let mut variables = environment::for_command(self.store, &taken.named, &taken.outer).to_vec();
+        variables.extend(taken.job.as_ref().map(environment::of_job));
+        let lock_keeper = taken.locks.backend().liveness_fd();
+        let command = SupervisedCommand::start(&self.plan.command, &variables, deadline, taken.settings, lock_keeper)?;
         self.may_have_started = true;
-        self.watch(command, valid_until, signals).await
+        let mut leash = Leash::new(command, leases, taken.settings, deadline);
+        let (status, has_started) = match self.pass_signals_on(&mut leash, signals).await? {
+            Fate::Finished(status) => (status, true),
+            Fate::NotExecuted(status) => (status, false),
+            Fate::TimedOut => return Err(self.failure(Some(LostCause::MaxHold), leash.valid_until())),
+            Fate::Lost(cause) => return Err(self.failure(cause, leash.valid_until())),
+        };
+        let has_ended_leftovers = leash.command.has_ended_leftovers;
+        Ok(Outcome { status, has_started, was_told_to_end: signals.was_told_to_end(), has_ended_leftovers })
     }
 
     /// How long before the lease's deadline the job gets its first signal.
@@ -128,58 +104,41 @@ impl Hold<'_> {
         self.taken.settings.grace.max(self.taken.settings.margin)
     }
 
-    /// Passes renewals, signals and the loss of the lock on to the supervisor.
-    async fn watch(
-        &self,
-        mut command: SupervisedCommand,
-        valid_until: Moment,
-        signals: &mut Signals,
-    ) -> Result<Outcome, Failure> {
+    /// Returns when the whole job has ended.
+    async fn pass_signals_on(&self, leash: &mut Leash, signals: &mut Signals) -> Result<Fate, Failure> {
         let clock = self.taken.locks.clock();
-        let held = self.taken;
-        let mut leash = Leash::new(held.settings, valid_until);
-        let mut held_back: Vec<HeldBack> = Vec::new();
-        let ended = loop {
-            tokio::select! {
-                biased;
-                event = command.next_event() => match event? {
-                    Event::Ready => command.proceed().await?,
-                    Event::Exited(status) => {
-                        signals.command_exited(status);
-                        if self.args.verbose {
-                            let ran = text::duration(clock.now().since(self.taken.started));
-                            messages::queue(&format!("the command exited with status {status} after {ran}"));
-                        }
-                    }
-                    ended => break ended,
-                },
-                (_, cause) = held.lost(), if leash.lost_cause.is_none() => leash.end(&mut command, cause, clock.now()).await,
-                renewed = held.renewed(leash.valid_until), if leash.is_intact() => leash.extend(&mut command, renewed).await,
-                () = clock.sleep_until(leash.kill_at) => leash.kill(&mut command, clock.now()),
-                () = clock.sleep_until(held_back.first().map_or(Moment::MAX, |first| first.until)) => {
-                    let HeldBack { number, count, .. } = held_back.remove(0);
-                    if command.signal(number, count).await {
+        let mut held_back = Vec::new();
+        loop {
+            match leash.next(self.next_signal(&mut held_back, signals)).await? {
+                Step::Caller(HeldBack { number, count, .. }) => {
+                    if leash.command.signal(number, count).await {
                         signals.group_received(number);
                     }
                 }
-                number = signals.next() => {
-                    match held_back.iter_mut().find(|earlier| earlier.number == number) {
-                        Some(earlier) => earlier.count += 1,
-                        None => held_back.push(HeldBack { number, count: 1, until: clock.now() + SIGNAL_DELAY }),
+                Step::Exited(status) => {
+                    signals.command_exited(status);
+                    if self.plan.verbose {
+                        let ran = text::duration(clock.now().since(self.taken.started));
+                        messages::queue(&format!("the command exited with status {status} after {ran}"));
                     }
                 }
+                Step::Ended(fate) => return Ok(fate),
             }
-        };
-        let was_told_to_end = signals.was_told_to_end();
-        let has_ended_leftovers = command.has_ended_leftovers;
-        match (ended, leash.lost_cause.or_else(|| held.guards.iter().find_map(|guard| guard.lost_cause()))) {
-            (Event::Ended(status), None) if !leash.has_killed => {
-                Ok(Outcome { status, has_started: true, was_told_to_end, has_ended_leftovers })
+        }
+    }
+
+    /// Waits until a signal has been held back long enough. Cancel-safe.
+    async fn next_signal(&self, held_back: &mut Vec<HeldBack>, signals: &mut Signals) -> HeldBack {
+        let clock = self.taken.locks.clock();
+        loop {
+            tokio::select! {
+                biased;
+                () = clock.sleep_until(held_back.first().map_or(Moment::MAX, |first| first.until)) => return held_back.remove(0),
+                number = signals.next() => match held_back.iter_mut().find(|earlier| earlier.number == number) {
+                    Some(earlier) => earlier.count += 1,
+                    None => held_back.push(HeldBack { number, count: 1, until: clock.now() + SIGNAL_DELAY }),
+                },
             }
-            (Event::NotExecuted(status), None) => {
-                Ok(Outcome { status, has_started: false, was_told_to_end, has_ended_leftovers })
-            }
-            (_, cause) => Err(self.failure(cause, leash.valid_until)),
         }
     }
 
@@ -190,7 +149,7 @@ impl Hold<'_> {
             None => valid_until + self.warning_time() >= self.taken.started + *limit,
         };
         let Some(limit) = self.taken.max_hold.filter(is_limit) else {
-            if cause == Some(LostCause::Revoked) && self.args.ticket().is_some() {
+            if cause == Some(LostCause::Revoked) && self.plan.has_ticket() {
                 return Failure::new(
                     LOST,
                     format!("{} was lost: its ticket was released, adopted or broken", self.taken.name()),
@@ -198,7 +157,7 @@ impl Hold<'_> {
             }
             return lost(self.taken.first_to_end(), cause.unwrap_or(LostCause::Expired));
         };
-        let option = if self.args.max_hold == Some(limit) { "--max-hold" } else { "--max-hold-from-history" };
+        let option = if self.plan.max_hold == Some(limit) { "--max-hold" } else { "--max-hold-from-history" };
         let message = format!(
             "the command was ended at the max_hold limit of {}: {option} is {}, and SIGTERM comes {} earlier (--grace)",
             self.taken.name(),

@@ -3,7 +3,7 @@
 mod ending;
 mod history;
 mod hold;
-mod options;
+mod plan;
 mod taking;
 
 use crate::cli::{RunArgs, StoreArgs};
@@ -12,6 +12,7 @@ use crate::signals::{CLEAN_UP_TIMEOUT, Signals};
 use crate::{store, supervisor};
 use ending::Ending;
 use hold::Hold;
+use plan::Plan;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
 use std::time::SystemTime;
@@ -25,27 +26,23 @@ pub(crate) async fn run(
 ) -> Result<ExitCode, Failure> {
     supervisor::check_system()?;
     supervisor::reap_orphans()?;
-    let status = run_under_lock(store, args, due, signals).await;
+    let plan = Plan::new(store, args)?;
+    let status = run_under_lock(store, &plan, due, signals).await;
     if status.is_err() {
         let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, store::close(store)).await;
     }
     status.map(ExitCode::from)
 }
 
-async fn run_under_lock(
-    store: &StoreArgs,
-    args: &RunArgs,
-    due: SystemTime,
-    signals: &mut Signals,
-) -> Result<u8, Failure> {
-    let mut taken = match signals.unless_signalled(taking::take(store, args, due)).await {
+async fn run_under_lock(store: &StoreArgs, plan: &Plan, due: SystemTime, signals: &mut Signals) -> Result<u8, Failure> {
+    let mut taken = match signals.unless_signalled(taking::take(store, plan, due)).await {
         Ok(taken) => match taken? {
             ControlFlow::Continue(taken) => taken,
             ControlFlow::Break(status) => return Ok(status),
         },
         Err(number) => return Ok(exit::of_signal(number)),
     };
-    let mut hold = Hold { taken: &taken, store, args, may_have_started: false };
+    let mut hold = Hold { taken: &taken, store, plan, may_have_started: false };
     let outcome = hold.run_command(signals).await;
     let has_started = outcome.as_ref().map_or(hold.may_have_started, |outcome| outcome.has_started);
     let recorded = match taken.job.take() {
@@ -57,7 +54,7 @@ async fn run_under_lock(
     }
     let outcome = outcome?;
     let is_done = recorded?;
-    if let Err(mut loss) = (Ending { store, args, taken }).carry_out(&outcome, signals).await {
+    if let Err(mut loss) = (Ending { store, plan, taken }).carry_out(&outcome, signals).await {
         if is_done {
             loss.message += "; the command succeeded before another run began, so the job counts as done";
         }

@@ -1,29 +1,25 @@
 //! All that `dlock run` does before its command starts.
 
+use super::history;
 use super::hold::Taken;
-use super::{history, options};
-use crate::cli::{RunArgs, StoreArgs};
+use super::plan::{Keys, Plan, Target};
+use crate::cli::StoreArgs;
 use crate::environment::Holding;
 use crate::exit::{Failure, USAGE, print_message};
 use crate::waiting::{Acquired, Wanted};
-use crate::{environment, keys, messages, store, text};
-use dlocks::{Clock, LockGuard};
+use crate::{environment, messages, store, text};
+use dlocks::{Clock, LockGuard, Ticket};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::time::SystemTime;
 
 /// Breaks with the exit status if the command must not run.
-pub(super) async fn take(
-    store: &StoreArgs,
-    args: &RunArgs,
-    due: SystemTime,
-) -> Result<ControlFlow<u8, Taken>, Failure> {
-    options::check(args)?;
+pub(super) async fn take(store: &StoreArgs, plan: &Plan, due: SystemTime) -> Result<ControlFlow<u8, Taken>, Failure> {
     let asked = Clock::system().now();
-    let taken = match args.ticket() {
-        Some(ticket) => Continue(borrow_ticket(store, args, ticket).await?),
-        None => Box::pin(take_keys(store, args, due)).await?,
+    let taken = match &plan.target {
+        Target::Ticket(ticket) => Continue(borrow_ticket(store, plan, ticket).await?),
+        Target::Keys(keys) => Box::pin(take_keys(store, plan, keys, due)).await?,
     };
-    if args.verbose
+    if plan.verbose
         && let Continue(taken) = &taken
     {
         let waited = text::duration(taken.started.since(asked));
@@ -34,15 +30,13 @@ pub(super) async fn take(
     Ok(taken)
 }
 
-async fn borrow_ticket(store: &StoreArgs, args: &RunArgs, ticket: &str) -> Result<Taken, Failure> {
-    let ticket = ticket.parse().map_err(Failure::usage)?;
-    options::check_for_ticket(args)?;
-    let locks = crate::commands::ticket::connect(store, args.ttl, Some(options::label(store, args)?)).await?;
+async fn borrow_ticket(store: &StoreArgs, plan: &Plan, ticket: &Ticket) -> Result<Taken, Failure> {
+    let locks = crate::commands::ticket::connect(store, plan.ttl, Some(plan.label.clone())).await?;
     let left = || store.context.wait_until.map(|until| until.since(locks.clock().now())).unwrap_or_default();
-    let [guard, step] = store::retry(store, || locks.borrow_ticket(&ticket, Some(left()))).await?;
+    let [guard, step] = store::retry(store, || locks.borrow_ticket(ticket, Some(left()))).await?;
     Ok(Taken {
-        settings: options::settings(guard.ttl(), args.max_hold, args)?,
-        max_hold: args.max_hold,
+        settings: plan.settings(guard.ttl(), plan.max_hold)?,
+        max_hold: plan.max_hold,
         started: locks.clock().now(),
         named: vec![(guard.name().to_owned(), Holding::of(&guard))],
         guards: vec![guard, step],
@@ -52,38 +46,45 @@ async fn borrow_ticket(store: &StoreArgs, args: &RunArgs, ticket: &str) -> Resul
     })
 }
 
-async fn take_keys(store: &StoreArgs, args: &RunArgs, due: SystemTime) -> Result<ControlFlow<u8, Taken>, Failure> {
-    keys::check(&args.keys, args.any || args.all)?;
-    let period = args.job.period().map_err(Failure::usage)?;
-    let locks = store::connect(store, Some(options::label(store, args)?)).await?;
-    let ttl = options::lock(&locks, &args.keys[0], args, args.max_hold).requested_ttl()?;
-    let settings = options::settings(ttl, args.max_hold, args)?;
+async fn take_keys(
+    store: &StoreArgs,
+    plan: &Plan,
+    keys: &Keys,
+    due: SystemTime,
+) -> Result<ControlFlow<u8, Taken>, Failure> {
+    let locks = store::connect(store, Some(plan.label.clone())).await?;
+    let ttl = plan.lock(&locks, &keys.names[0]).requested_ttl()?;
+    let settings = plan.settings(ttl, plan.max_hold)?;
     let outer = environment::outer_locks();
     let mut wanted = Wanted {
         store,
         locks: &locks,
-        limit: &args.limit,
-        parts: args.keys.iter().map(|key| (key.as_str(), options::lock(&locks, key, args, args.max_hold))).collect(),
-        is_any: args.any,
-        is_quiet: args.is_quiet(),
+        limit: &keys.limit,
+        parts: keys.names.iter().map(|key| (key.as_str(), plan.lock(&locks, key))).collect(),
+        is_any: keys.is_any,
+        is_quiet: plan.is_quiet(),
         outer: &outer,
     };
-    let job = history::job(&wanted, args, period, due)?;
+    let job = match &keys.recording {
+        Some(recording) => Some((history::job(&wanted, plan, recording, due)?, recording)),
+        None => None,
+    };
     let own = wanted.take_own().await?;
     // Work that is done needs no lock of its own.
-    if let Some(job) = job.as_ref().filter(|_| !own.is_empty())
+    if !own.is_empty()
+        && let Some((job, _)) = &job
         && let Some(run) = store::retry(store, || job.done()).await?
     {
-        history::report_done(&run, args);
+        history::report_done(&keys.names[0], &run, plan);
         return Ok(Break(0));
     }
-    let own = reenter(own, &mut wanted, args)?;
-    if args.verbose && !wanted.parts.is_empty() {
+    let own = reenter(own, &mut wanted, keys)?;
+    if plan.verbose && !wanted.parts.is_empty() {
         let prefix = store.prefix.as_ref().map_or_else(String::new, |prefix| format!(" with the prefix {prefix:?}"));
         print_message(&format!("asking {} for {}{prefix}", store::url(store)?, wanted.name()));
     }
     let (guards, job, usual) = match job {
-        Some(job) => match history::begin(&job, &wanted, args).await? {
+        Some((job, recording)) => match history::begin(&job, &wanted, plan, recording).await? {
             Continue(mut job) => {
                 let (guard, usual) = dlocks::internal::take_lock(&mut job).unzip();
                 (Vec::from_iter(guard), Some(job), usual.flatten())
@@ -94,17 +95,17 @@ async fn take_keys(store: &StoreArgs, args: &RunArgs, due: SystemTime) -> Result
         None => match wanted.acquire().await? {
             Acquired::Guards(guards) => (guards, None, None),
             Acquired::HeldByOthers(message) => {
-                if !args.is_quiet() {
+                if !plan.is_quiet() {
                     messages::queue(&message);
                 }
-                return Ok(Break(args.skip_code));
+                return Ok(Break(plan.skip_code));
             }
         },
     };
     let started = locks.clock().now();
-    let max_hold = usual.into_iter().chain(args.max_hold).min();
-    let settings = if usual.is_some() { options::settings(ttl, max_hold, args)? } else { settings };
-    let named = in_order(&args.keys, &own, &guards);
+    let max_hold = usual.into_iter().chain(plan.max_hold).min();
+    let settings = if usual.is_some() { plan.settings(ttl, max_hold)? } else { settings };
+    let named = in_order(&keys.names, &own, &guards);
     Ok(Continue(Taken { locks, guards, named, outer, job, settings, max_hold, started }))
 }
 
@@ -112,15 +113,15 @@ async fn take_keys(store: &StoreArgs, args: &RunArgs, due: SystemTime) -> Result
 fn reenter<'a>(
     mut own: Vec<(&'a str, Holding)>,
     wanted: &mut Wanted<'a>,
-    args: &RunArgs,
+    keys: &Keys,
 ) -> Result<Vec<(&'a str, Holding)>, Failure> {
-    if let Some(((key, _), option)) = own.first().zip(options::needing_own_lock(args)) {
+    if let Some(((key, _), option)) = own.first().zip(keys.needing_own_lock) {
         let message = format!(
             "this command already runs under the lock {key:?}; give {option} to the outer `dlock run`, or use another key"
         );
         return Err(Failure::new(USAGE, message));
     }
-    if args.any && !own.is_empty() {
+    if keys.is_any && !own.is_empty() {
         own.truncate(1);
         wanted.parts.clear();
     }

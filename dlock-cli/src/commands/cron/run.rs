@@ -1,0 +1,203 @@
+//! [`Run`]: one run of a line's command, under the supervisor of `dlock run`.
+
+use super::output;
+use crate::cli::StoreArgs;
+use crate::crontab::CronJob;
+use crate::environment::{self, Holding};
+use crate::exit::{Failure, LOST, SIGNAL};
+use crate::supervisor::{Fate, Leases, Leash, Output, Settings, Step, SupervisedCommand};
+use crate::{messages, text};
+use dlocks::internal::{End, next_time};
+use dlocks::{Held, Locks, LostCause, Moment};
+use std::ffi::{OsStr, OsString};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// The present runs. Each holds a receiver of the last signal that they must get.
+#[derive(Clone, Default)]
+pub(super) struct Runs(watch::Sender<Option<i32>>);
+
+impl Runs {
+    pub(super) fn join(&self) -> watch::Receiver<Option<i32>> {
+        self.0.subscribe()
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.0.receiver_count()
+    }
+
+    pub(super) fn signal(&self, number: i32) {
+        self.0.send_replace(Some(number));
+    }
+
+    pub(super) async fn ended(&self) {
+        self.0.closed().await;
+    }
+}
+
+pub(super) struct Run {
+    pub(super) job: Arc<CronJob>,
+    pub(super) locks: Locks,
+    pub(super) store: Arc<StoreArgs>,
+    /// With `overlap`, this lock is released when the run starts.
+    pub(super) held: Held,
+    pub(super) tags_output: bool,
+    /// A shutdown waits until this receiver of [`Runs`] is dropped.
+    pub(super) signals: watch::Receiver<Option<i32>>,
+}
+
+/// The end of a run that nothing has interrupted.
+enum Outcome {
+    Status(u8),
+    TimedOut,
+}
+
+impl Run {
+    /// Only the command's own status and its timeout are a success or a failure. Whatever else ends it, another replica may run it again.
+    pub(super) async fn carry_out(mut self) -> End {
+        let started = self.locks.clock().now();
+        match self.held.scheduled_at() {
+            Some(time) => log(&self.job, &format!("started for {}", text::time(time))),
+            None => log(&self.job, "started"),
+        }
+        let ended = self.supervise_with_output().await;
+        let took = text::duration(self.locks.clock().now().since(started));
+        let detail = match ended {
+            Ok(Outcome::Status(0)) => {
+                log(&self.job, &format!("succeeded after {took}"));
+                return End::Succeeded;
+            }
+            Ok(Outcome::Status(status)) => format!("exit status {status}"),
+            Ok(Outcome::TimedOut) => {
+                format!("timeout of {}", text::duration(self.job.options.timeout.unwrap_or_default()))
+            }
+            Err(failure) => {
+                log(&self.job, &format!("interrupted after {took}: {}", failure.message));
+                return End::Interrupted;
+            }
+        };
+        log(&self.job, &format!("failed with {detail} after {took}"));
+        End::Failed { log: detail.clone(), detail }
+    }
+
+    async fn supervise_with_output(&mut self) -> Result<Outcome, Failure> {
+        if !self.tags_output {
+            return self.supervise(Output::inherited()).await;
+        }
+        let (output, copying) = output::tagged(&self.job.key)?;
+        let ended = self.supervise(output).await;
+        copying.finish().await;
+        ended
+    }
+
+    /// Returns when the command and all that it has started have ended.
+    async fn supervise(&mut self, output: Output) -> Result<Outcome, Failure> {
+        let mut leash = self.start(output).await?;
+        // Dropping the set ends its task.
+        let mut warnings = JoinSet::new();
+        if !self.job.options.may_overlap
+            && let Some(time) = self.held.scheduled_at()
+        {
+            warnings.spawn(warn_of_blocked_times(self.job.clone(), time));
+        }
+        let mut was_signalled = false;
+        let fate = loop {
+            match leash.next(self.next_signal()).await? {
+                Step::Caller(number) => {
+                    was_signalled = true;
+                    leash.command.signal(number, 1).await;
+                }
+                Step::Exited(_) => {}
+                Step::Ended(fate) => break fate,
+            }
+        };
+        match fate {
+            Fate::Lost(cause) => Err(lost(cause.unwrap_or(LostCause::Expired))),
+            Fate::TimedOut => Ok(Outcome::TimedOut),
+            _ if was_signalled || leash.command.was_signalled_directly() => Err(shut_down()),
+            Fate::NotExecuted(status) if status > SIGNAL => Err(shut_down()),
+            Fate::Finished(status) | Fate::NotExecuted(status) => Ok(Outcome::Status(status)),
+        }
+    }
+
+    async fn start(&self, output: Output) -> Result<Leash, Failure> {
+        let settings = Settings { linger: Duration::MAX, signal_all: true, ..Settings::for_hold_of(self.held.ttl()) };
+        let mut leases = Leases { clock: self.locks.clock().clone(), held: Vec::new(), limit: Moment::MAX };
+        let mut lock_keeper = None;
+        if !self.job.options.may_overlap {
+            leases.held.push(self.held.clone());
+            lock_keeper = self.locks.backend().liveness_fd();
+        }
+        let deadline = leases.first_deadline(settings).await.map_err(lost)?;
+        if self.signals.borrow().is_some() {
+            return Err(shut_down());
+        }
+        let words = [self.job.variables.shell(), OsStr::new("-c"), &self.job.command].map(OsStr::to_owned);
+        let command =
+            SupervisedCommand::start_unattended(&words, &self.variables(), output, deadline, settings, lock_keeper)?;
+        let mut leash = Leash::new(command, leases, settings, deadline);
+        if let Some(timeout) = self.job.options.timeout {
+            leash.set_timeout(timeout);
+        }
+        Ok(leash)
+    }
+
+    /// Cancel-safe.
+    async fn next_signal(&mut self) -> i32 {
+        if self.signals.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+        self.signals.borrow().unwrap_or_default()
+    }
+
+    fn variables(&self) -> Vec<(&str, Option<OsString>)> {
+        let of_file = self.job.variables.iter().chain([("SHELL", self.job.variables.shell())]);
+        let mut of_run = vec![environment::scheduled_at(&self.held)];
+        // The token of a lock that is in memory or released would mislead a resource.
+        if !self.job.is_local() && !self.job.options.may_overlap {
+            let named = [(self.job.key.clone(), Holding::of(&self.held))];
+            of_run.extend(environment::for_command(&self.store, &named, &[]));
+        }
+        let of_run = of_run.into_iter().map(|(name, value)| (name, value.map(OsString::from)));
+        of_file.map(|(name, value)| (name, Some(value.to_owned()))).chain(of_run).collect()
+    }
+}
+
+/// The message has the line's number, because generated lines have keys that look alike.
+pub(super) fn log(job: &CronJob, message: &str) {
+    messages::queue(&format!("{}: {message} (line {})", job.key, job.line));
+}
+
+/// Logs each later time that can't start while the run for `scheduled_at` holds the lock.
+async fn warn_of_blocked_times(job: Arc<CronJob>, scheduled_at: SystemTime) {
+    const ADVICE: &str = "`# dlock: overlap` starts each time anyway, and `# dlock: timeout=DURATION` ends a long run";
+    let time_after = |time| job.schedules.iter().filter_map(|schedule| next_time(schedule, time).ok()).min();
+    let Some(mut blocked) = time_after(scheduled_at) else { return };
+    tokio::time::sleep(time_until(blocked)).await;
+    log(&job, &format!("warning: this run has reached the job's next time, which must wait for it; {ADVICE}"));
+    // If the clock has jumped ahead, the times in between get no message.
+    while let Some(next) = time_after(blocked.max(SystemTime::now())) {
+        let period = next.duration_since(blocked).unwrap_or_default();
+        let lost_at = blocked + period.min(job.options.late.unwrap_or(Duration::MAX));
+        tokio::time::sleep(time_until(lost_at)).await;
+        log(
+            &job,
+            &format!("warning: the time {} is lost, because an earlier run still works; {ADVICE}", text::time(blocked)),
+        );
+        blocked = next;
+    }
+}
+
+pub(super) fn time_until(time: SystemTime) -> Duration {
+    time.duration_since(SystemTime::now()).unwrap_or_default()
+}
+
+fn lost(cause: LostCause) -> Failure {
+    Failure::new(LOST, format!("the lock was lost: {cause}"))
+}
+
+fn shut_down() -> Failure {
+    Failure::new(LOST, "a signal has ended the command")
+}
