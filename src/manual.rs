@@ -2,7 +2,7 @@
 //!
 //! | kind | pages |
 //! |---|---|
-//! | guides | [take a lock](take_a_lock), [run a job](run_a_job), [elect a leader](elect_a_leader), [limit concurrency](limit_concurrency), [protect data](protect_data), [run a pipeline](run_a_pipeline), [test your code](test_your_code), [monitor], [replace your lock](replace_your_lock), [change the store](change_the_store) |
+//! | guides | [take a lock](take_a_lock), [run a job](run_a_job), [run a crontab](run_a_crontab), [elect a leader](elect_a_leader), [limit concurrency](limit_concurrency), [protect data](protect_data), [run a pipeline](run_a_pipeline), [test your code](test_your_code), [monitor], [replace your lock](replace_your_lock), [change the store](change_the_store) |
 //! | reference | [stores], [URLs](urls), [command], [crontabs](crontab), [Python](python), [jobs], [fencing], [moves], [metrics], [costs], [outages], [troubleshooting] |
 //! | promises | [safety], [compatibility], [performance] |
 //!
