@@ -154,10 +154,10 @@ fn dispatcher_starts_each_time_once_across_a_deployment() {
         new.push(Replica::start(&store, &round.to_string(), &crontab));
         replica.signal(Signal::TERM);
     }
-    store.wait_for_entries("tick", 20);
+    store.wait_for_entries("tick", 22);
     let listed = |what| crate::printed(&store, &[what, "--json"]).lines().count();
     assert!(listed("jobs") == 1 && listed("ls") <= 2, "a run has a job or a lock of its own");
-    assert!(store.cron_job("tick")["runs"].as_array().unwrap().len() < 20);
+    assert!(store.cron_job("tick")["runs"].as_array().unwrap().len() <= 20, "the history keeps growing");
     fs::write(store.path("go"), "").unwrap();
     new.into_iter().for_each(|replica| drop(replica.stop()));
     assert_eq!(old.map(|mut replica| replica.exit_code()), [Some(0); 3]);

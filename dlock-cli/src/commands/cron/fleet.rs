@@ -124,7 +124,7 @@ impl Member {
 
     /// FNV-1a of the sorted keys. Replicas of different releases compare it, so it must never change.
     fn fingerprint(&self) -> String {
-        let bytes = self.jobs.keys().flat_map(|key| key.bytes().chain([b'\n']));
+        let bytes = self.jobs.keys().flat_map(|key| key.bytes().chain(std::iter::once(b'\n')));
         let hash =
             bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
         format!("{hash:016x}")
@@ -158,7 +158,7 @@ impl Member {
 
     async fn reinstate_own_jobs(&self) -> dlocks::Result<()> {
         for (key, job) in &self.jobs {
-            if unless_damaged(reinstate(job).await)? == Some(true) {
+            if unless_damaged(Box::pin(reinstate(job)).await)? == Some(true) {
                 messages::queue(&format!("{key}: no longer retired, because this replica has it"));
             }
         }
@@ -178,7 +178,7 @@ impl Member {
             if self.replica_with_other_jobs().await?.is_some() {
                 return Ok(());
             }
-            if let Some(Some(retired)) = unless_damaged(retire(&self.locks.job(key)).await)? {
+            if let Some(Some(retired)) = unless_damaged(Box::pin(retire(&self.locks.job(key))).await)? {
                 self.retired.insert(key.to_owned(), self.locks.clock().now() + ROLLOUT);
                 messages::queue(&format!(
                     "{key}: retired, because it has left the crontab; it leaves {} behind",
@@ -194,7 +194,7 @@ impl Member {
         let now = self.locks.clock().now();
         self.retired.retain(|_, until| now < *until);
         for key in self.retired.keys() {
-            if let Some(Some(_)) = unless_damaged(retire(&self.locks.job(key)).await)? {
+            if let Some(Some(_)) = unless_damaged(Box::pin(retire(&self.locks.job(key))).await)? {
                 messages::queue(&format!("{key}: retired again, because another process has used it since"));
             }
         }

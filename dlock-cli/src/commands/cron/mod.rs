@@ -25,6 +25,8 @@ use std::time::Duration;
 const SAME_SIGNAL: Duration = Duration::from_millis(50);
 /// How long the store may take to record the runs that a second signal has ended.
 const LAST_RECORDS: Duration = Duration::from_secs(2);
+/// How long a replica without runs tries to leave the fleet. An outage must not use up a container's grace period.
+const TIME_TO_LEAVE: Duration = Duration::from_secs(3);
 
 pub(crate) async fn cron(store: &StoreArgs, args: &CronArgs, signals: &mut Signals) -> Result<ExitCode, Failure> {
     supervisor::check_system()?;
@@ -52,6 +54,7 @@ pub(crate) async fn cron(store: &StoreArgs, args: &CronArgs, signals: &mut Signa
         }
     }
     let status = shut_down(replica, signals).await;
+    signals.finish(tokio::time::timeout(TIME_TO_LEAVE, store::close(store))).await;
     signals.finish(output::flush()).await;
     Ok(status.into())
 }

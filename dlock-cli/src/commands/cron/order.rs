@@ -139,7 +139,7 @@ impl Peer {
     }
 
     async fn read(&self) -> dlocks::Result<Option<OpenTime>> {
-        let Some(mut open) = open_time(&self.job, self.spawned_at).await? else { return Ok(None) };
+        let Some(mut open) = Box::pin(open_time(&self.job, self.spawned_at)).await? else { return Ok(None) };
         if open.running_since.is_some() {
             // A run that has crashed starts anew, so it has no head start.
             open.running_since = match self.job.history().await?.runs.first() {
