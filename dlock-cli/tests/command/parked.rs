@@ -1,10 +1,7 @@
 //! Tests locks that the store keeps after `dlock` has exited: `run --exit-early`, and tickets.
 #![cfg(unix)]
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{SOON, TestStore, on_every, stderr, wait_for_exit};
+use crate::common::{SOON, TestStore, on_every, stderr, wait_for_exit};
 use std::io::{Read, Write};
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};

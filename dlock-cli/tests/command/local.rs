@@ -1,9 +1,6 @@
 //! Tests `dlock run` with a lock file, for example in containers, on a full disk, and after the supervisor is killed.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{SOON, TestStore, assert_no_overlap, endless_script, short_script, stderr, wait_for_exit};
+use crate::common::{SOON, TestStore, assert_no_overlap, endless_script, short_script, stderr, wait_for_exit};
 use dlock_fixtures::wait_until;
 use rusqlite::Connection;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};

@@ -1,8 +1,6 @@
 //! Tests crowds of tasks, holders and keys, and the limits of tokens.
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
+use crate::support::{Hooked, SECOND, Step, client, expect_empty, queued};
 use dlock_core::backend::Request;
 use dlock_core::memory::Memory;
 use dlock_core::record::Record;
@@ -11,7 +9,6 @@ use futures_util::future::try_join_all;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use support::{Hooked, SECOND, Step, client, expect_empty, queued};
 use tokio::task::JoinSet;
 
 /// Lets each of the locks wait behind another client, and checks how many entries they have in the store's queue.

@@ -1,6 +1,5 @@
 //! Tests URLs, secret files and certificates as users have them, and `dlock doctor`, against real servers.
 #![cfg(unix)]
-#![allow(clippy::unwrap_used)]
 
 mod certificates;
 mod doctor;

@@ -1,5 +1,4 @@
 //! Tests that a client's bursts leave room for its renewals, and delay no report of an outage (rule K5).
-#![allow(clippy::unwrap_used)]
 
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore, Parked};

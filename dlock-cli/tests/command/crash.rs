@@ -1,9 +1,6 @@
 //! Tests `dlock run` when a process or a server fails. The commands of two holders must never run at the same time.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{
+use crate::common::{
     FreeAfterKill, SOON, TestStore, assert_no_overlap, endless_script, on_every, short_script, wait_for_exit,
 };
 use rustix::process::{Pid, Signal, kill_process};

@@ -1,9 +1,6 @@
 //! Tests the commands `ls`, `show`, `break`, `check` and `completions`.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{SOON, TestStore, on_every, stderr};
+use crate::common::{SOON, TestStore, on_every, stderr};
 use std::process::{Command, Stdio};
 
 fn stdout(store: &TestStore, arguments: &[&str]) -> String {

@@ -1,6 +1,6 @@
 //! Tests certificates and keys as editors and secret stores save them, against servers that demand a client certificate.
 
-use crate::{User, expect};
+use super::{User, expect};
 use dlock_fixtures::{Server, free_port};
 
 /// Makes an authority, a server's certificate, and several kinds of client certificates and keys.

@@ -1,9 +1,6 @@
 //! Tests `dlock init`, and the errors that users see without it.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{TestStore, stderr};
+use crate::common::{TestStore, stderr};
 
 #[test]
 fn init_reports_a_store_that_needs_no_set_up() {

@@ -1,6 +1,6 @@
 //! Tests that all users of a database share one table, and that a password may expire.
 
-use crate::{User, expect};
+use super::{User, expect};
 use dlock_fixtures::PostgresServer;
 
 #[test]
@@ -21,7 +21,7 @@ fn users_with_their_own_schemas_share_one_table_or_are_refused() {
     expect(
         user.dlock(
             &batch,
-            &[&["run", "k", "--", "env", "-u", "DLOCK_SCOPE", crate::DLOCK, "--url", &shared], crate::TRY].concat(),
+            &[&["run", "k", "--", "env", "-u", "DLOCK_SCOPE", super::DLOCK, "--url", &shared], super::TRY].concat(),
         ),
         75,
         &[],

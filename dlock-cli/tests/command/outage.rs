@@ -1,9 +1,6 @@
 //! If the store is down, `dlock` must never report that another client holds the lock.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{Replica, SOON, TestStore, stderr, wait_for_exit};
+use crate::common::{Replica, SOON, TestStore, stderr, wait_for_exit};
 use dlock_fixtures::{RedisServer, wait_until, with_parameters};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};

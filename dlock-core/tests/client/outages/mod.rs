@@ -1,6 +1,6 @@
 //! When calls give up. `table` checks the cells of `docs/reference/outages.md`.
 
-#[path = "../pieces/events.rs"]
+#[path = "../../pieces/events.rs"]
 #[allow(dead_code)]
 mod events;
 mod holders;

@@ -1,6 +1,6 @@
 //! Tests `dlock doctor`, and the verdicts of `init` and `check`, on sound and on risky servers.
 
-use crate::{SECRET, User, expect};
+use super::{SECRET, User, expect};
 use dlock_fixtures::{RedisOptions, RedisServer, free_port};
 
 /// Checks the exit status, and that exactly these topics have a warning or a failure.
@@ -10,7 +10,7 @@ fn examine(url: &str, code: i32, topics: &[&str]) {
     let (status, text) = user.dlock(url, &["doctor"]);
     println!("{text}exit status {status}\n");
     assert!(status == code && text.lines().count() <= 10, "{status} {text}");
-    let output = user.program(crate::DLOCK).args(["doctor", "--json", "--url", url]).output().unwrap();
+    let output = user.program(super::DLOCK).args(["doctor", "--json", "--url", url]).output().unwrap();
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let findings = report["findings"].as_array().unwrap().iter();
     let bad = findings.filter(|finding| finding["severity"] == "warning" || finding["severity"] == "failure");

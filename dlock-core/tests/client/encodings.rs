@@ -1,5 +1,4 @@
 //! Property tests for encoded values (records, keys and URLs) and for the estimate of a store's clock.
-#![allow(clippy::unwrap_used)]
 
 use dlock_core::record::{ClockReading, Entry, Holder, Record, StoreClock, StoreTime, Waiter};
 use dlock_core::{ErrorKind, HolderId, LockKey, Mode, Moment, StoreUrl};

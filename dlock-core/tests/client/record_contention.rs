@@ -1,5 +1,4 @@
 //! Tests how clients share a contended lock if the store is slow and the waiters poll. The tests use a simulated clock.
-#![allow(clippy::unwrap_used)]
 
 use async_trait::async_trait;
 use dlock_core::memory::{Memory, MemoryStore};

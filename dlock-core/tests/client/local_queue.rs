@@ -1,15 +1,12 @@
 //! Tests how the tasks of one client pass a lock to each other (rules T1 to T5).
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
+use crate::support::{SECOND, builder, eventually, expect_empty, poll_once, queued};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, FencingToken, Locks, LostCause, Moment};
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use support::{SECOND, builder, eventually, expect_empty, poll_once, queued};
 use tokio::task::JoinSet;
 
 fn client(memory: &Memory, window: Duration) -> Locks {

@@ -1,9 +1,6 @@
 //! Tests the options, signals and exit codes of `dlock run`.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{SOON, TestStore, assert_no_overlap, on_every, short_script, stderr, wait_for_exit};
+use crate::common::{SOON, TestStore, assert_no_overlap, on_every, short_script, stderr, wait_for_exit};
 use dlock_fixtures::{RedisServer, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
@@ -335,7 +332,7 @@ fn background_processes_end_before_the_lock_is_free() {
 fn max_hold_ends_the_command() {
     let store = TestStore::local();
     let child = store.start(
-        &["run", "--ttl", "3s", "--max-hold", "1500ms", "k", "--", "sh", "-c", &common::endless_script("first")],
+        &["run", "--ttl", "3s", "--max-hold", "1500ms", "k", "--", "sh", "-c", &crate::common::endless_script("first")],
         "first works",
     );
     let (code, messages) = wait_for_exit(child, SOON);
@@ -427,8 +424,8 @@ fn durations_default_to_seconds_and_the_url_can_come_from_a_file() {
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn command_is_killed_even_if_the_supervisor_is_stopped() {
     let mut store = TestStore::redis();
-    let child =
-        store.start(&["run", "--ttl", "3s", "k", "--", "sh", "-c", &common::endless_script("first")], "first works");
+    let child = store
+        .start(&["run", "--ttl", "3s", "k", "--", "sh", "-c", &crate::common::endless_script("first")], "first works");
     kill_process(first_child(Pid::from_child(&child)), Signal::STOP).unwrap();
     store.kill_server();
     let (code, messages) = wait_for_exit(child, SOON);

@@ -3,7 +3,7 @@
 //! If `DLOCK_TEST_RELEASED` names the `dlock` of a release, each row also checks that the two versions never both get a lock under the
 //! same setting.
 
-use crate::{DLOCK, SECRET, TRY, User, ran};
+use super::{DLOCK, SECRET, TRY, User, ran};
 use dlock_fixtures::{Certificate, RedisOptions, RedisServer};
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -17,7 +17,7 @@ fn check(user: &User, section: &str, clean: &str, port: u16, values: &[(&str, St
         values.iter().fold(text, |text, (name, value)| text.replace(&format!("{{{name}}}"), value))
     };
     let clean = fill(clean);
-    crate::expect(user.dlock(&clean, &["init"]), 0, &[]);
+    super::expect(user.dlock(&clean, &["init"]), 0, &[]);
     let mut holder = user.program(DLOCK);
     holder.args(["run", "--url", &clean, "k", "--", "sh", "-c", "echo holds; read line"]);
     let mut holder = holder.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

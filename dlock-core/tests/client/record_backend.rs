@@ -1,5 +1,4 @@
 //! Tests [`RecordBackend`] on a store that counts its requests and can lose replies.
-#![allow(clippy::unwrap_used)]
 
 use async_trait::async_trait;
 use dlock_core::memory::{Memory, MemoryStore};

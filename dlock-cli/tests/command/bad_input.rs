@@ -1,9 +1,6 @@
 //! For each kind of invalid input, `dlock` prints a specific error, returns the matching exit code, and runs no command.
-#![allow(clippy::unwrap_used)]
 
-mod common;
-
-use common::{TestStore, on_every, stderr};
+use crate::common::{TestStore, on_every, stderr};
 use dlock_fixtures::{RedisOptions, RedisServer, free_port};
 use std::process::Command;
 

@@ -1,14 +1,11 @@
 //! Tests the application API with the in-memory backend.
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
+use crate::support::{SECOND, builder, client, expect_empty, poll_once, queued};
 use dlock_core::memory::Memory;
 use dlock_core::{Clock, ErrorKind, LockKey, LostCause, StoreUrl};
 use futures_util::StreamExt;
 use std::pin::pin;
 use std::time::Duration;
-use support::{SECOND, builder, client, expect_empty, poll_once, queued};
 
 #[tokio::test]
 async fn a_released_lock_goes_to_the_next_waiter() {
@@ -167,7 +164,7 @@ fn a_waiting_call_ends_with_the_runtime_of_its_client() {
         waits.send(()).unwrap();
         acquire.await.map(drop)
     });
-    is_waiting.recv().unwrap();
+    is_waiting.recv_timeout(60 * SECOND).unwrap();
     drop(clients);
     let ended = callers.block_on(async { tokio::time::timeout(30 * SECOND, waiting).await.unwrap().unwrap() });
     assert_eq!(ended.unwrap_err().kind(), ErrorKind::Closed);

@@ -1,6 +1,5 @@
 //! Tests a lock record with long random sequences of events from three clients. The model checker in `testing/model-check` covers
 //! all short sequences.
-#![allow(clippy::unwrap_used)]
 
 use dlock_core::record::{AcquireKind, AcquireOutcome, Entry, ExpiryView, MAX_QUEUE, Record, StoreNow, StoreTime};
 use dlock_core::{HolderId, Mode, drift};

@@ -1,8 +1,6 @@
 //! Tests clients in programs that block, park or lack a runtime, and clients whose store is down at the start.
-#![allow(clippy::unwrap_used)]
 
-mod support;
-
+use crate::support::{Hooked, SECOND, Step, builder};
 use dlock_core::backend::Driver;
 use dlock_core::memory::Memory;
 use dlock_core::{Capabilities, Config, Error, ErrorKind, LockBackend, LockKey, Locks, LostCause, Registry, blocking};
@@ -10,7 +8,6 @@ use futures_util::FutureExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
-use support::{Hooked, SECOND, Step, builder};
 use tokio::runtime::{Builder, Runtime};
 
 fn single_thread() -> Runtime {
@@ -77,7 +74,7 @@ async fn task_that_is_blocked_together_with_the_runtime_goes_on_waiting() {
     let locks = builder(&Memory::new()).op_timeout(SECOND / 100).build().unwrap();
     let guard = locks.lock("a").acquire().await.unwrap();
     let mut waiting = locks.lock("a").acquire();
-    assert!(support::poll_once(&mut waiting).await.is_none());
+    assert!(crate::support::poll_once(&mut waiting).await.is_none());
     std::thread::sleep(SECOND + SECOND / 5);
     guard.release().await.unwrap();
     waiting.await.unwrap().release().await.unwrap();

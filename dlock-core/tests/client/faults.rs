@@ -1,18 +1,10 @@
 //! Tests with a store that rejects requests, or loses or delays its replies.
-#![allow(clippy::unwrap_used)]
 
-// A dependency on the suite would compile all of it for every test of this crate.
-mod outages;
-#[path = "../../conformance-tests/src/refusals.rs"]
-#[allow(unreachable_pub)]
-mod refusals;
-mod support;
-
+use crate::support::{Hooked, SECOND, Step, client, poll_once, queued};
 use dlock_core::{Effect, Error, ErrorKind, HolderId, Locks, Result};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use support::{Hooked, SECOND, Step, client, poll_once, queued};
 use tokio::sync::watch;
 
 fn unavailable() -> Error {
@@ -47,7 +39,7 @@ fn refusing(refuses: &watch::Sender<bool>) -> (Arc<Hooked>, watch::Receiver<usiz
 async fn refused_requests_are_never_reported_as_contention() {
     let (backend, _) = refusing(&watch::Sender::new(true));
     let locks = Locks::builder(backend).op_timeout(SECOND / 5).build().unwrap();
-    let error = refusals::assert_never_contended(&locks, "no memory").await;
+    let error = crate::refusals::assert_never_contended(&locks, "no memory").await;
     assert!(error.chain().to_string().contains("no memory left"), "the cause is missing: {}", error.chain());
 }
 

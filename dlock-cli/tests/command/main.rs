@@ -1,0 +1,14 @@
+//! The tests of single commands, in one program.
+#![allow(clippy::unwrap_used)]
+
+mod bad_input;
+#[path = "../common/mod.rs"]
+mod common;
+mod crash;
+mod init;
+mod inspect;
+mod local;
+mod outage;
+mod parked;
+mod run;
+mod urls;

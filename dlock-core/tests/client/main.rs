@@ -1,0 +1,20 @@
+//! The tests of locks and of the record engine, in one program.
+#![allow(clippy::unwrap_used)]
+
+#[path = "../support/mod.rs"]
+mod support;
+// A dependency on the suite would compile all of it for every test of this crate.
+mod bursts;
+mod crowds;
+mod encodings;
+mod faults;
+mod local_queue;
+mod locks;
+mod outages;
+mod record_backend;
+mod record_contention;
+mod record_properties;
+#[path = "../../../conformance-tests/src/refusals.rs"]
+#[allow(unreachable_pub)]
+mod refusals;
+mod runtimes;
