@@ -9,9 +9,12 @@ mod commit_5c2d6800;
 mod commit_7c605ca7;
 mod commit_953303f;
 #[rustfmt::skip]
+mod commit_9a961fdc;
+#[rustfmt::skip]
 mod commit_a3f40433;
 #[rustfmt::skip]
 mod commit_b98f3f50;
+mod hidden_9a961fdc;
 
 /// A type from outside dlock, which implements dlock's traits.
 struct Outside<T>(std::marker::PhantomData<fn() -> T>);
