@@ -142,3 +142,20 @@ fn error_for_a_missing_sql_table_names_dlock_init() {
     assert_eq!(refused.status.code(), Some(78), "{}", stderr(&refused));
     assert!(stderr(&refused).contains("CREATE TABLE IF NOT EXISTS other_locks"), "{}", stderr(&refused));
 }
+
+#[cfg(feature = "sql")]
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn init_names_the_transaction_that_delays_its_index() {
+    let server = dlock_fixtures::PostgresServer::start_with(&["max_prepared_transactions=1"], None);
+    let store = TestStore { url: server.url() + "?op_timeout=1m", ..TestStore::local() };
+    assert!(store.output(&["init"]).status.success());
+    server.sql("INSERT INTO dlock_locks SELECT n, 1, '', '', NULL, 0, now() FROM generate_series(1, 10000) n");
+    server.sql("BEGIN; LOCK dlock_locks IN SHARE MODE; PREPARE TRANSACTION 'open'");
+    let log = store.path("messages");
+    let mut init = store.dlock(&["init"]).stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
+    let is_named = || std::fs::read_to_string(&log).unwrap().contains("waits for a prepared transaction");
+    dlock_fixtures::wait_until("the message", std::time::Duration::from_secs(60), is_named);
+    init.kill().unwrap();
+    init.wait().unwrap();
+}

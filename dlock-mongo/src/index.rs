@@ -129,6 +129,7 @@ async fn build(locks: &Collection) -> Result<()> {
         Some(built) => built,
         None => {
             tracing::warn!(
+                target: "dlock::init",
                 "building the index for listings, which waits for open transactions on {} and reads every document; locks work meanwhile",
                 locks.namespace()
             );

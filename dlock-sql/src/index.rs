@@ -190,7 +190,7 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
             }
             let report = self.report().await;
             if report != reported {
-                tracing::warn!("{report}; locks work meanwhile");
+                tracing::warn!(target: "dlock::init", "{report}; locks work meanwhile");
                 reported = report;
             }
         }
@@ -210,9 +210,11 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
         if let Some(blocker) = &self.sql.blocker
             && let Ok(Some(Row { token: Some(process), .. })) = self.ask(blocker).await
         {
-            return format!(
-                "the index for listings of {table} waits for the transaction of the server's process {process} to end (see pg_stat_activity)"
-            );
+            let awaited = match process {
+                0 => "a prepared transaction to end (see pg_prepared_xacts)".to_owned(),
+                _ => format!("the transaction of the server's process {process} to end (see pg_stat_activity)"),
+            };
+            return format!("the index for listings of {table} waits for {awaited}");
         }
         format!("building the index for listings, which reads every row of {table}")
     }
