@@ -45,8 +45,6 @@ pub struct IndexStatements {
     pub blocker: Option<String>,
     /// Whether an interrupted build leaves its index behind.
     pub can_be_unfinished: bool,
-    /// Whether a needless index is worth a warning.
-    pub is_costly: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -230,7 +228,7 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
                     "the index for listings slows each write, and helps only from {MANY_ROWS} unused locks on; unless you expect that \
                      many, run {drop}"
                 );
-                if self.sql.is_costly { diagnosis.warn("index", advice) } else { diagnosis.ok("index", advice) }
+                diagnosis.ok("index", advice);
             }
             State::Building => diagnosis.unknown("index", BUILDING),
             State::Missing | State::Unfinished if idle >= MANY_ROWS => diagnosis.warn(

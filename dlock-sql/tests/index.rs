@@ -97,7 +97,9 @@ async fn table_with_few_keys_gets_no_index_and_doctor_says_how_to_drop_one() {
         fill(&server, 1).await;
         assert!(!init(server.url()).await.contains("index"));
         add_released_index(&server);
-        follow(&server, &finding(&server.url(), "index").await.unwrap());
+        let needless = finding(&server.url(), "index").await.unwrap();
+        assert_eq!(needless.severity, Severity::Ok, "an upgrade must not change the exit status of `dlock doctor`");
+        follow(&server, &needless);
         let index = finding(&server.url(), "index").await.unwrap();
         assert!(index.severity == Severity::Ok && index.message.contains("need no index"), "{index:?}");
     }

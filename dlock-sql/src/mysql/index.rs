@@ -25,6 +25,5 @@ pub(super) fn statements(table: &str, is_table: &str, claim: &str) -> IndexState
         drop: format!("DROP INDEX in_use ON {table}"),
         blocker: None,
         can_be_unfinished: false,
-        is_costly: false,
     }
 }

@@ -41,7 +41,5 @@ pub(super) fn statements(table: &str) -> IndexStatements {
         drop: format!("DROP INDEX CONCURRENTLY IF EXISTS {schema}{name}"),
         blocker: Some(format!("SELECT min((pg_blocking_pids(pid))[1])::bigint AS token FROM {builders}")),
         can_be_unfinished: true,
-        // No update is heap-only, so each one adds entries to both indexes.
-        is_costly: true,
     }
 }
