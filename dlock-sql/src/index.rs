@@ -45,8 +45,6 @@ pub struct IndexStatements {
     pub blocker: Option<String>,
     /// Whether an interrupted build leaves its index behind.
     pub can_be_unfinished: bool,
-    /// Whether a needless index is worth a warning.
-    pub is_costly: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,7 +188,7 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
             }
             let report = self.report().await;
             if report != reported {
-                tracing::warn!("{report}; locks work meanwhile");
+                tracing::warn!(target: "dlock::init", "{report}; locks work meanwhile");
                 reported = report;
             }
         }
@@ -210,9 +208,11 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
         if let Some(blocker) = &self.sql.blocker
             && let Ok(Some(Row { token: Some(process), .. })) = self.ask(blocker).await
         {
-            return format!(
-                "the index for listings of {table} waits for the transaction of the server's process {process} to end (see pg_stat_activity)"
-            );
+            let awaited = match process {
+                0 => "a prepared transaction to end (see pg_prepared_xacts)".to_owned(),
+                _ => format!("the transaction of the server's process {process} to end (see pg_stat_activity)"),
+            };
+            return format!("the index for listings of {table} waits for {awaited}");
         }
         format!("building the index for listings, which reads every row of {table}")
     }
@@ -228,7 +228,7 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
                     "the index for listings slows each write, and helps only from {MANY_ROWS} unused locks on; unless you expect that \
                      many, run {drop}"
                 );
-                if self.sql.is_costly { diagnosis.warn("index", advice) } else { diagnosis.ok("index", advice) }
+                diagnosis.ok("index", advice);
             }
             State::Building => diagnosis.unknown("index", BUILDING),
             State::Missing | State::Unfinished if idle >= MANY_ROWS => diagnosis.warn(
