@@ -76,9 +76,12 @@ impl Member {
     async fn serve(mut self, mut jobs: watch::Receiver<Jobs>) {
         let mut changed = jobs.changed().await;
         while changed.is_ok() {
+            let earlier = self.fingerprint();
             self.jobs = jobs.borrow_and_update().clone();
             self.retired.retain(|key, _| !self.jobs.contains_key(key));
-            self.join_at = Moment::MIN;
+            if self.fingerprint() != earlier {
+                self.join_at = Moment::MIN;
+            }
             self.reinstate_at = self.locks.clock().now() + LOOK_EVERY;
             self.others = Others::Unknown;
             changed = tokio::select! {
