@@ -49,8 +49,12 @@ impl Outage {
 }
 
 async fn fails<T>(what: &str, call: impl Future<Output = Result<T>>) {
+    fails_within(OP_TIMEOUT, what, call).await;
+}
+
+async fn fails_within<T>(limit: Duration, what: &str, call: impl Future<Output = Result<T>>) {
     testing(|| Some(what.to_owned()), async {
-        match in_time(OP_TIMEOUT, what, call).await {
+        match in_time(limit, what, call).await {
             Ok(_) => panic!("{what} succeeded without the store"),
             Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable, "{what}: {}", error.chain()),
         }
@@ -75,6 +79,8 @@ async fn calls_fail_in_time(context: &CaseContext, outage: Outage) {
     let waited = request("b");
     let seen = context.name("a");
     let key = context.key("broken");
+    // A call that waits tries once more after an unanswered request (rule K7).
+    let tries = if matches!(outage, Outage::Silent) { 2 } else { 1 };
     tokio::join!(
         fails("connecting", context.harness.proxied_client(&proxy, OP_TIMEOUT)),
         fails("try_acquire", client.try_acquire(&tried)),
@@ -95,7 +101,7 @@ async fn calls_fail_in_time(context: &CaseContext, outage: Outage) {
         fails("inspect", locks.inspect(&seen)),
         fails("list", locks.list(context.prefix()).try_collect::<Vec<_>>()),
         fails("try_acquire of an application", locks.lock(context.name("c")).try_acquire()),
-        fails("acquire of an application", locks.lock(context.name("d")).acquire()),
+        fails_within(tries * OP_TIMEOUT, "acquire of an application", locks.lock(context.name("d")).acquire()),
     );
     proxy.heal().await;
     retry("connecting after an outage", async || context.harness.proxied_client(&proxy, OP_TIMEOUT).await).await;

@@ -47,7 +47,7 @@ const VERSIONS: &[Version] = &[
         name: "mysql-8.4",
         replaces: "mysqld",
         install: || conda(&["mysql-server=8.4.2", "mysql-client=8.4.2"], "mysqld"),
-        tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting", "dlock-sql/store", "dlock-sql/backlog"],
+        tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting", "dlock-sql/list", "dlock-sql/backlog"],
         short: &[
             ("dlock-sql/mariadb", Part::Groups("harness,basics,exclusion,record_store,notes")),
             ("dlock-sql/backlog", Part::Tests(&["requests_that_gather_share_a_statement"])),
