@@ -211,9 +211,9 @@ pub(super) fn history(key: LockKey, facts: Facts<'_>) -> JobHistory {
 pub(super) fn can_retry(facts: Facts<'_>, id: Option<&str>) -> bool {
     let any_caller = Timetable { facts, rules: &Rules::default() };
     let mut tried_ids = facts.ledger.runs().iter().filter_map(Run::id);
-    let mut is_open = |tried: &str| any_caller.success(Target::Id(tried)).is_none();
+    let is_open = |tried: &str| any_caller.success(Target::Id(tried)).is_none();
     match id {
         Some(id) => tried_ids.any(|tried| tried == id) && is_open(id),
-        None => tried_ids.any(&mut is_open) || Outlook::for_operator(facts).is_some_and(|outlook| outlook.can_retry()),
+        None => tried_ids.any(is_open) || Outlook::for_operator(facts).is_some_and(|outlook| outlook.can_retry()),
     }
 }

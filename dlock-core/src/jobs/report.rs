@@ -104,10 +104,6 @@ impl Report {
         event!(warn, self, error = %error.chain(), "could not begin the job; trying again");
     }
 
-    pub(super) fn recovered(&self) {
-        event!(info, self, "the job reaches its store again");
-    }
-
     pub(super) fn plan_unchecked(&self, error: &Error) {
         event!(debug, self, error = %error.chain(), "could not check the job's stored schedule");
     }

@@ -32,8 +32,6 @@ const HEAD_START: Duration = Duration::from_secs(1);
 const SPREAD: Duration = Duration::from_millis(500);
 /// A replica compares its schedule with the stored plan this often.
 const PLAN_INTERVAL: Duration = Duration::from_secs(3_600);
-/// While the store keeps failing, a job repeats its warning this often.
-const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(super) struct Runner {
     job: Job,
@@ -49,8 +47,6 @@ pub(super) struct Runner {
     since: Millis,
     /// `None` until this replica has announced its schedule.
     check_plan_at: Option<Moment>,
-    /// The last warning about the store, while it keeps failing.
-    warned: Option<(ErrorKind, Moment)>,
     present: Present,
 }
 
@@ -104,7 +100,6 @@ impl Runner {
             times_forgotten: 0,
             since,
             check_plan_at: None,
-            warned: None,
             present: Present::default(),
         }
     }
@@ -129,9 +124,6 @@ impl Runner {
             let was_blocked_in = blocked_in.take();
             if tried.is_ok() {
                 retry.answered();
-                if self.warned.take().is_some() {
-                    call.report.recovered();
-                }
             }
             let next = match tried {
                 Ok(Try::Begun(guard)) => Box::pin(self.run(guard, &call)).await,
@@ -147,7 +139,9 @@ impl Runner {
                 }
                 Err(error) => match retry.judge(error) {
                     Verdict::Again(error) => {
-                        self.warn(&error, &call);
+                        if store.count_failure("job", &error) {
+                            call.report.trying_again(&error);
+                        }
                         Next::LookAt(store.clock.now() + retry.pause())
                     }
                     Verdict::TooLate(error) | Verdict::Final(error) => return Err(error),
@@ -214,14 +208,6 @@ impl Runner {
             None => clock.now() + WAIT_FOR_ID,
         };
         self.job.clone().wait().take_while_polled(call, ledger, Some(time_up)).await
-    }
-
-    fn warn(&mut self, error: &Error, call: &JobCall) {
-        let now = self.notes.store.clock.now();
-        if self.warned.is_none_or(|(kind, at)| kind != error.kind() || now >= at + WARNING_INTERVAL) {
-            self.warned = Some((error.kind(), now));
-            call.report.trying_again(error);
-        }
     }
 
     fn next_look(&self, call: &JobCall) -> Moment {

@@ -62,7 +62,9 @@ impl Job {
                 Ok(Try::Again | Try::Waiting(_)) => {}
                 Err(Verdict::Again(error)) => {
                     if error.kind() != ErrorKind::LeaseLost {
-                        call.report.trying_again(&error);
+                        if call.notes.store.count_failure("job", &error) {
+                            call.report.trying_again(&error);
+                        }
                         outage = Some(error);
                     }
                     retry.sleep().await;

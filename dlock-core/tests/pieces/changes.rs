@@ -189,7 +189,7 @@ async fn replica_that_loses_the_race_for_a_note_neither_pauses_nor_writes_again(
 }
 
 #[tokio::test(start_paused = true)]
-async fn outage_is_reported_at_its_beginning_and_its_end() {
+async fn due_job_warns_once_of_an_outage() {
     let fleet = Fleet::at("03-01 03:00");
     fleet.memory.set_available(false);
     fleet.spawn(&fleet.schedule(NIGHTLY));
@@ -197,5 +197,5 @@ async fn outage_is_reported_at_its_beginning_and_its_end() {
     assert_eq!(events::warnings().iter().filter(|warning| warning.contains("could not begin")).count(), 1);
     fleet.memory.set_available(true);
     pass(&fleet.clock, 5).await;
-    events::expect("INFO the job reaches its store again");
+    assert_eq!(fleet.ran(), ["03-01 03:02"]);
 }

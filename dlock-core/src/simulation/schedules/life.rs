@@ -140,7 +140,7 @@ impl Life {
             let mut script = locked(&script);
             let outcome = script.outcomes.pop().unwrap_or(Outcome::Success);
             let scheduled = millis_at(held.scheduled_at().unwrap());
-            script.starts.push(Start { times, scheduled, at: millis_at(held.clock().wall()), outcome });
+            script.starts.push(Start { times, scheduled, at: millis_at(held.clock().wall()), outcome, attempt: 0 });
             if outcome == Outcome::Crash {
                 memory.lose(held.name());
             }
@@ -322,7 +322,8 @@ impl Life {
             if !is_due && start.times.name == self.model.times.name {
                 return Err("a time has started that was not due".to_owned());
             }
-            self.model.starts.push(start);
+            let attempt = self.model.used(start.scheduled) + 1;
+            self.model.starts.push(Start { attempt, ..start });
             self.model.missed = None;
             self.model.has_dropped = false;
         }

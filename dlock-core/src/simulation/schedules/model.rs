@@ -25,6 +25,8 @@ pub(super) struct Start {
     pub(super) scheduled: Millis,
     pub(super) at: Millis,
     pub(super) outcome: Outcome,
+    /// Which attempt for its time this is, from 1.
+    pub(super) attempt: usize,
 }
 
 impl Start {
@@ -89,8 +91,19 @@ impl Model {
         self.pauses.iter().any(|pause| pause.contains(&time))
     }
 
+    /// The starts from this index on that the history keeps: the last twenty, and those that no success has superseded.
+    fn remembered(&self, from: usize) -> impl Iterator<Item = &Start> {
+        let last_success = self.starts.iter().rposition(|start| start.outcome == Outcome::Success);
+        let is_kept = move |index: &usize| {
+            index + 20 >= self.starts.len()
+                || last_success
+                    .is_none_or(|last| last == *index || self.starts[last].scheduled < self.starts[*index].scheduled)
+        };
+        (from..self.starts.len()).filter(is_kept).map(|index| &self.starts[index])
+    }
+
     pub(super) fn is_done(&self, time: Millis, times: &Times) -> bool {
-        self.starts.iter().any(|start| start.outcome == Outcome::Success && start.counts_for(time, times))
+        self.remembered(0).any(|start| start.outcome == Outcome::Success && start.counts_for(time, times))
     }
 
     pub(super) fn has_begun(&self, time: Millis) -> bool {
@@ -99,10 +112,15 @@ impl Model {
 
     /// The starts that have used an attempt of this time.
     pub(super) fn attempts(&self, time: Millis) -> impl Iterator<Item = &Start> {
-        self.starts[self.retry.map_or(0, |retry| retry.earlier_starts)..].iter().filter(move |start| match self.kind {
+        self.remembered(self.retry.map_or(0, |retry| retry.earlier_starts)).filter(move |start| match self.kind {
             Kind::Attempts(_) => start.counts_for(time, self.times),
             Kind::Service | Kind::CrontabLine => start.scheduled == time && start.outcome == Outcome::Failure,
         })
+    }
+
+    /// A second attempt counts as the second, also for a time for which the first does not count.
+    pub(super) fn used(&self, time: Millis) -> usize {
+        self.attempts(time).fold(0, |used, start| start.attempt.max(used + 1))
     }
 
     pub(super) fn is_given_up(&self, time: Millis) -> bool {
@@ -111,7 +129,7 @@ impl Model {
             Kind::Attempts(limit) => limit as usize,
             Kind::CrontabLine => 1,
         };
-        self.attempts(time).count() >= limit
+        self.used(time) >= limit
     }
 
     fn is_settled(&self, time: Millis) -> bool {
