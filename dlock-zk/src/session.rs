@@ -7,7 +7,7 @@ use crate::folders::{check_format, read_folder};
 use crate::names::queue;
 use crate::watches::Watches;
 use dlock_core::session::{Queue, QueueEntry};
-use dlock_core::{Cancel, Clock, Result, locked};
+use dlock_core::{Cancel, Clock, Error, ErrorKind, Result, locked};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use futures_util::future::{ready, select, try_join_all};
@@ -109,6 +109,20 @@ impl ZkSession {
             Err(Zk::NoNode) => Ok((ready(()).boxed(), Some(read_folder(folder, client.get_children(folder).await)?))),
             Err(error) => Err(from_zk(error)),
         }
+    }
+
+    /// Waits while the driver reconnects. The driver would hold a request back, which would then seem to be unanswered (rule K7).
+    pub(crate) async fn connected_within(&self, limit: Duration) -> Result<()> {
+        let mut states = self.states.clone();
+        let connected = async move {
+            while states.state() == SessionState::Disconnected {
+                states.changed().await;
+            }
+        };
+        let clock = Clock::system();
+        let connected = clock.timeout_at(clock.now() + limit, connected).await;
+        connected
+            .ok_or_else(|| Error::new(ErrorKind::Unavailable, "no server accepts the connection; check the servers"))
     }
 
     /// Resolves when the session has no connection.

@@ -342,6 +342,7 @@ impl SessionStore for ZkStore {
     }
 
     async fn enqueue(&self, session: &ZkSession, request: &Request, is_repeated: bool) -> Result<(QueueEntry, Queue)> {
+        session.connected_within(request.op_timeout() / 10 * 9).await?;
         let mut found = if is_repeated { self.find(session, request).await? } else { None };
         loop {
             let (own, queue) = match found.take() {
