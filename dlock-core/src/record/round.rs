@@ -35,7 +35,7 @@ pub(super) struct Terms {
     /// Whether other clients get time to join the queue afterwards.
     pub(super) leaves_gap: bool,
     /// The first round that has begun after the update. What an earlier round has read may have been outdated by then (rule E4).
-    first_round: u64,
+    pub(super) first_round: u64,
     /// Whether the update has paused for so long that the record has probably changed.
     pub(super) has_paused: bool,
 }

@@ -98,7 +98,11 @@ impl<'a, S: RecordStore> Update<'a, S> {
                 }
                 Swapped::Conflict | Swapped::InDoubt => {
                     now = clock.now();
-                    self.is_repeated |= matches!(swapped, Swapped::InDoubt);
+                    if matches!(swapped, Swapped::InDoubt) {
+                        self.is_repeated = true;
+                        // A round that was overtaken may still report the record from before this write (rule E4).
+                        self.terms.first_round = self.updater.writers.of(&self.writer.key).1;
+                    }
                     pause = retries.conflict(basis, now).map_or(Duration::ZERO, jitter);
                     self.terms.has_paused = !pause.is_zero();
                     self.terms.may_share = retries.may_share();
