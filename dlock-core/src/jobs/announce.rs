@@ -4,7 +4,7 @@ use super::call::JobCall;
 use super::notes::Decision;
 use super::plan::{self, Check};
 use super::rules::Replica;
-use crate::types::ledger::Millis;
+use crate::types::ledger::{Millis, millis_at};
 use crate::types::orders::Orders;
 use crate::{Job, Result};
 
@@ -32,14 +32,13 @@ impl Job {
 
     /// Announces the schedule again if the store has lost it. That makes only an owed time due, so it does not undo `forget`.
     pub(super) async fn check_plan(&self, check: Check) -> Result<bool> {
-        let call = self.spawned_call(Replica { since: Millis::MAX, ..Replica::default() })?;
-        if call.span().is_none() {
-            return Ok(false);
-        }
+        let Some(period) = self.schedule.as_ref().or(self.period.as_ref()) else { return Ok(false) };
+        let times = Some(period.to_text(millis_at(self.locks.clock().wall())));
         self.locks.0.connect().await?;
-        if call.notes.read_orders().await?.plan.is_some_and(|plan| plan.times == call.rules.times) {
+        if self.notes()?.read_orders().await?.plan.is_some_and(|plan| plan.times == times) {
             return Ok(false);
         }
+        let call = self.spawned_call(Replica { since: Millis::MAX, ..Replica::default() })?;
         self.announce(call, check).await
     }
 }
