@@ -3,6 +3,7 @@
 
 mod clients;
 mod config;
+mod containers;
 mod counter;
 mod election;
 mod error;
@@ -14,6 +15,7 @@ mod store;
 mod table;
 #[cfg(feature = "tls-no-provider")]
 mod tls;
+mod watches;
 
 pub use session::ZkSession;
 pub use store::{ZkBackend, ZkStore, driver};

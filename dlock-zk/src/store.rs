@@ -2,11 +2,12 @@
 
 use crate::clients::Clients;
 use crate::config::{PORT, Settings};
+use crate::containers::Containers;
 use crate::counter::restart_counter;
 use crate::election::{is_any_electing, is_no_leader, no_leader};
 use crate::error::from_zk;
-use crate::folders::{check_format, delete, in_use, latest_children, leave, read_folder, read_labels, read_latest};
-use crate::names::{entry, folder, is_past_the_counter, prefix, queue};
+use crate::folders::{delete, in_use, latest_children, leave, read_folder, read_labels, read_latest};
+use crate::names::{entry, folder, is_past_the_counter, prefix};
 use crate::notes::Notes;
 use crate::session::ZkSession;
 use crate::table::{REFUSED, TABLE};
@@ -18,14 +19,12 @@ use dlock_core::{
     LockKey, Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
 };
 use futures_core::future::BoxFuture;
-use futures_util::FutureExt;
-use futures_util::future::{OptionFuture, join, join3, ready, select_all, try_join_all};
+use futures_util::future::{OptionFuture, join, join3};
 use std::collections::HashSet;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
-use zookeeper_client::{Client, CreateMode, Error as Zk, OneshotWatcher};
+use zookeeper_client::{Client, CreateMode, Error as Zk};
 
 /// Locks in ZooKeeper. Clones share the same sessions.
 pub type ZkBackend = SessionBackend<ZkStore>;
@@ -70,8 +69,8 @@ pub fn driver() -> Driver {
 ///
 /// # Format
 ///
-/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded. The server removes
-/// empty folders after a while. Each holder and waiter has one ephemeral sequential node. Its number determines the place in the queue, and
+/// Each lock has a folder, in whose name `/`, `%`, spaces, a leading dot and non-ASCII characters are percent-encoded. Its creator or the
+/// server removes an empty folder. Each holder and waiter has one ephemeral sequential node. Its number determines the place in the queue, and
 /// its `czxid` the token. Its data, a label and a time, is only for display. When a folder's numbers reach 2^31, dlock recreates it once it
 /// is empty.
 ///
@@ -86,6 +85,7 @@ pub fn driver() -> Driver {
 pub struct ZkStore {
     clients: Arc<Clients>,
     notes: Notes,
+    containers: Arc<Containers>,
     /// The locks whose folders probably exist, and until when.
     recent: Mutex<(Moment, HashSet<LockKey>)>,
 }
@@ -102,10 +102,6 @@ const RECENTLY: Duration = Duration::from_secs(1);
 
 /// The maximum number of holders listed in an error message.
 const SHOWN: usize = 32;
-
-/// The maximum number of nodes that a waiter watches individually. If a waiter needs to watch more nodes, it watches their parent
-/// node instead. That is not the rule, because each change of the parent wakes all who watch it.
-const MOST_WATCHES: usize = 16;
 
 impl dlock_core::session::HasSessionIds for ZkStore {
     fn session_id(session: &ZkSession) -> i64 {
@@ -154,6 +150,8 @@ impl ZkStore {
             let create_folder = OptionFuture::from(may_lack_folder.then(|| client.create(&folder, &[], &container)));
             let create = client.create(&prefix, &data, &options);
             let (created_folder, created, listed) = join3(create_folder, create, client.get_children(&folder)).await;
+            let folder_zxid = if let Some(Ok((stat, _))) = &created_folder { Some(stat.czxid) } else { None };
+            self.containers.entered(&folder, folder_zxid);
             match created {
                 Ok((stat, sequence)) => {
                     session.record_creation(stat.czxid);
@@ -220,6 +218,7 @@ impl ZkStore {
             others.entries.truncate(SHOWN);
             let (read, left) = join(read_labels(&client, &mut others.entries), leave(&client, &own, &queue)).await;
             if left.map_err(from_zk)? {
+                self.containers.left(&own.name);
                 read.map_err(from_zk)?;
                 others.check_format()?;
                 return Ok(TryEnqueue::Held(others.info(key)));
@@ -227,12 +226,6 @@ impl ZkStore {
             queue = self.queue(session, key).await?;
         }
     }
-}
-
-/// Resolves when the watch fires or the session ends.
-async fn event(watch: OneshotWatcher) {
-    // The driver panics here if its own task has ended.
-    let _ = AssertUnwindSafe(watch.changed()).catch_unwind().await;
 }
 
 #[async_trait]
@@ -287,7 +280,12 @@ impl SessionStore for ZkStore {
         let clock = Clock::system();
         let longest = retry_connect(&clock, clock.now() + settings.op_timeout, is_no_leader, attempt).await?;
         let clients = Arc::new(Clients::new(settings, longest));
-        Ok(Self { notes: Notes(clients.clone()), clients, recent: Mutex::new((Moment::MIN, HashSet::new())) })
+        Ok(Self {
+            notes: Notes(clients.clone()),
+            clients,
+            containers: Arc::default(),
+            recent: Mutex::new((Moment::MIN, HashSet::new())),
+        })
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
@@ -304,7 +302,11 @@ impl SessionStore for ZkStore {
             );
             return Err(Error::new(ErrorKind::InvalidConfig, message));
         }
-        Ok((ZkSession::new(client), granted))
+        let session = ZkSession::new(client, tokio::runtime::Handle::current());
+        tokio::spawn(
+            self.containers.clone().sweep(Arc::downgrade(&session.client()?), self.clients.settings.op_timeout),
+        );
+        Ok((session, granted))
     }
 
     fn entries_per_session(&self, key: &LockKey) -> usize {
@@ -375,33 +377,12 @@ impl SessionStore for ZkStore {
         _: &Queue,
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
-        let client = session.client()?;
-        let folder = self.folder(key);
-        let watched = if entries.len() > MOST_WATCHES {
-            let watched = client.get_and_watch_children(&folder).await;
-            watched.map(|(children, _, watch)| (vec![watch], Some(queue(&folder, &children))))
-        } else {
-            let watches = try_join_all(entries.iter().map(|entry| client.get_and_watch_data(&entry.name))).await;
-            if let Ok(watches) = &watches {
-                check_format(entries, watches.iter().map(|(data, ..)| data.as_slice()))?;
-            }
-            watches.map(|watches| (watches.into_iter().map(|(_, _, watch)| watch).collect(), None))
-        };
-        match watched {
-            Ok((watches, latest)) => {
-                let events = watches.into_iter().map(|watch| event(watch).boxed());
-                // The future also resolves when the connection is lost, because no events arrive without a connection.
-                let events = events.chain([session.disconnected().boxed()]);
-                Ok((select_all(events).map(drop).boxed(), latest))
-            }
-            // One of the nodes is gone, so read the queue again.
-            Err(Zk::NoNode) => Ok((ready(()).boxed(), Some(self.queue(session, key).await?))),
-            Err(error) => Err(from_zk(error)),
-        }
+        session.watch(self.clients.root(), &self.folder(key), entries).await
     }
 
     async fn delete(&self, session: &ZkSession, entry: &QueueEntry) -> Result<bool> {
         let client = session.client()?;
+        self.containers.left(&entry.name);
         delete(&client, entry).await
     }
 

@@ -1,12 +1,13 @@
 //! Checks how long a lease lasts, and what renewals and releases do to it.
 
 use super::inject::{MOST_REQUESTS, release_after_fault, retry};
+use super::variants::remaining_of;
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, expect_held,
     expect_holders, in_time, inspect, joined, now, only_holder, release, renew, sleep, wait_for, within,
 };
-use crate::delay::{DELAY, mark};
+use crate::delay::late;
 use crate::proxy::{Action, Requests};
 use dlock_core::{Attempt, Clock, Error, ErrorKind, Lease, Lifetime, LostCause, Moment, Release, Ttl};
 use futures_util::future::join_all;
@@ -72,18 +73,11 @@ async fn long_lease_lasts_for_its_whole_ttl(context: CaseContext) {
     let next = wait_for(&two, &context.short_request("a")).granted("the lease expires").await;
     check_not_early(&lease, sent, &next);
     expect_held(&two, &context.request("hours")).await;
-    if context.capabilities.shows.remaining {
-        let remaining = only_holder(&two, &context.key("hours")).await.remaining.unwrap_or_default();
+    if let Some(remaining) = remaining_of(&only_holder(&two, &context.key("hours")).await) {
         assert!(remaining > hours.mul_f64(0.9), "a lease of {hours:?} has {remaining:.1?} left after two seconds");
     }
     release(&next.lease).await;
     release(&long).await;
-}
-
-async fn renew_in_time(lease: &Arc<dyn Lease>) {
-    if let Err(error) = renew(lease).await {
-        panic!("{}a renewal failed: {}", mark(error.lost_cause()), error.chain());
-    }
 }
 
 async fn renewed_lease_outlives_three_ttls(context: CaseContext) {
@@ -93,12 +87,14 @@ async fn renewed_lease_outlives_three_ttls(context: CaseContext) {
     while now() < end {
         sleep(lease.ttl() / 8).await;
         let sent = now();
-        renew_in_time(&lease).await;
+        renew(&lease).or_fail("a renewal").await;
         let left = lease.deadline().at().since(sent);
         assert!(left > lease.ttl() / 2, "after a renewal, only {left:.1?} of the TTL of {:?} are left", lease.ttl());
         let attempt = two.try_acquire(&context.request("a")).or_fail("try_acquire").await;
-        let mark = if now() >= lease.deadline().at() { DELAY } else { "" };
-        assert!(matches!(attempt, Attempt::Held(_)), "{mark}another client got the lock, although it was renewed");
+        if now() >= lease.deadline().at() {
+            late("a lease expired between two renewals".to_owned());
+        }
+        assert!(matches!(attempt, Attempt::Held(_)), "another client got the lock, although it was renewed");
     }
     assert_eq!(release(&lease).await, Release::Released, "the release of a renewed lease");
 }
@@ -107,7 +103,7 @@ async fn lock_of_a_dead_holder_is_free_after_many_renewals(context: CaseContext)
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &context.request_for("a", context.steady_ttl())).await;
     for _ in 0..30 {
-        renew_in_time(&lease).await;
+        renew(&lease).or_fail("a renewal").await;
     }
     let renewed = now();
     let next = wait_for(&two, &context.request("a")).granted("the lease expires").await;

@@ -4,10 +4,12 @@ use super::inject::{SOON, for_first_requests, retry};
 use super::variants::{CROWDED, key_of, modes, rival};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_holders, in_time, inspect,
-    is_unused, joined, list, now, release, sleep, wait_for, waiters, within,
+    CaseContext, Client, Must, NOTICED, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_holders, in_time,
+    inspect, is_unused, joined, list, now, release, sleep, wait_for, waiters, within,
 };
+use crate::delay::late;
 use crate::proxy::{Action, Requests};
+use crate::unchecked::ignore;
 use crate::{Fault, Proxy};
 use dlock_core::{ErrorKind, Lock, LockGuard, Locks, LostCause, Mode};
 use futures_util::future::join_all;
@@ -22,6 +24,7 @@ declare! {
     clean_up_deletes_the_entries_that_are_not_in_use Slow [Session];
     session_ends_if_its_clean_up_keeps_failing Slow [Session, Can(Proxy), QuickExpiry];
     every_call_copes_with_an_ended_session [Session, Can(EndSession)];
+    close_ends_the_session_and_its_entries [Session];
 }
 
 fn lock(context: &CaseContext, locks: &Locks, part: &str, mode: Mode) -> Lock {
@@ -54,7 +57,9 @@ async fn hold(context: &CaseContext, locks: &Locks, part: &str) -> LockGuard {
 async fn break_valid_lock(context: &CaseContext, locks: &Locks, breaker: &Client, mut guard: LockGuard) -> LockGuard {
     let end = now() + PATIENCE;
     while !guard.is_valid() {
-        assert!(now() < end, "after a fault, the client keeps losing locks that no client has broken");
+        if now() >= end {
+            late("after a fault, the client keeps losing locks that no client has broken".to_owned());
+        }
         guard = hold(context, locks, &format!("again{}", guard.holder())).await;
         sleep(NOTICED).await;
     }
@@ -98,7 +103,7 @@ async fn holder_notices_a_break_at_any_time(context: CaseContext) {
         } else {
             lock.acquire().await
         };
-        let guard = guard.expect("acquire");
+        let guard = guard.must("acquire");
         if before != Before::Nothing {
             sleep(NOTICED).await;
         }
@@ -255,6 +260,18 @@ async fn every_call_copes_with_an_ended_session(context: CaseContext) {
             assert!(error.is_retryable(), "close failed after the end of the session: {}", error.chain());
         }
     }
+}
+
+/// The lease is neither released nor dropped, and its TTL outlasts the case. So only the end of the session can free the lock.
+async fn close_ends_the_session_and_its_entries(context: CaseContext) {
+    let [client, other] = context.clients().await;
+    if client.name() == "move" {
+        return ignore("one of the two stores may have no sessions");
+    }
+    let lease = acquire_now(&client, &context.request("a")).await;
+    client.close().await.must("close");
+    let what = "SessionStore::end, which close calls, deletes the session's entries";
+    eventually(SOON.min(lease.ttl() / 2), what, async || is_unused(&other, &context.key("a")).await).await;
 }
 
 /// All requests that name the lock fail, but keep-alives succeed.

@@ -1,10 +1,10 @@
 //! Set-ups that can't be safe, and what `dlock doctor` reports.
 
 use crate::common::{
-    SECRET, add_user, as_user, assert_error, assert_finding, connect, raw_client, registry, root, run, until, use_lock,
-    with_users,
+    SECRET, add_idle_locks, add_user, as_user, assert_error, assert_finding, connect, raw_client, registry, root, run,
+    until, use_lock, with_users,
 };
-use dlock_core::ErrorKind::{InvalidConfig, Unauthorized};
+use dlock_core::ErrorKind::{InvalidConfig, Unauthorized, Unavailable};
 use dlock_core::Severity::{Ok as Sound, Unknown, Warning};
 use dlock_fixtures::{MongoOptions, MongoServer};
 use mongodb::bson::doc;
@@ -32,11 +32,18 @@ pub(crate) async fn unsafe_collections_are_refused_or_reported() {
 }
 
 pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
-    let mut server = MongoServer::start_with(&with_users());
+    let mut server =
+        MongoServer::start_with(&MongoOptions { arguments: &["--setParameter=enableTestCommands=1"], ..with_users() });
     let url = server.url();
     let root = root(&url, SECRET).await;
     assert_error(connect(&as_user(&url, "root", "hunter2x")).await, Unauthorized, "refused the credentials");
     assert_error(connect(&url).await, Unauthorized, "log in");
+    // A server that shuts down interrupts a login, although the password is right.
+    for code in [91, 11_600] {
+        let data = doc! { "failCommands": ["saslContinue"], "errorCode": code, "appName": "interrupted" };
+        run(&root, "admin", doc! { "configureFailPoint": "failCommand", "mode": "alwaysOn", "data": data }).await;
+        assert_error(connect(&(as_user(&url, "root", SECRET) + "&appName=interrupted")).await, Unavailable, "");
+    }
     add_user(&root, "stranger", &["listIndexes"]).await;
     assert_error(
         connect(&as_user(&url, "stranger", SECRET)).await,
@@ -47,6 +54,7 @@ pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
     add_user(&root, "reader", &["find"]).await;
     let reader_url = format!("{}&authMechanism=DEFAULT", as_user(&url, "reader", SECRET));
     let reader = connect(&reader_url).await.unwrap();
+    add_idle_locks(&root).await;
     let done = registry().init(&reader_url.parse().unwrap()).await.unwrap().unwrap();
     assert!(done.contains("with the rights listIndexes and createIndex"), "{done}");
     assert_error(use_lock(&reader, "one").await, Unauthorized, "insert and update on the collection test.dlock_locks");
@@ -102,6 +110,7 @@ pub(crate) async fn shard_key_must_be_the_id() {
     ] {
         run(&root, "admin", doc! { "shardCollection": format!("test.{name}"), "key": key }).await;
     }
+    add_idle_locks(&root).await;
     let done = registry().init(&as_user(&url, "root", SECRET).parse().unwrap()).await.unwrap().unwrap();
     assert!(done.contains("once all clients"), "{done}");
     let index =

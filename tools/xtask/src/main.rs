@@ -70,7 +70,7 @@ enum Task {
     MinimumRust,
     /// Compile each published package with the oldest versions of its dependencies that it allows
     LowerBounds(lower_bounds::LowerBounds),
-    /// Find dead links and dead anchors in the Markdown pages, and check the manual's length
+    /// Find dead links and dead anchors in the Markdown pages, and check the length of the guides
     Pages {
         /// Also check the pages that `cargo doc` has written
         #[arg(long)]
@@ -97,7 +97,7 @@ enum Task {
 fn main() -> ExitCode {
     shell::handle_interrupts();
     let result = match Cli::parse().task {
-        Task::Test(options) => test::test(&options),
+        Task::Test(options) => test::test(options),
         Task::Install(options) => install::install(&options),
         Task::Servers(options) => servers::servers(&options),
         #[cfg(feature = "bench")]

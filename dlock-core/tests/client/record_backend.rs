@@ -1,0 +1,378 @@
+//! Tests [`RecordBackend`] on a store that counts its requests and can lose replies.
+
+use async_trait::async_trait;
+use dlock_core::memory::{Memory, MemoryStore};
+use dlock_core::record::{
+    Change, ClockReading, Entry, Holder, MAX_QUEUE, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
+    WaiterNotifier,
+};
+use dlock_core::{
+    Attempt, Capabilities, Clock, Effect, Error, ErrorKind, HolderId, Lease, LockBackend, LockKey, Mode, Moment,
+    Release, Request, Result, Ttl,
+};
+use futures_core::stream::BoxStream;
+use futures_util::FutureExt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::task::JoinHandle;
+
+/// Counts the requests that a [`Memory`] store receives.
+#[derive(Clone, Debug)]
+struct CountingStore {
+    inner: MemoryStore,
+    reads: Arc<AtomicUsize>,
+    swaps: Arc<AtomicUsize>,
+    /// The number of compare-and-swap requests whose replies will be lost.
+    lost_replies: Arc<AtomicUsize>,
+    /// Whether the store reports its time for reads but not for writes.
+    only_reads_have_time: bool,
+    /// Whether the future returned by `swap` is still pending after its first poll.
+    is_slow: bool,
+    /// If this is set, every swap waits for this duration and then fails with a conflict.
+    conflicts_after: Option<Duration>,
+    max_queue: usize,
+}
+
+impl CountingStore {
+    fn new(memory: &Memory) -> Self {
+        Self {
+            inner: memory.store().clone(),
+            reads: Arc::default(),
+            swaps: Arc::default(),
+            lost_replies: Arc::default(),
+            only_reads_have_time: false,
+            is_slow: false,
+            conflicts_after: None,
+            max_queue: MAX_QUEUE,
+        }
+    }
+
+    /// The number of calls to `read` and to `swap` so far.
+    fn requests(&self) -> (usize, usize) {
+        (self.reads.load(Ordering::SeqCst), self.swaps.load(Ordering::SeqCst))
+    }
+
+    fn lose_next_reply(&self) {
+        self.lost_replies.store(1, Ordering::SeqCst);
+    }
+}
+
+#[async_trait]
+impl RecordStore for CountingStore {
+    type Version = u64;
+
+    fn name(&self) -> &'static str {
+        "counting"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.inner.capabilities()
+    }
+
+    fn clock(&self) -> Clock {
+        self.inner.clock()
+    }
+
+    fn read_clock(&self) -> Option<ClockReading> {
+        self.inner.read_clock().filter(|_| !self.only_reads_have_time)
+    }
+
+    fn max_queue(&self) -> usize {
+        self.max_queue
+    }
+
+    fn notifier(&self) -> WaiterNotifier {
+        self.inner.notifier()
+    }
+
+    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
+        self.reads.fetch_add(1, Ordering::SeqCst);
+        let snapshot = self.inner.read(key, answer_by).await?;
+        Ok(Snapshot { reading: self.inner.read_clock(), ..snapshot })
+    }
+
+    async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
+        self.swaps.fetch_add(1, Ordering::SeqCst);
+        if self.is_slow {
+            tokio::task::yield_now().await;
+        }
+        if let Some(duration) = self.conflicts_after {
+            self.clock().sleep(duration).await;
+            return Ok(SwapOutcome::Conflict(None));
+        }
+        let outcome = self.inner.swap(change).await?;
+        let is_lost = self.lost_replies.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
+        if is_lost.is_ok() {
+            return Err(Error::new(ErrorKind::Unavailable, "the reply was lost").with_effect(Effect::Unknown));
+        }
+        Ok(outcome)
+    }
+
+    async fn wait_for_change(
+        &self,
+        key: &LockKey,
+        waiter: &HolderId,
+        since: Option<&u64>,
+        at_most: Duration,
+    ) -> Result<()> {
+        self.inner.wait_for_change(key, waiter, since, at_most).await
+    }
+
+    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
+        self.inner.scan(prefix)
+    }
+}
+
+fn request() -> Request {
+    Request::new(LockKey::new("a").unwrap()).with_ttl(Ttl::new(Duration::from_secs(10)).unwrap())
+}
+
+async fn acquire_now(backend: &dyn LockBackend, request: &Request) -> Arc<dyn Lease> {
+    match backend.try_acquire(request).await.unwrap() {
+        Attempt::Acquired(lease) => lease,
+        Attempt::Held(info) => panic!("held: {info:?}"),
+    }
+}
+
+fn answer_by(backend: &dyn LockBackend) -> Moment {
+    backend.clock().now() + Duration::from_secs(30)
+}
+
+async fn until_queued(memory: &Memory, count: usize) {
+    while memory.inspect(request().key()).await.unwrap().waiters.unwrap().len() < count {
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn acquire_renew_and_release_are_one_swap_each() {
+    let store = CountingStore::new(&Memory::new());
+    let backend = RecordBackend::with_store(store.clone());
+    for _ in 0..3 {
+        let (reads, swaps) = store.requests();
+        let lease = acquire_now(&backend, &request()).await;
+        lease.renew(answer_by(&backend)).await.unwrap();
+        assert_eq!(lease.release(answer_by(&backend)).await.unwrap(), Release::Released);
+        assert_eq!(store.requests(), (reads, swaps + 3));
+    }
+}
+
+#[tokio::test]
+async fn each_renewal_is_one_swap_even_with_many_held_locks() {
+    let store = CountingStore::new(&Memory::new());
+    let backend = RecordBackend::with_store(store.clone());
+    let mut leases = Vec::new();
+    for number in 0..5_000 {
+        let request = Request::new(LockKey::new(format!("k{number}")).unwrap()).with_ttl(Ttl::MAX);
+        leases.push(acquire_now(&backend, &request).await);
+    }
+    for _ in 0..2 {
+        let (reads, swaps) = store.requests();
+        for lease in &leases {
+            lease.renew(answer_by(&backend)).await.unwrap();
+        }
+        assert_eq!(store.requests(), (reads, swaps + leases.len()));
+    }
+}
+
+#[tokio::test]
+async fn store_whose_replies_have_no_time_is_read_once_per_ttl() {
+    let clock = Clock::manual();
+    let mut store = CountingStore::new(&Memory::with_clock(clock.clone()));
+    store.only_reads_have_time = true;
+    let backend = RecordBackend::with_store(store.clone());
+    let lease = acquire_now(&backend, &request()).await;
+    for renewal in 1..=12 {
+        clock.advance(Duration::from_secs(4));
+        lease.renew(answer_by(&backend)).await.unwrap();
+        // The client reads the clock at the start, and then after 12 s, 24 s, 36 s and 48 s.
+        assert_eq!(store.requests(), (1 + renewal / 3, 1 + renewal));
+    }
+}
+
+#[tokio::test]
+async fn request_after_a_lost_reply_finds_the_result_of_the_first_request() {
+    let memory = Memory::new();
+    let store = CountingStore::new(&memory);
+    let backend = RecordBackend::with_store(store.clone());
+
+    let repeated = request();
+    store.lose_next_reply();
+    assert_eq!(backend.try_acquire(&repeated).await.unwrap_err().effect(), Effect::Unknown);
+    let lease = acquire_now(&backend, &repeated).await;
+    assert_eq!(memory.inspect(repeated.key()).await.unwrap().holders[0].token, Some(lease.token()));
+
+    store.lose_next_reply();
+    assert!(lease.release(answer_by(&backend)).await.is_err());
+    assert_eq!(lease.release(answer_by(&backend)).await.unwrap(), Release::Released);
+
+    let withdrawn = request();
+    store.lose_next_reply();
+    assert!(backend.try_acquire(&withdrawn).await.is_err());
+    backend.withdraw(&withdrawn).await.unwrap();
+    assert!(memory.is_empty());
+}
+
+#[tokio::test]
+async fn client_that_was_paused_before_its_write_does_not_reuse_a_token() {
+    let memory = Memory::new();
+    // A client finds no record, chooses a token, and is then paused.
+    let now = memory.store().read_clock().unwrap();
+    let entry = Entry {
+        id: HolderId::random(),
+        mode: Mode::Exclusive,
+        ttl_ms: 10_000,
+        label: String::new(),
+        since: 0,
+        tokens: 1,
+        origin: None,
+    };
+    let token = now.unix_micros;
+    let expires = now.at + Duration::from_secs(10);
+    let holder = Holder { entry, token, floor: token, expires };
+    let next = Record { last_token: token, last_exclusive: token, holders: vec![holder], queue: Vec::new() };
+    // In the meantime, another client uses the lock.
+    let lease = acquire_now(&memory, &request()).await;
+    lease.release(answer_by(&memory)).await.unwrap();
+    assert!(token < lease.token().0);
+    // The first client continues.
+    let key = request().key().clone();
+    let change = Change { key, expected: None, next, granted: Vec::new(), answer_by: answer_by(&memory) };
+    assert!(matches!(memory.store().swap(&change).await.unwrap(), SwapOutcome::Conflict(Some(_))));
+    assert!(acquire_now(&memory, &request()).await.token() > lease.token());
+}
+
+#[tokio::test]
+async fn acquisition_that_is_not_polled_does_not_block_others() {
+    let store = CountingStore { is_slow: true, ..CountingStore::new(&Memory::new()) };
+    let backend = RecordBackend::with_store(store);
+    let forgotten = request();
+    let mut forgotten = std::pin::pin!(backend.acquire(&forgotten));
+    assert!((&mut forgotten).now_or_never().is_none(), "its swap is in flight");
+    let start = backend.clock().now();
+    assert!(matches!(
+        backend.acquire(&request().with_op_timeout(Duration::from_secs(30))).await.unwrap(),
+        Attempt::Acquired(_)
+    ));
+    let took = backend.clock().now().since(start);
+    assert!(took < Duration::from_secs(10), "[delay] {took:?}");
+}
+
+#[tokio::test]
+async fn client_of_a_slow_store_pauses_longer_after_conflicts() {
+    let clock = Clock::manual();
+    let memory = Memory::with_clock(clock.clone());
+    let store = CountingStore { conflicts_after: Some(Duration::from_secs(1)), ..CountingStore::new(&memory) };
+    let backend = RecordBackend::with_store(store.clone());
+    let request = request().with_op_timeout(Duration::from_secs(60));
+    let acquiring = tokio::spawn(async move { backend.acquire(&request).await });
+    while !acquiring.is_finished() {
+        clock.advance(Duration::from_millis(50));
+        tokio::task::yield_now().await;
+    }
+    let error = acquiring.await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+    assert!(error.to_string().contains("the store confirmed no write"), "there is no other client to blame: {error}");
+    // Without pauses, the client would send 60 writes.
+    let (_, writes) = store.requests();
+    assert!((10..30).contains(&writes), "{writes} writes in a minute");
+}
+
+#[tokio::test]
+async fn client_that_finds_the_queue_full_only_reads() {
+    let clock = Clock::manual();
+    let memory = Memory::with_clock(clock.clone());
+    let holder = acquire_now(&memory, &request()).await;
+    let store = CountingStore { max_queue: 3, ..CountingStore::new(&memory) };
+    let waiters: Vec<_> = (0..6)
+        .map(|_| {
+            let backend = RecordBackend::with_store(store.clone());
+            tokio::spawn(async move {
+                let Attempt::Acquired(lease) = backend.acquire(&request()).await.unwrap() else { panic!() };
+                lease.release(answer_by(&backend)).await.unwrap();
+            })
+        })
+        .collect();
+    // All six clients first try to create the record. Then three of them join the queue.
+    while store.requests().1 < 9 {
+        tokio::task::yield_now().await;
+    }
+    for polls in 1..=3 {
+        clock.advance(Duration::from_secs(1));
+        while store.requests().0 < 3 * polls {
+            tokio::task::yield_now().await;
+        }
+    }
+    assert_eq!(store.requests(), (9, 9));
+    assert_eq!(memory.inspect(request().key()).await.unwrap().waiters.unwrap().len(), 3);
+    holder.release(answer_by(&memory)).await.unwrap();
+    while !waiters.iter().all(JoinHandle::is_finished) {
+        clock.advance(Duration::from_millis(100));
+        tokio::task::yield_now().await;
+    }
+    for waiter in waiters {
+        waiter.await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn hand_over_only_wakes_the_next_waiter() {
+    let memory = Memory::new();
+    let holder = acquire_now(&memory, &request()).await;
+    let stores: Vec<_> = (0..3).map(|_| CountingStore::new(&memory)).collect();
+    let mut waiters = Vec::new();
+    for store in &stores {
+        let backend = RecordBackend::with_store(store.clone());
+        waiters.push(tokio::spawn(async move { backend.acquire(&request()).await.unwrap() }));
+        until_queued(&memory, waiters.len()).await;
+    }
+    let mut expected: Vec<_> = stores.iter().map(CountingStore::requests).collect();
+    holder.release(answer_by(&memory)).await.unwrap();
+    assert!(matches!(waiters.remove(0).await.unwrap(), Attempt::Acquired(_)));
+    // The next waiter reads the record once. The other waiters send no requests.
+    expected[0].0 += 1;
+    assert_eq!(stores.iter().map(CountingStore::requests).collect::<Vec<_>>(), expected);
+}
+
+#[tokio::test]
+async fn waiter_notices_a_hand_over_whose_reply_was_lost() {
+    // The clock does not advance, so only a notification can wake the waiter.
+    let memory = Memory::with_clock(Clock::manual());
+    let store = CountingStore::new(&memory);
+    let backend = RecordBackend::with_store(store.clone());
+    let holder = acquire_now(&backend, &request()).await;
+    let waiter = backend.clone();
+    let waiter = tokio::spawn(async move { waiter.acquire(&request()).await.unwrap() });
+    until_queued(&memory, 1).await;
+    store.lose_next_reply();
+    holder.release(answer_by(&backend)).await.unwrap_err();
+    assert!(matches!(waiter.await.unwrap(), Attempt::Acquired(_)));
+}
+
+#[tokio::test]
+async fn release_also_withdraws_an_acquisition_in_doubt() {
+    let memory = Memory::new();
+    let store = CountingStore::new(&memory);
+    let locks = dlock_core::Locks::new(RecordBackend::with_store(store.clone())).unwrap();
+    store.lose_next_reply();
+    let guard = locks.lock("a").acquire().await.expect("the request is repeated under the same id");
+    let (_, swaps) = store.requests();
+    guard.release().await.unwrap();
+    locks.close().await.unwrap();
+    assert!(store.requests().1 >= swaps + 2, "one swap releases, and one withdraws");
+    assert!(memory.is_empty());
+}
+
+#[test]
+fn loss_is_reported_outside_of_any_runtime() {
+    let clock = Clock::manual();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let locks = runtime.block_on(async { dlock_core::Locks::new(Memory::with_clock(clock.clone())) }).unwrap();
+    let guard = locks.lock("a").acquire().now_or_never().expect("memory answers at once").unwrap();
+    let mut lost = Box::pin(guard.lost());
+    let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+    assert!(lost.as_mut().poll(&mut context).is_pending());
+    clock.advance(Duration::from_secs(31));
+    assert!(lost.as_mut().poll(&mut context).is_ready());
+}
