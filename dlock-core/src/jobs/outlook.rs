@@ -194,6 +194,7 @@ pub(super) fn history(key: LockKey, facts: Facts<'_>) -> JobHistory {
         history.status = outlook.status();
         history.next_at = outlook.timetable().next_at().map(time_at);
         history.missed_at = outlook.missed_at().map(time_at);
+        // The runs alone give the earliest time. Pauses and a new schedule can only delay it.
         if history.overdue_at.is_some() {
             history.overdue_at = history.overdue_at.max(outlook.overdue_at().map(time_at));
         }

@@ -6,7 +6,7 @@ use super::job::Caller;
 use super::notes::JobNotes;
 use super::plan::Check;
 use super::rules::{Replica, Seen};
-use super::timetable::Wait;
+use super::timetable::{State, Wait};
 use crate::client::retry::{Stake, Verdict};
 use crate::pieces::background::{Control, Ended, Work};
 use crate::time::backoff::jitter;
@@ -191,6 +191,9 @@ impl Runner {
         call.rules.replica = Some(Replica { seen: self.present.seen, waited_after, ..self.job.replica(self.since) });
 
         let state = call.timetable(&ledger, &orders).decide(call.target());
+        if matches!(state, State::Paused(_)) && ledger.running().is_some() {
+            self.job.keep_broken_run_stopped().await?;
+        }
         if let Some(ended) = call.end_in(&state) {
             return Ok(ended);
         }
@@ -207,7 +210,11 @@ impl Runner {
             Some(period) => call.moment_at(period.end),
             None => clock.now() + WAIT_FOR_ID,
         };
-        self.job.clone().wait().take_while_polled(call, ledger, Some(time_up)).await
+        match self.job.clone().wait().take_while_polled(call, ledger, Some(time_up)).await? {
+            // The lock may have come from a broken run, which the next look notices.
+            Try::Skipped(Skip::Paused(_)) => Ok(Try::Again),
+            tried => Ok(tried),
+        }
     }
 
     fn next_look(&self, call: &JobCall) -> Moment {

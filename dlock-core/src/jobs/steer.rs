@@ -120,6 +120,17 @@ impl Job {
         .await
     }
 
+    /// Records that the last run has lost its lock during the present pause, if it can't say so itself. A pause may end without `resume`.
+    pub(super) async fn keep_broken_run_stopped(&self) -> Result<()> {
+        let started = match self.history().await?.runs.first() {
+            Some(run) if run.state == RunState::NeverEnded && run.period.is_some() => millis_at(run.started),
+            _ => return Ok(()),
+        };
+        let notes = self.notes()?;
+        let cover = move |_: &Ledger, orders: &mut Orders, now| Ok(orders.cover(now, started));
+        self.locks.0.store.calls.call(async move { give_order(&notes, cover).await.map(drop) }).await
+    }
+
     async fn order(&self, operation: &'static str, change: impl Order) -> Result<bool> {
         self.steer(operation, move |notes| async move { give_order(&notes, change).await }).await
     }

@@ -68,7 +68,8 @@ pub(super) struct DueTime {
 }
 
 impl<'a> Timetable<'a> {
-    /// Decides whether the work for `target` is due. Every caller and every report goes by this answer.
+    /// Decides whether the work for `target` is due. Callers, `retry` and the status go by this answer. For the other times,
+    /// [`first_unpaused`](Self::first_unpaused) applies the same `success`, `due_from`, `covering_pause` and `attempts`.
     pub(super) fn decide(&self, target: Target<'_>) -> State<'a> {
         if self.rules.is_forced {
             return State::Due(target.span());
@@ -133,17 +134,19 @@ impl<'a> Timetable<'a> {
             return Err(Wait::NotBefore(whole.end));
         }
         let Target::Time(period) = target else { return Ok(whole) };
-        let at = if has_begun { period.start } else { self.due_from(period, replica) };
-        if at >= period.end || now < at {
-            return Err(Wait::NotBefore(at.min(period.end)));
-        }
-        if self.covering_pause(DueTime { period, at }).is_some() {
+        let at = match self.due_from(period, replica) {
+            at if at < period.end && at <= now => at,
+            _ if has_begun => period.start,
+            at => return Err(Wait::NotBefore(at.min(period.end))),
+        };
+        if self.covering_pause(at).is_some() {
             return Err(Wait::Covered);
         }
         match replica.late {
-            Some(late) if !has_begun && now - at >= late => Err(Wait::TooLate),
-            Some(late) if !has_begun => Ok(Span { start: at, end: period.end.min(at.saturating_add(late)) }),
-            _ => Ok(Span { start: at, end: period.end }),
+            _ if has_begun => Ok(period),
+            Some(late) if now - at >= late => Err(Wait::TooLate),
+            Some(late) => Ok(Span { start: at, end: period.end.min(at.saturating_add(late)) }),
+            None => Ok(Span { start: at, end: period.end }),
         }
     }
 
@@ -175,17 +178,17 @@ impl<'a> Timetable<'a> {
             && first_user.is_none_or(|run| target.has(run))
     }
 
-    fn covering_pause(&self, due: DueTime) -> Option<Span> {
-        self.facts.orders.pauses().find(|pause| pause.contains(due.period.start) || pause.contains(due.at))
+    fn covering_pause(&self, time: Millis) -> Option<Span> {
+        self.facts.orders.pauses().find(|pause| pause.contains(time))
     }
 
     /// Whether an operator has stopped this run of a spawned job with `pause` and `break`. For a run that has recorded no end, `resume`
-    /// extends the pause back over its start.
+    /// or a paused replica has marked its start as paused.
     fn was_broken_in_pause(&self, run: &Run) -> bool {
         if self.rules.replica.is_none() || run.span().is_none() {
             return false;
         }
-        let is_paused = |time| self.facts.orders.pauses().any(|pause| pause.contains(time));
+        let is_paused = |time| self.covering_pause(time).is_some();
         match run.state {
             RunState::Running => is_paused(run.started),
             _ => run.has_lost_its_lock() && (is_paused(run.started) || is_paused(run.ended())),
@@ -255,7 +258,7 @@ impl<'a> Timetable<'a> {
     fn first_unpaused(&self, mut from: Millis, settled_by: SettledBy<'a>) -> Option<DueTime> {
         loop {
             let due = self.first_due(from, settled_by)?;
-            match self.covering_pause(due) {
+            match self.covering_pause(due.at) {
                 Some(pause) => from = pause.end.max(due.period.end),
                 None => return Some(due),
             }

@@ -102,6 +102,18 @@ impl Orders {
         }
     }
 
+    /// Adds one earlier moment to the pause that is in force. Returns whether that has changed the orders.
+    pub(crate) fn cover(&mut self, now: Millis, time: Millis) -> bool {
+        if self.pause_at(now).is_none() || self.pauses().any(|pause| pause.contains(time)) {
+            return false;
+        }
+        let Some(pause) = &mut self.pause else { return false };
+        pause.changed = pause.changed.saturating_add(1);
+        pause.earlier.insert(0, Span { start: time, end: time + 1 });
+        pause.earlier.truncate(REMEMBERED_PAUSES);
+        true
+    }
+
     /// The newest retry that concerns this id, or a period.
     pub(crate) fn new_attempts(&self, id: Option<&str>) -> Option<NewAttempts> {
         self.retries.get("").max(id.and_then(|id| self.retries.get(id))).copied()

@@ -72,12 +72,41 @@ async fn change_does_not_make_up_for_a_paused_time_but_a_retry_does() {
 async fn pause_around_a_deployment_does_not_lose_the_night() {
     let fleet = Fleet::at("03-01 04:00");
     let old = fleet.spawn(&fleet.schedule("0 4 * * *"));
-    fleet.go_to("03-02 03:30").await;
+    fleet.go_to("03-02 02:50").await;
     fleet.job().pause(None, None).await.unwrap();
-    fleet.replace(old, &fleet.schedule(NIGHTLY)).await;
+    fleet.go_to("03-02 03:30").await;
+    fleet.stop(old).await;
+    fleet.spawn_failing(&fleet.schedule(NIGHTLY), 2);
+    settle().await;
     fleet.job().resume().await.unwrap();
+    assert_eq!(fleet.history().await.next_at, Some(time("03-02 04:00")));
     fleet.go_to("03-02 12:00").await;
-    assert_eq!(fleet.ran(), ["03-01 04:00", "03-02 04:00"]);
+    assert_eq!(fleet.ran(), ["03-01 04:00", "03-02 04:00", "03-02 04:30"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_run_stays_stopped_only_if_it_was_broken_before_its_pause_expired() {
+    for (broken_after, starts) in [(10, 1), (70, 2)] {
+        let fleet = Fleet::at("03-01 02:59");
+        for _ in 0..2 {
+            let own = fleet.clone();
+            let work = move |held: Held| {
+                let hangs = own.start(&held) == 0;
+                async move { if hangs { std::future::pending().await } else { Ok::<_, String>(()) } }
+            };
+            dlock_core::internal::spawn_uninterrupted(&fleet.schedule(NIGHTLY), work).unwrap();
+        }
+        fleet.go_to("03-01 03:01").await;
+        pass(&fleet.clock, 20).await;
+        fleet.job().pause(None, Some(time("03-01 03:02"))).await.unwrap();
+        pass(&fleet.clock, broken_after).await;
+        assert!(fleet.memory.lose("a"));
+        pass(&fleet.clock, 120).await;
+        assert_eq!(fleet.starts().len(), starts);
+        assert_eq!(fleet.job().retry().await.unwrap(), starts == 1);
+        pass(&fleet.clock, 60).await;
+        assert_eq!(fleet.starts().len(), 2);
+    }
 }
 
 #[tokio::test(start_paused = true)]

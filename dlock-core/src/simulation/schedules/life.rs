@@ -335,7 +335,7 @@ impl Life {
         }
         // A retry makes no time missed.
         let due = due.max(self.model.first);
-        let is_scheduled = due <= now && !self.model.is_paused_at(present) && !self.model.is_paused_at(due);
+        let is_scheduled = due <= now && !self.model.is_paused_at(due);
         if is_scheduled && !self.model.has_begun(present) && self.model.starts.iter().all(|start| start.scheduled < due)
         {
             self.model.missed.get_or_insert(due);

@@ -148,8 +148,12 @@ impl Model {
         {
             return Some(time);
         }
-        let due = if self.has_begun(time) { time } else { time.max(self.first) };
-        if due > self.now || self.is_paused_at(time) || self.is_paused_at(due) { None } else { Some(due) }
+        let has_begun = self.has_begun(time);
+        let due = if has_begun && self.first > self.now { time } else { time.max(self.first) };
+        if due > self.now || self.is_paused_at(due) {
+            return None;
+        }
+        Some(if has_begun { time } else { due })
     }
 
     /// The next moment at which work may become due.
