@@ -127,7 +127,14 @@ impl Execution {
         if let Err(Failure::Hangs(_)) = tried.ended {
             self.hangs.fetch_add(1, Ordering::Relaxed);
         }
-        result(tried.outcome(case))
+        let starvation = tried.starvation;
+        result(match tried.outcome(case) {
+            // A long stall ends leases and queue entries, which a case can't always tell from a wrong result.
+            Outcome::Failed(why) if starvation.is_high() => Outcome::Failed(format!(
+                "{why}\nanother possible cause: {starvation} of this case; run it again on an idle machine"
+            )),
+            outcome => outcome,
+        })
     }
 
     fn may_repeat(&self) -> bool {
@@ -182,9 +189,8 @@ const NO_CLIENT: &str = "the harness can't connect a client";
 fn report_repetition(case: &Case, why: &Failure, starvation: Starvation) {
     let why = why.to_string();
     let line = format!(
-        "repeating {} alone, because threads waited for a CPU during {:.0}% of its first try: {}\n",
+        "repeating {} alone, because {starvation} of its first try: {}\n",
         case.name,
-        100.0 * starvation.0,
         why.lines().next().unwrap_or_default()
     );
     let _ = std::io::stderr().write_all(line.as_bytes());
@@ -275,6 +281,7 @@ mod tests {
     #[test]
     fn case_that_is_late_twice_has_failed() {
         let (outcome, tries) = test::<100>(|_| late("a release".to_owned()));
+        assert!(format!("{outcome:?}").contains("during 100% of this case"), "{outcome:?}");
         assert!(outcome.is_delay() && tries == 2, "{outcome:?}");
     }
 

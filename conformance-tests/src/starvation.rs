@@ -1,5 +1,6 @@
 //! [`Starvation`]: measures whether threads have waited for a CPU.
 
+use std::fmt;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -33,6 +34,12 @@ impl Starvation {
 
     pub(crate) fn is_high(self) -> bool {
         self.0 >= STARVED
+    }
+}
+
+impl fmt::Display for Starvation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "threads were stopped or waited for a CPU during {:.0}%", 100.0 * self.0)
     }
 }
 
