@@ -114,8 +114,8 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
         let drop = self.sql.can_be_unfinished.then_some(&self.sql.drop);
         let statements: Vec<_> = drop.into_iter().chain(&self.sql.build).map(String::as_str).collect();
         format!(
-            "the index for listings is missing ({cause}); try again, or let the table's owner run each of these lines on its own, outside \
-             a transaction:\n  {};\n{summary}",
+            "the index for listings is missing ({cause}); as the table's owner, run `dlock init` again, or run each of these lines on \
+             its own, outside a transaction:\n  {};\n{summary}",
             statements.join(";\n  ")
         )
     }
@@ -233,7 +233,8 @@ impl<'a, DB: SqlDatabase> Index<'a, DB> {
             State::Building => diagnosis.unknown("index", BUILDING),
             State::Missing | State::Unfinished if idle >= MANY_ROWS => diagnosis.warn(
                 "index",
-                "the index for listings is missing, so they read every row; run `dlock init`, which adds it while locks go on",
+                "`dlock ls` reads every row, because the index for listings is missing; the table's owner can add it with `dlock init` \
+                 while locks go on",
             ),
             State::Missing => diagnosis.ok("index", format!("listings need no index below {MANY_ROWS} unused locks")),
             State::Unfinished => {
