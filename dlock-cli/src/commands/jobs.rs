@@ -9,6 +9,9 @@ use dlocks::{JobHistory, JobPause, JobRun, RunState};
 use std::process::ExitCode;
 use std::time::SystemTime;
 
+/// The detail of each success of a crontab line with `overlap`.
+pub(super) const ONLY_STARTED: &str = "only started (overlap); the result is in the replica's log";
+
 pub(crate) async fn jobs(store: &StoreArgs, prefix: &str, json: bool) -> Result<ExitCode, Failure> {
     let locks = store::connect_to_look(store, print_message).await?;
     let (mut found, unreadable) = collect(locks.jobs(prefix)).await;
@@ -36,7 +39,10 @@ fn as_text(jobs: &[JobHistory], chosen: &str) -> String {
             lines.push(one_line(job));
         }
         if job.key.as_str() == chosen {
-            if running(job).is_none() {
+            if is_only_started(job) {
+                let remark = "its last time has started, and may still run; only the replica's log has the result";
+                lines.extend(filled(remark.split(' '), " ", width));
+            } else if running(job).is_none() {
                 lines.extend(filled(format!("not running: {}", why_not_running(job)).split(' '), " ", width));
             }
             lines.extend(runs(job, width));
@@ -63,6 +69,16 @@ pub(super) fn running(job: &JobHistory) -> Option<&JobRun> {
     job.runs.first().filter(|run| run.state == RunState::Running)
 }
 
+/// Whether the key is of the kind that `dlock cron` gives to lines, with or without the prefix.
+pub(super) fn is_line(job: &JobHistory) -> bool {
+    job.key.as_str().starts_with("cron/") || job.key.as_str().contains("/cron/")
+}
+
+fn is_only_started(job: &JobHistory) -> bool {
+    status(job).state == JobState::Done
+        && job.runs.first().is_some_and(|run| run.detail.as_deref() == Some(ONLY_STARTED))
+}
+
 fn why_not_running(job: &JobHistory) -> String {
     let JobStatus { state, scheduled_at, is_polled } = status(job);
     let time = scheduled_at.map_or_else(|| "its last time".to_owned(), text::time);
@@ -73,6 +89,9 @@ fn why_not_running(job: &JobHistory) -> String {
         JobState::Done => format!("the work for {time} is done"),
         JobState::NotDue => "it waits for the first time of its schedule".to_owned(),
         JobState::Covered => format!("a pause has covered {time}; `dlock retry` runs it"),
+        JobState::Due if is_polled && job.missed_at.is_some() && is_line(job) => {
+            format!("no replica has started {time}; check that one runs, or if late= forbids it, use `dlock retry`")
+        }
         JobState::Due if is_polled && job.missed_at.is_some() => {
             format!("no replica has started {time}; check that one runs, and read its log")
         }

@@ -48,6 +48,7 @@ pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Fail
                 "is retired, so no replica would run it; if its line has changed, retry the new key that `dlock jobs` shows, or else \
                  run the command by hand"
             }
+            _ if jobs::is_line(&history) => "has no failed time to retry; run the line's command by hand",
             JobState::NotDue => "waits for the first time of its schedule; `dlock run --force` runs its command now",
             _ => "has no failed period or id to retry; `dlock run --force` runs it anyway",
         };

@@ -4,6 +4,7 @@ use super::fleet::Fleet;
 use super::order::{Order, Peer};
 use super::run::{Run, Runs, log};
 use crate::cli::StoreArgs;
+use crate::commands::jobs::ONLY_STARTED;
 use crate::crontab::{CronJob, Crontab};
 use crate::exit::Failure;
 use crate::text;
@@ -19,8 +20,6 @@ use tokio::task::JoinSet;
 
 /// How many runs of a job with `overlap` one replica may have. A command that always hangs must not exhaust the machine.
 const MOST_OVERLAPPING: usize = 100;
-/// What the history says about each run with `overlap`.
-const ONLY_STARTED: &str = "only started (overlap); the result is in the replica's log";
 
 pub(super) struct Replica {
     store: Arc<StoreArgs>,
