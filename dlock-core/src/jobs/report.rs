@@ -170,6 +170,14 @@ impl Report {
         );
     }
 
+    pub(super) fn stood_by_in_vain(&self) {
+        event!(
+            warn,
+            self,
+            "this replica has waited for the job through a whole period; an earlier run still holds its lock, or another replica has started this time late"
+        );
+    }
+
     pub(super) fn blocked_and_overdue(&self, since: u64) {
         event!(warn, self, since = rfc3339(since), "the job is overdue, and skipped because others hold its lock");
     }

@@ -133,7 +133,7 @@ impl Runner {
                 Err(error) if error.kind() == ErrorKind::TimedOut => {
                     blocked_in = call.span();
                     if was_blocked_in.is_some() && was_blocked_in != blocked_in {
-                        call.report.blocked(None);
+                        call.report.stood_by_in_vain();
                     }
                     continue;
                 }
