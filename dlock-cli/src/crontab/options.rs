@@ -65,6 +65,11 @@ impl Heading {
                 Some((flag @ ("everywhere" | "overlap"), _)) => {
                     return Err(format!("{flag} takes no value; write only {flag}, or leave it out"));
                 }
+                None if ["name", "attempts", "late", "timeout"].contains(&word) => {
+                    return Err(format!(
+                        "{word} needs a value; write it without spaces, as in name=report, attempts=3, late=10m or timeout=1h"
+                    ));
+                }
                 None if word == "everywhere" => std::mem::replace(&mut options.is_everywhere, true),
                 None if word == "overlap" => std::mem::replace(&mut options.may_overlap, true),
                 _ => {

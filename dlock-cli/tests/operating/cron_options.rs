@@ -20,6 +20,7 @@ fn overlapping_runs_are_only_logged_and_a_shutdown_waits_for_them() {
     assert!(starts.is_sorted_by(|a, b| a < b) && starts[0].ends_with("Z []"), "{starts:?}");
     assert_eq!(store.entries("task").len(), starts.len());
     assert_eq!(replica.log().matches("cron/a: failed with exit status 3").count(), starts.len());
+    assert_eq!(replica.log().matches(", for 2").count(), starts.len());
     assert!(!replica.log().contains("warning"));
     assert!(shown(&store).contains("only started"), "{}", shown(&store));
 }

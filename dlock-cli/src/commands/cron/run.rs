@@ -63,7 +63,13 @@ impl Run {
             None => log(&self.job, "started"),
         }
         let ended = self.supervise_with_output().await;
-        let took = text::duration(self.locks.clock().now().since(started));
+        let mut took = text::duration(self.locks.clock().now().since(started));
+        // Overlapping runs end in any order.
+        if self.job.options.may_overlap
+            && let Some(time) = self.held.scheduled_at()
+        {
+            took = format!("{took}, for {}", text::time(time));
+        }
         let detail = match ended {
             Ok(Outcome::Status(0)) => {
                 log(&self.job, &format!("succeeded after {took}"));
