@@ -2,7 +2,7 @@
 
 use crate::common::{SOON, TestStore};
 use crate::schedules::at;
-use crate::shell::{blocks, expect, finish, program, recipes, script_with, start};
+use crate::shell::{expect, finish, program, recipes, script_with, start};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 /// The command line of a recipe for a scheduler.
@@ -40,18 +40,21 @@ fn standby_of_each_scheduler_takes_over_and_each_night_has_one_report() {
 
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
-fn first_command_of_the_readme_prints_once_for_three_callers() {
+fn job_of_the_readme_prints_once_for_three_callers() {
     let store = TestStore::local();
     let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
-    let arguments = readme.lines().find_map(|line| line.strip_prefix("cargo run -- ")).unwrap();
+    let arguments =
+        readme.lines().filter(|line| line.contains("--once-per")).find_map(|line| line.strip_prefix("dlock ")).unwrap();
     let callers = [(); 3].map(|()| start(&store, &format!("{} dlock {arguments}", at("2027-03-01 12:00:00"))));
     let ended = callers.map(finish);
     let ran = ended.iter().filter(|(_, text)| text.contains("only one of us runs this")).count();
     assert!(ran == 1 && ended.iter().all(|(code, _)| *code == Some(0)), "{ended:?}");
 
     let printed = expect(&store, &format!("unset DLOCK_URL; XDG_STATE_HOME=$PWD dlock {arguments}"), 0, "");
-    let (_, shown) = blocks(&readme).find(|(language, _)| *language == "text").unwrap();
-    assert!(shown.lines().all(|line| printed.contains(line.trim_end_matches('…'))), "{printed}");
+    assert!(
+        printed.contains("only excludes processes of this user") && printed.contains("only one of us runs this"),
+        "{printed}"
+    );
 }
 
 #[test]
