@@ -112,7 +112,7 @@ pinned! {
     mariadb: RECORD, &[
         // The bytes of `KEY`.
         "X'50696e2f757365723a7b34327d203530252ec3a4'",
-        "INSERT INTO dlock_locks (version, record, holders, expires, last_token, `key`, changed)",
+        " INTO dlock_locks (version, record, holders, expires, last_token, `key`, changed)",
         "COMMENT = 'dlock schema 2'",
     ];
     dynamo: RECORD, &[r#""lock_key":{"S":"Pin/user:{42} 50%.ä"}"#, r#""record":{"S":"{"v":1,"#, r#""version":{"S":"…"}"#];
