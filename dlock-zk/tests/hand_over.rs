@@ -63,18 +63,24 @@ async fn waiter_that_gives_up_during_a_hand_over_leaves_the_lock_to_others() {
     let clock = Clock::system();
     let mut gave_up = 0;
     let mut served = 0;
+    // The limit follows the time of a hand-over, so that the two meet on a machine of any speed.
+    let mut micros: u64 = 4_000;
     for round in 0..300_u64 {
         let guard = one.lock("k").acquire().await.unwrap();
         let waiting = two.lock("k").acquire();
-        let limit = clock.now() + Duration::from_micros(1_000 + rand::random_range(0..4_000));
+        let limit = clock.now() + Duration::from_micros(1_000 + rand::random_range(0..micros));
         let released = async {
             clock.sleep(Duration::from_micros(1_000 + round)).await;
             guard.release().await.unwrap();
         };
         match tokio::join!(clock.timeout_at(limit, waiting), released).0 {
-            None => gave_up += 1,
+            None => {
+                gave_up += 1;
+                micros = (micros + micros / 8).min(1_000_000);
+            }
             Some(next) => {
                 served += 1;
+                micros -= micros / 4;
                 next.unwrap().release().await.unwrap();
             }
         }
