@@ -1,6 +1,8 @@
 //! Cases in which a reply is lost or late.
 
-use super::inject::{SOON, for_each_request, guard_of, queued_call, release_after_fault, release_guard, retry};
+use super::inject::{
+    SOON, for_each_request, for_first_requests, guard_of, queued_call, release_after_fault, release_guard, retry,
+};
 use super::variants::key_of;
 use crate::case::declare;
 use crate::context::{
@@ -51,6 +53,15 @@ async fn unanswered_acquire_succeeds_or_frees_the_lock(context: CaseContext) {
             }
             Err(error) => round.check_error(&error),
         }
+        round.expect_free(&direct).await;
+    })
+    .await;
+    // A caller that stays gets the lock at its second try (rule K7). Only a caller that leaves needs the withdrawal.
+    for_first_requests(&context, &proxy, "left", Action::Stall, 2, async |round| {
+        let rule = round.arm();
+        let acquired = tokio::time::timeout(OP_TIMEOUT / 2, locks.lock(round.name()).acquire()).await;
+        rule.end();
+        drop(acquired);
         round.expect_free(&direct).await;
     })
     .await;
