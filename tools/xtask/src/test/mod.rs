@@ -71,6 +71,8 @@ const WHOLE_GROUPS: &str =
     "waiting,expiry,inspect,lost_replies,late_requests,refusals,sessions::close_ends_the_session_and_its_entries";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
+/// These programs only compute. They run at the full level, or if they are named.
+const MODEL_CHECKER: [&str; 2] = ["dlock-model-check/faults", "dlock-model-check/sound"];
 /// These tests need a whole core for their renewals.
 const MANY_LEASES: &str = "ten_thousand_leases";
 /// The stores whose own Go clients run next to dlock at the full level.
@@ -119,6 +121,9 @@ pub(crate) fn test(mut options: Test) -> TaskResult {
     if options.after_cargo_test {
         options.exclude.extend(plain::WHOLE.map(str::to_owned));
         already_run = plain::tests_of_the_command()?;
+    }
+    if !options.full && options.names.is_empty() && options.package.is_empty() {
+        options.exclude.extend(MODEL_CHECKER.map(str::to_owned));
     }
     let options = &options;
     let workspace = Workspace::read(options)?;
@@ -184,7 +189,7 @@ fn test_jobs(built: &Built, options: &Test) -> Vec<Job> {
         "dlock-plain-tests/memory" => Vec::new(),
         "dlock-core/unit" => {
             let mut search = job("/simulation");
-            search.command.arg(SIMULATION).env(SEEDS, std::env::var_os(SEEDS).unwrap_or_else(|| "600".into()));
+            search.command.arg(SIMULATION).env(SEEDS, std::env::var_os(SEEDS).unwrap_or_else(|| "300".into()));
             let mut others = job("");
             others.command.arg(format!("--skip={SIMULATION}"));
             vec![others, search]

@@ -3,7 +3,7 @@
 /// More programs than this would use up the memory in which their servers keep data.
 const MOST_AT_ONCE: usize = 8;
 /// The share of the cores that programs may take, in percent. The rest absorbs their peaks.
-const USABLE: usize = 75;
+const USABLE: usize = 90;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Weight {
@@ -47,12 +47,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_share_three_quarters_of_the_cores() {
+    fn programs_share_nine_tenths_of_the_cores() {
         let weight = |load| Weight { seconds: 0, load };
         for (load, running, cores, fits) in [
             (200, &[][..], 1, true),
-            (50, &[50, 50], 2, true),
-            (51, &[50, 50], 2, false),
+            (80, &[50, 50], 2, true),
+            (81, &[50, 50], 2, false),
             (200, &[100], 4, true),
             (1, &[Weight::ALONE.load], 64, false),
             (1, &[1; MOST_AT_ONCE], 64, false),
