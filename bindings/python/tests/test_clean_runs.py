@@ -226,7 +226,7 @@ def test_django_connection_is_closed_after_each_run(python: Python, is_async: bo
             print(sum(map(is_open, used)))
             used.append(connection.connection)
         async def main():
-            job = locks.job("k", once_per=1).spawn(sync_to_async(query) if {is_async} else query)
+            job = locks.job("k", once_per=4).spawn(sync_to_async(query) if {is_async} else query)
             while len(used) < 3:
                 await asyncio.sleep(0.01)
             await job.stop_async()
