@@ -66,6 +66,7 @@ pub use jobs::internal;
 /// What only dlock's own crates use. It is no API, and any release may change it, so those crates require exactly this version.
 #[doc(hidden)]
 pub mod __private {
+    pub use crate::backend::batcher::{Batchable, Batcher, Batching};
     pub use crate::jobs::crontab::{Gate, LineOptions, OpenTime, Retired, crontab_line, open_time, reinstate, retire};
     pub use crate::types::job_run::{JobState, JobStatus, status};
 }

@@ -11,6 +11,7 @@
 
 pub(crate) mod admission;
 mod arc;
+pub(crate) mod batcher;
 pub(crate) mod cancel;
 pub(crate) mod capabilities;
 pub(crate) mod fork;
@@ -24,6 +25,7 @@ pub(crate) mod release_state;
 pub(crate) mod request;
 pub(crate) mod shared_attempt;
 pub(crate) mod standing;
+pub(crate) mod urgency;
 
 pub use crate::connect::hosts::{first_success, healthier_host};
 pub use crate::connect::registry::Driver;

@@ -1,8 +1,8 @@
 //! [`Batches`]: the kinds of requests that a client combines, and how one bad key among them fails alone.
 
-use super::batcher::{Batchable, Batcher};
 use super::gate::{Entered, Take, Visit};
 use super::{Change, RecordStore, Snapshot, SwapOutcome};
+use crate::backend::batcher::{Batchable, Batcher};
 use crate::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -22,12 +22,12 @@ impl<S: RecordStore> Batches<S> {
     pub(super) fn new(store: &Arc<S>) -> Self {
         let reads = |store: &S| if store.can_combine_reads() { store.max_bulk_size() } else { 1 };
         Self {
-            reads: Batcher::new(store, reads),
-            inserts: Batcher::new(store, S::max_bulk_size),
-            updates: Batcher::new(store, S::max_bulk_size),
-            takes: Batcher::new(store, |store| store.gates().map_or(1, |gates| gates.max_takes())),
-            renewals: Batcher::new(store, S::max_batch_size),
-            reads_of_renewals: Batcher::new(store, reads),
+            reads: Batcher::new(store, store.clock(), reads),
+            inserts: Batcher::new(store, store.clock(), S::max_bulk_size),
+            updates: Batcher::new(store, store.clock(), S::max_bulk_size),
+            takes: Batcher::new(store, store.clock(), |store| store.gates().map_or(1, |gates| gates.max_takes())),
+            renewals: Batcher::new(store, store.clock(), S::max_batch_size),
+            reads_of_renewals: Batcher::new(store, store.clock(), reads),
         }
     }
 }

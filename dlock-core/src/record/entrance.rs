@@ -1,13 +1,13 @@
 //! How an acquisition passes a store's [gate](super::gate).
 
 use super::backend::lock_info;
-use super::batcher::Batching;
 use super::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Visit};
 use super::retry::Purpose;
 use super::update::removal;
 use super::updater::RecordUpdater;
 use super::writer::Patience;
 use super::{Entry, ExpiryView, Holder, MAX_TOKEN_LEAD, Record, RecordStore, Snapshot, queue_ttl};
+use crate::backend::batcher::Batching;
 use crate::{Effect, Mode, Moment, Request, Result};
 use std::sync::Arc;
 use std::time::Duration;

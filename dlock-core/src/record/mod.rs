@@ -52,9 +52,9 @@
 // - polling.rs: settings of stores that are polled, most of them over HTTP
 // - update.rs: one call's change of a record, from its first attempt to its last
 // - writer.rs, round.rs: the changes of a record that wait in a client go out as one compare-and-swap
-// - updater.rs, urgency.rs: what the updates of a client share
+// - updater.rs: what the updates of a client share
 // - waiter_turns.rs: keeps a crowd of waiters from overrunning the store
-// - batcher.rs, batches.rs: requests that gather go out as one
+// - batches.rs: requests that gather go out as one
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
 // - purge.rs: deletes the records of unused locks
@@ -63,7 +63,6 @@
 // checker in testing/model-check can run them with every possible order of events. What only it needs is hidden from the docs.
 
 mod backend;
-mod batcher;
 mod batches;
 mod connect;
 mod deprecated;
@@ -84,11 +83,12 @@ mod streaks;
 mod transitions;
 mod update;
 mod updater;
-mod urgency;
 mod waiter_turns;
 mod writer;
 
 pub use crate::backend::notifier::WaiterNotifier;
+#[doc(hidden)]
+pub use crate::backend::urgency::is_urgent;
 pub use backend::RecordBackend;
 pub use connect::Connect;
 pub use deprecated::HandOver;
@@ -104,8 +104,6 @@ pub use store::{Change, RecordStore, Snapshot, SwapOutcome};
 pub use store_clock::{ClockReading, StoreClock, StoreNow, StoreTime};
 #[doc(hidden)]
 pub use transitions::MAX_TOKEN_LEAD;
-#[doc(hidden)]
-pub use urgency::is_urgent;
 
 pub(crate) use transitions::queue_ttl;
 pub use transitions::{AcquireKind, AcquireOutcome, MAX_ENTRIES, MAX_QUEUE};

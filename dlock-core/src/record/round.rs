@@ -1,12 +1,12 @@
 //! [`Round`]: one compare-and-swap of a record, for one update or for several.
 
-use super::batcher::{Batcher, Batching};
 use super::gate::{Gate, Then};
 use super::retry::{Basis, MAX_PAUSE, Purpose};
 use super::updater::RecordUpdater;
-use super::urgency::with_urgency;
 use super::writer::{End, JointRound, Member, Turn};
 use super::{Change, ExpiryView, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update};
+use crate::backend::batcher::{Batcher, Batching};
+use crate::backend::urgency::with_urgency;
 use crate::{Error, FencingToken, Moment, Result};
 use futures_util::FutureExt;
 use std::sync::{Arc, Weak};

@@ -2,9 +2,10 @@
 
 use super::retry::{Basis, Purpose, Retries};
 use super::round::{Outcome, Round, Swapped, Terms, Through};
-use super::updater::{RecordUpdater, yield_once};
+use super::updater::RecordUpdater;
 use super::writer::{Apply, Member, Patience, Writer};
 use super::{Entry, ExpiryView, Holder, Record, RecordStore, Snapshot};
+use crate::backend::batcher::yield_once;
 use crate::time::backoff::jitter;
 use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Request, Result, backoff, locked};
 use std::sync::{Arc, Mutex};

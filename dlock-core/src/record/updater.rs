@@ -1,21 +1,19 @@
 //! [`RecordUpdater`]: what the updates of one client share: its cache, its view of the store's clock, and its writers.
 
-use super::batcher::Batching;
 use super::batches::{Batches, Read};
 use super::planner::{age_of_newest_lease, pause_behind_long_hold};
 use super::streaks::Streaks;
-use super::urgency::is_urgent;
 use super::waiter_turns::WaiterTurns;
 use super::writer::Writers;
 use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
+use crate::backend::batcher::Batching;
+use crate::backend::urgency::is_urgent;
 use crate::time::backoff::jitter;
 use crate::types::mutex::locked;
 use crate::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result, Wake};
 use lru::LruCache;
-use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
 use std::time::Duration;
 
 /// Changes lock records for one client. The client's backend and all its leases share this updater.
@@ -195,17 +193,4 @@ impl<S: RecordStore> RecordUpdater<S> {
     pub(super) fn valid_until(&self, holder: &Holder, sent: Moment, ttl: Duration) -> Moment {
         locked(&self.expiry).valid_until(holder, sent, ttl, self.clock.now())
     }
-}
-
-/// Lets other tasks run. Unlike [`tokio::task::yield_now`], this also works if the caller blocks a tokio thread with another executor.
-pub(super) async fn yield_once() {
-    let mut has_yielded = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }

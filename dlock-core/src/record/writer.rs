@@ -5,8 +5,8 @@
 
 use super::retry::MAX_PAUSE;
 use super::round::{Known, Outcome, Terms};
-use super::updater::yield_once;
 use super::{ExpiryView, Record};
+use crate::backend::batcher::yield_once;
 use crate::types::FastMap;
 use crate::{BoxFuture, Clock, LockKey, Moment, Result, locked};
 use futures_util::future::Shared;

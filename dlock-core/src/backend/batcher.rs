@@ -1,12 +1,12 @@
 //! [`Batcher`]: sends the requests that have gathered as one, and a single request at once.
 
-use super::RecordStore;
-use super::updater::yield_once;
 use super::urgency::{is_urgent, with_urgency};
 use crate::types::mutex::locked;
 use crate::{Clock, Effect, Error, Moment, Result};
 use std::fmt;
+use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -16,24 +16,29 @@ const SLOTS: usize = 2;
 /// A request waits for a slot for at most this share of its time, because the earlier batches may hang (rule K1).
 const PATIENCE_SHARE: u32 = 16;
 
-const LONGEST_PATIENCE: Duration = Duration::from_millis(200);
-
 /// How long a request waits for [others that are on their way](Batching::Expected).
 const GATHER: Duration = Duration::from_millis(1);
 
-/// A kind of request that a store can serve for many locks at once.
-pub(super) trait Batchable<S: RecordStore>: Sized + Send + 'static {
+/// A kind of request that the store `S` can serve for many locks at once.
+pub trait Batchable<S>: Sized + Send + 'static {
+    /// The answer to one request.
     type Reply: Send + 'static;
 
+    /// How long a request waits at most for the batches in flight.
+    const LONGEST_PATIENCE: Duration = Duration::from_millis(200);
+
+    /// The request's time limit.
     fn answer_by(&self) -> Moment;
 
-    /// Returns the replies in the order of the requests, no later than the latest time limit.
+    /// Returns the replies in the order of the requests, no later than the latest time limit. The future is dropped when all callers
+    /// have left.
     fn send(store: &S, requests: Vec<Self>) -> impl Future<Output = Vec<Result<Self::Reply>>> + Send;
 }
 
 /// Whether a request shares a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Batching {
+#[non_exhaustive]
+pub enum Batching {
     /// It goes alone.
     Unwanted,
     /// It goes at once, unless earlier requests are in flight.
@@ -42,12 +47,13 @@ pub(super) enum Batching {
     Expected,
 }
 
-pub(super) struct Batcher<S: RecordStore, R: Batchable<S>>(Arc<Inner<S, R>>);
+/// Combines the requests of one kind.
+#[non_exhaustive]
+pub struct Batcher<S: Send + Sync + 'static, R: Batchable<S>>(Arc<Inner<S, R>>);
 
-struct Inner<S: RecordStore, R: Batchable<S>> {
+struct Inner<S: Send + Sync + 'static, R: Batchable<S>> {
     store: Arc<S>,
     clock: Clock,
-    /// The most requests in one batch.
     size: fn(&S) -> usize,
     slots: Arc<Semaphore>,
     waiting: Mutex<Waiting<R, R::Reply>>,
@@ -68,17 +74,18 @@ struct Queued<R, T> {
     reply: oneshot::Sender<Result<T>>,
 }
 
-impl<S: RecordStore, R: Batchable<S>> fmt::Debug for Batcher<S, R> {
+impl<S: Send + Sync + 'static, R: Batchable<S>> fmt::Debug for Batcher<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Batcher").finish_non_exhaustive()
     }
 }
 
-impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
-    pub(super) fn new(store: &Arc<S>, size: fn(&S) -> usize) -> Self {
+impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
+    /// `size` returns the most requests in one batch.
+    pub fn new(store: &Arc<S>, clock: Clock, size: fn(&S) -> usize) -> Self {
         Self(Arc::new(Inner {
             store: store.clone(),
-            clock: store.clock(),
+            clock,
             size,
             slots: Arc::new(Semaphore::new(SLOTS)),
             waiting: Mutex::new(Waiting { requests: Vec::new(), added: 0, has_sender: false }),
@@ -86,12 +93,12 @@ impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
     }
 
     /// Whether the store takes several of these requests at once.
-    pub(super) fn is_usable(&self) -> bool {
+    pub(crate) fn is_usable(&self) -> bool {
         (self.0.size)(&self.0.store) > 1
     }
 
     /// Whether a further request would have to wait.
-    pub(super) fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.0.slots.available_permits() == 0
     }
 
@@ -99,7 +106,10 @@ impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
     ///
     /// # Cancel safety
     /// If the future is dropped, a request that still waits is not sent.
-    pub(super) async fn send(&self, request: R, batching: Batching) -> Result<R::Reply> {
+    ///
+    /// # Errors
+    /// Fails if the request does, or if its time is over.
+    pub async fn send(&self, request: R, batching: Batching) -> Result<R::Reply> {
         let inner = &self.0;
         let no_answer = || Err(Error::no_answer(Effect::Unknown));
         let is_idle = || inner.slots.available_permits() == SLOTS && !locked(&inner.waiting).has_sender;
@@ -109,7 +119,7 @@ impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
         }
         let answer_by = request.answer_by();
         let now = inner.clock.now();
-        let send_by = now + LONGEST_PATIENCE.min(answer_by.since(now) / PATIENCE_SHARE);
+        let send_by = now + R::LONGEST_PATIENCE.min(answer_by.since(now) / PATIENCE_SHARE);
         let (reply, mut replied) = oneshot::channel();
         let number = self.add(request, batching, reply);
         if let Some(reply) = inner.clock.timeout_at(send_by, &mut replied).await {
@@ -138,9 +148,9 @@ impl<S: RecordStore, R: Batchable<S>> Batcher<S, R> {
 }
 
 /// Sends requests until none waits. If its runtime drops it before that, the next request starts another sender.
-struct Sender<S: RecordStore, R: Batchable<S>>(Option<Arc<Inner<S, R>>>);
+struct Sender<S: Send + Sync + 'static, R: Batchable<S>>(Option<Arc<Inner<S, R>>>);
 
-impl<S: RecordStore, R: Batchable<S>> Sender<S, R> {
+impl<S: Send + Sync + 'static, R: Batchable<S>> Sender<S, R> {
     async fn run(mut self) {
         let Some(inner) = self.0.clone() else { return };
         loop {
@@ -157,7 +167,7 @@ impl<S: RecordStore, R: Batchable<S>> Sender<S, R> {
     }
 }
 
-impl<S: RecordStore, R: Batchable<S>> Drop for Sender<S, R> {
+impl<S: Send + Sync + 'static, R: Batchable<S>> Drop for Sender<S, R> {
     fn drop(&mut self) {
         if let Some(inner) = &self.0 {
             locked(&inner.waiting).has_sender = false;
@@ -165,7 +175,7 @@ impl<S: RecordStore, R: Batchable<S>> Drop for Sender<S, R> {
     }
 }
 
-impl<S: RecordStore, R: Batchable<S>> Inner<S, R> {
+impl<S: Send + Sync + 'static, R: Batchable<S>> Inner<S, R> {
     async fn gather(&self) {
         let size = (self.size)(&self.store);
         let expects_more = {
@@ -201,13 +211,35 @@ impl<S: RecordStore, R: Batchable<S>> Inner<S, R> {
 
     async fn send(self: Arc<Self>, batch: Vec<Queued<R, R::Reply>>, slot: Option<OwnedSemaphorePermit>) {
         let is_urgent = batch.iter().any(|queued| queued.is_urgent);
-        let (requests, replies): (Vec<_>, Vec<_>) =
+        let (requests, mut replies): (Vec<_>, Vec<_>) =
             batch.into_iter().map(|queued| (queued.request, queued.reply)).unzip();
-        let answers = with_urgency(is_urgent, R::send(&self.store, requests)).await;
+        let all_have_left = async {
+            for reply in &mut replies {
+                reply.closed().await;
+            }
+        };
+        let answers = tokio::select! {
+            biased;
+            answers = with_urgency(is_urgent, R::send(&self.store, requests)) => answers,
+            () = all_have_left => return,
+        };
         drop(slot);
         for (reply, answer) in replies.into_iter().zip(answers) {
             // The caller may have given up.
             let _ = reply.send(answer);
         }
     }
+}
+
+/// Lets other tasks run. Unlike [`tokio::task::yield_now`], this also works if the caller blocks a tokio thread with another executor.
+pub(crate) async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -5,11 +5,11 @@ tokio::task_local! {
 }
 
 /// Marks all calls of the store that `requests` makes in its own task.
-pub(super) fn with_urgency<F: Future>(is_urgent: bool, requests: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_urgency<F: Future>(is_urgent: bool, requests: F) -> impl Future<Output = F::Output> {
     IS_URGENT.scope(is_urgent, requests)
 }
 
-/// No API. Whether the present call of a [`RecordStore`](super::RecordStore) serves a renewal. Ask before you spawn a task.
+/// No API. Whether the present call of a [`RecordStore`](crate::record::RecordStore) serves a renewal. Ask before you spawn a task.
 pub fn is_urgent() -> bool {
     IS_URGENT.try_with(|is_urgent| *is_urgent).unwrap_or(false)
 }
