@@ -51,6 +51,11 @@ pub(crate) fn is_full(error: &EtcdError) -> bool {
     says(error, FULL)
 }
 
+/// Whether a transaction is longer than the server's `--max-txn-ops`.
+pub(crate) fn is_too_many_operations(error: &EtcdError) -> bool {
+    says(error, "too many operations")
+}
+
 /// Whether another member might have answered the request.
 pub(crate) fn may_be_of_one_member(error: &EtcdError) -> bool {
     classify(error).0 == ErrorKind::Unavailable && !is_lease_gone(error) && !is_token_refused(error) && !is_full(error)

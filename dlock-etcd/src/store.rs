@@ -1,9 +1,11 @@
 //! [`EtcdStore`]: stores lock queues and sessions in etcd.
 
+mod entries;
+
+use crate::batches::Batches;
 use crate::config::{PORT, Settings};
 use crate::connection::Connection;
 use crate::error::{from_etcd, is_from_server, is_full, is_lease_gone, is_out_of_range};
-use crate::names::not_shared;
 use crate::notes::Notes;
 use crate::requests::{Requests, revision};
 use crate::session::EtcdSession;
@@ -16,7 +18,7 @@ use dlock_core::session::{
 };
 use dlock_core::{
     Cancel, Capabilities, Clock, Driver, HolderId, InspectFields, Lifetime, LockBackend, LockInfo, LockKey, Mode,
-    Moment, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
+    Moment, Request, Result, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake, locked,
 };
 use etcd_client::{
     Client, Compare, CompareOp, Error as EtcdError, GetOptions, KeyValue, LeaseTimeToLiveOptions,
@@ -89,6 +91,7 @@ pub fn driver() -> Driver {
 /// The records of jobs and moves are notes, which stay: the note `a/b` is the key `dlock/a%2Fb%note/text`, without a lease.
 pub struct EtcdStore {
     requests: Requests,
+    batches: Batches,
     watches: Watches,
     names: EntryNames,
     notes: Notes,
@@ -117,7 +120,7 @@ impl EtcdStore {
         let requests = Requests { connection, op_timeout: *op_timeout };
         let watches = Watches::new(requests.clone());
         let notes = Notes { requests: requests.clone(), names: names.clone() };
-        let store = Self { requests, watches, names: names.clone(), notes };
+        let store = Self { batches: Batches::new(requests.clone()), requests, watches, names: names.clone(), notes };
         // With several hosts, the connection has already sent this read.
         if store.requests.connection.hosts() == 1 {
             store.requests.probe().await?;
@@ -188,82 +191,6 @@ impl EtcdStore {
             }
             Err(error) => Err(from_etcd(error)),
         }
-    }
-
-    /// Adds an entry to the end of the queue, and reads the queue. If `created_before` is set to a revision, the entry is added only if
-    /// all blocking entries are older than that revision.
-    ///
-    /// Returns the queue, along with the entry if it exists. Returns `None` if the caller must try again.
-    async fn put(
-        &self,
-        session: &EtcdSession,
-        request: &Request,
-        mark: i64,
-        created_before: Option<i64>,
-    ) -> Result<Option<(Option<QueueEntry>, QueueWithLeases)>> {
-        let name = self.names.entry(request.key(), &request.holder(), request.mode());
-        let folder = self.names.folder(request.key());
-        let mark_name = self.names.mark(&session.name());
-        let mut conditions = vec![
-            Compare::create_revision(name.as_str(), CompareOp::Equal, 0),
-            // Add nothing if the key `mark_name` has changed, because the client may have cancelled this acquisition.
-            Compare::mod_revision(mark_name.as_str(), CompareOp::Equal, mark),
-        ];
-        if let Some(revision) = created_before {
-            let created = |first: String| Compare::create_revision(first, CompareOp::Less, revision);
-            if request.mode() == Mode::Shared {
-                // Shared entries don't block each other.
-                let ranges = not_shared(&folder);
-                conditions.extend(ranges.map(|(first, end)| created(first).with_range(end)));
-            } else {
-                conditions.push(created(folder.clone()).with_prefix());
-            }
-        }
-        let options = PutOptions::new().with_lease(session.lease);
-        let put = TxnOp::put(name.as_str(), EntryMetadata::write(request), Some(options));
-        let read = TxnOp::get(folder, Some(GetOptions::new().with_prefix()));
-        let read_mark = TxnOp::get(mark_name, None);
-        let txn = Txn::new().when(conditions).and_then([put, read.clone()]).or_else([read, read_mark]);
-        let response = session.check(self.requests.txn(txn).await)?;
-        let mut reads = response.op_responses().into_iter().filter_map(|response| match response {
-            TxnOpResponse::Get(mut get) => Some(get.take_kvs()),
-            _ => None,
-        });
-        let found = self.to_queue(revision(response.header()), reads.next().unwrap_or_default());
-        let Some(index) = found.queue.entries.iter().position(|entry| entry.name == name) else {
-            let present = reads.next().and_then(|kvs| kvs.first().map(KeyValue::mod_revision)).unwrap_or_default();
-            // The session may have cancelled an acquisition in the meantime. Use the new revision for the next try.
-            session.mark.store(present, Ordering::Release);
-            return Ok((present == mark).then_some((None, found)));
-        };
-        let own = found.queue.entries[index].clone();
-        if found.leases[index] == session.lease {
-            return Ok(Some((Some(own), found)));
-        }
-        // The entry is left over from one of this client's earlier sessions.
-        self.delete_entry(&own).await?;
-        Ok(None)
-    }
-
-    /// Rewrites the marker key of a session, so that the server refuses the session's requests in flight (rule R3).
-    fn put_mark(&self, lease: i64) -> TxnOp {
-        TxnOp::put(self.names.mark(&format!("{lease:x}")), "", Some(PutOptions::new().with_lease(lease)))
-    }
-
-    async fn delete_entry(&self, entry: &QueueEntry) -> Result<bool> {
-        self.delete_and(entry, None, None).await.map_err(from_etcd)
-    }
-
-    /// Deletes an entry, and carries out `also` in the same transaction. Returns whether the entry existed, and belonged to `lease`
-    /// if that is given.
-    async fn delete_and(&self, entry: &QueueEntry, lease: Option<i64>, also: Option<TxnOp>) -> Result<bool, EtcdError> {
-        let name = entry.name.as_str();
-        let is_same = entry.revision.map(|revision| Compare::create_revision(name, CompareOp::Equal, revision));
-        let operations: Vec<_> = also.into_iter().chain([TxnOp::delete(name, None)]).collect();
-        let is_own = lease.map(|lease| Compare::lease(name, CompareOp::Equal, lease));
-        let conditions: Vec<_> = is_same.into_iter().chain(is_own).collect();
-        let responses = self.requests.txn(Txn::new().when(conditions).and_then(operations)).await?.op_responses();
-        Ok(responses.iter().any(|response| matches!(response, TxnOpResponse::Delete(delete) if delete.deleted() > 0)))
     }
 }
 
@@ -368,25 +295,7 @@ impl SessionStore for EtcdStore {
     }
 
     async fn try_enqueue(&self, session: &EtcdSession, request: &Request, _: bool) -> Result<TryEnqueue> {
-        // The holders' remaining lease times are only shown to users, so omit them if the server is slow.
-        let describe_by = Clock::system().now() + request.op_timeout() / 4;
-        // The first attempt succeeds only if nothing in the queue could block the new entry.
-        let mut created_before = 1;
-        loop {
-            let mark = session.mark.load(Ordering::Acquire);
-            let Some((own, found)) = self.put(session, request, mark, Some(created_before)).await? else { continue };
-            if let Some(own) = own.filter(|own| found.queue.standing_of(own) == Some(Standing::Holds)) {
-                return Ok(TryEnqueue::Holds(own));
-            }
-            match found.queue.standing_of_next(request.mode()) {
-                Standing::Holds => created_before = found.queue.revision + 1,
-                Standing::Waits { .. } => {
-                    found.queue.check_format()?;
-                    return Ok(TryEnqueue::Held(self.describe(request.key(), &found, describe_by).await));
-                }
-                Standing::Disagrees(other) => return Ok(TryEnqueue::Disagrees(other)),
-            }
-        }
+        self.try_put(session, request).await
     }
 
     async fn queue(&self, _: &EtcdSession, key: &LockKey) -> Result<Queue> {
@@ -415,7 +324,7 @@ impl SessionStore for EtcdStore {
     }
 
     async fn delete(&self, session: &EtcdSession, entry: &QueueEntry) -> Result<bool> {
-        self.delete_and(entry, Some(session.lease), None).await.map_err(from_etcd)
+        self.delete_own(session, entry).await
     }
 
     async fn withdraw(&self, session: &EtcdSession, request: &Request) -> Result<()> {
@@ -452,7 +361,7 @@ impl SessionStore for EtcdStore {
         if entry.metadata.is_some() && lease != 0 {
             // Rewrite the marker key of the entry's session, so that a late request can't add the entry again (rule R3). With
             // two transactions, a request could read the new mark in between.
-            match self.delete_and(entry, None, Some(self.put_mark(lease))).await {
+            match self.delete_and(entry, Some(self.put_mark(lease))).await {
                 Ok(existed) => return Ok(existed),
                 // If the session has ended or the database is full, the server also refuses the late request.
                 Err(error) if !is_lease_gone(&error) && !is_full(&error) => {

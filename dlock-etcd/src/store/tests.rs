@@ -118,3 +118,74 @@ async fn entry_is_withdrawn_while_the_database_is_full() {
     store.withdraw(&session, &request).await.unwrap();
     assert!(server.keys("dlock/").is_empty());
 }
+
+/// Sends the requests at once. All but the first wait in the same batch.
+async fn enqueue_all(store: &EtcdStore, session: &EtcdSession, keys: &[&str]) -> Vec<QueueEntry> {
+    let requests: Vec<_> = keys.iter().map(|key| Request::new(LockKey::new(*key).unwrap())).collect();
+    let added = join_all(requests.iter().map(|request| store.enqueue(session, request, false))).await;
+    added.into_iter().map(|added| added.unwrap().0).collect()
+}
+
+#[tokio::test]
+async fn different_locks_share_a_transaction_and_entries_of_one_lock_never_do() {
+    let server = EtcdServer::start();
+    let store = store(&server).await;
+    let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
+    let entries = enqueue_all(&store, &session, &["first", "a", "b", "same", "same", "same"]).await;
+    let revisions = |entries: &[QueueEntry]| entries.iter().map(|entry| entry.revision).collect::<HashSet<_>>().len();
+    assert_eq!((revisions(&entries[1..4]), revisions(&entries[3..])), (1, 3), "{entries:?}");
+
+    server.ctl(&["del", &entries[2].name]);
+    let deleted = join_all(entries.iter().map(|entry| store.delete(&session, entry))).await;
+    assert_eq!(deleted.into_iter().map(Result::unwrap).collect::<Vec<_>>(), [true, true, false, true, true, true]);
+    assert!(server.keys("dlock/").is_empty());
+}
+
+#[tokio::test]
+async fn held_lock_ended_session_and_forbidden_key_fail_alone() {
+    let server = EtcdServer::start();
+    for command in [
+        "user add root:secret",
+        "user grant-role root root",
+        "role add shop",
+        "role grant-permission shop readwrite dlock/ dlock/z",
+        "user add shop:secret",
+        "user grant-role shop shop",
+        "auth enable",
+    ] {
+        server.ctl(&Vec::from_iter(command.split(' ')));
+    }
+    let url = format!("{}?op_timeout=60s", server.url().replace("://", "://shop:secret@"));
+    let store = EtcdStore::connect(&url.parse().unwrap()).await.unwrap();
+    let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
+    let (ended, _) = store.open(Duration::from_secs(600)).await.unwrap();
+    store.end(&ended).await.unwrap();
+    enqueue_all(&store, &session, &["held"]).await;
+    let holds = async |session: &EtcdSession, key: String| {
+        let tried = store.try_enqueue(session, &Request::new(LockKey::new(key).unwrap()), false).await;
+        tried.map(|tried| matches!(tried, TryEnqueue::Holds(_))).map_err(|error| error.kind())
+    };
+    for (bad_session, bad_key, expected) in [
+        (&session, "held", Ok(false)),
+        (&ended, "free", Err(dlock_core::ErrorKind::Unavailable)),
+        (&session, "zone", Err(dlock_core::ErrorKind::Unauthorized)),
+    ] {
+        let good = |number: u32| holds(&session, format!("good-{number}-{bad_key}"));
+        let tried = join_all([good(0), good(1), holds(bad_session, bad_key.to_owned()), good(2)]).await;
+        assert_eq!(tried, [Ok(true), Ok(true), expected, Ok(true)]);
+    }
+    assert!(ended.gone.is_fired() && !session.gone.is_fired());
+}
+
+#[tokio::test]
+async fn tries_for_free_permits_do_not_defeat_each_other() {
+    let server = EtcdServer::start();
+    let store = store(&server).await;
+    let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
+    let mode = Mode::Permit { limit: NonZeroU32::new(30).unwrap() };
+    let requests: Vec<_> = (0..40).map(|_| Request::new(LockKey::new("k").unwrap()).with_mode(mode)).collect();
+    let tried = join_all(requests.iter().map(|request| store.try_enqueue(&session, request, false))).await;
+    let holders = tried.into_iter().filter(|tried| matches!(tried.as_ref().unwrap(), TryEnqueue::Holds(_))).count();
+    assert_eq!((holders, server.keys("dlock/").len()), (30, 30));
+    assert!(server.messages(Some("Txn")) <= 30 * 2 + 10 * 4, "{} transactions", server.messages(Some("Txn")));
+}
