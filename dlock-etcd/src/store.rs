@@ -314,13 +314,44 @@ impl SessionStore for EtcdStore {
         // If the caller holds the lock, `queue` contains only the watched entry.
         let is_waiter = queue.entries.len() > entries.len();
         let poll = is_waiter.then(|| self.watches.poll_early(&names, Clock::system()).boxed());
-        let (began, mut changed) = self.watches.watch(names).await?;
-        if let Some(poll) = poll {
-            changed = select(changed, poll).map(drop).boxed();
-        }
+        let (began, changed) = self.watches.watch(names).await?;
+        let changed = match poll {
+            Some(poll) => select(changed, poll).map(drop).boxed(),
+            None => changed.map(drop).boxed(),
+        };
         // If an entry could have been deleted before the watch began, read the queue again.
         let latest = if began > queue.revision { Some(self.read(key).await?.queue) } else { None };
         Ok((changed, latest))
+    }
+
+    fn can_watch_hand_over(&self) -> bool {
+        !self.requests.connection.is_proxied.load(Ordering::Relaxed)
+    }
+
+    async fn watch_hand_over(
+        &self,
+        _: &EtcdSession,
+        key: &LockKey,
+        queue: &Queue,
+        ahead: &QueueEntry,
+        own: &QueueEntry,
+    ) -> Result<(BoxFuture<'static, bool>, Queue)> {
+        let names = vec![ahead.name.clone(), own.name.clone()];
+        let poll = self.watches.poll_early(&names, Clock::system());
+        let (began, deleted) = self.watches.watch(names).await?;
+        // Only the first watch shows whether the host is a proxy, which merges the watches of its clients.
+        let is_member = self.can_watch_hand_over();
+        let latest = if began == queue.revision { queue.clone() } else { self.read(key).await?.queue };
+        let read_at = latest.revision;
+        let is_handed_over = async move {
+            tokio::select! {
+                biased;
+                // A member that lags may report the deletion of an earlier entry with the same name.
+                deleted = deleted => is_member && deleted.is_some_and(|revision| revision > read_at),
+                () = poll => false,
+            }
+        };
+        Ok((is_handed_over.boxed(), latest))
     }
 
     async fn delete(&self, session: &EtcdSession, entry: &QueueEntry) -> Result<bool> {

@@ -4,7 +4,9 @@ use crate::connection::Connection;
 use crate::error::{from_etcd, is_token_refused};
 use crate::requests::{LONGEST, Requests};
 use dlock_core::{Clock, Error, ErrorKind, Result, locked};
-use etcd_client::{Compare, CompareOp, Error as EtcdError, ResponseHeader, Txn, WatchOptions, WatchResponse};
+use etcd_client::{
+    Compare, CompareOp, Error as EtcdError, EventType, ResponseHeader, Txn, WatchOptions, WatchResponse,
+};
 use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use std::collections::HashMap;
@@ -32,8 +34,8 @@ struct Watch {
     keys: Vec<String>,
     /// Receives the revision at which the watch began.
     began: Option<oneshot::Sender<i64>>,
-    /// Dropping this sender wakes the watch's owner. This happens when a key is deleted or moved, or the stream breaks.
-    _changed: oneshot::Sender<()>,
+    /// Receives the revision that has deleted only the first key. It is dropped after any other change, and when the stream breaks.
+    changed: oneshot::Sender<i64>,
 }
 
 /// The number of the first watch on a stream. Zero would let the server choose.
@@ -55,20 +57,21 @@ impl Watches {
     }
 
     /// Returns the watch's start revision and a future. The future resolves when one of the keys is deleted or moved, or the stream breaks.
-    pub(crate) async fn watch(&self, keys: Vec<String>) -> Result<(i64, BoxFuture<'static, ()>)> {
+    /// If the first change has deleted the first key and no other, the future returns its revision.
+    pub(crate) async fn watch(&self, keys: Vec<String>) -> Result<(i64, BoxFuture<'static, Option<i64>>)> {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let (began, revision) = oneshot::channel();
         let (changed, has_changed) = oneshot::channel();
         let stop = StopOnDrop { id, commands: self.commands.clone() };
         // `send` can't fail, because the receiving task lives as long as `self`.
-        let _ = self.commands.send(Command::Start(Watch { id, keys, began: Some(began), _changed: changed }));
+        let _ = self.commands.send(Command::Start(Watch { id, keys, began: Some(began), changed }));
         let revision = self.connection.answer(self.op_timeout * 3 / 4, revision).await;
         let revision = revision
             .and_then(Result::ok)
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, "the stream of watches broke"))?;
         let changed = async move {
             let _stop = stop;
-            let _ = has_changed.await;
+            has_changed.await.ok()
         };
         Ok((revision, changed.boxed()))
     }
@@ -225,9 +228,15 @@ fn on_response(watched: &mut HashMap<i64, Watch>, response: &WatchResponse) -> R
     if let Some(began) = watch.began.take_if(|_| response.created()) {
         let _ = began.send(response.header().map_or(i64::MAX, ResponseHeader::revision));
     }
-    let mut changed = response.events().iter().filter_map(|event| event.kv());
-    if changed.any(|changed| watch.keys.iter().any(|key| key.as_bytes() == changed.key())) {
-        watched.remove(&id);
+    // All events of a revision are in one response.
+    let events = response.events().iter().filter_map(|event| Some((event.event_type(), event.kv()?)));
+    let events: Vec<_> = events.filter(|(_, kv)| watch.keys.iter().any(|key| key.as_bytes() == kv.key())).collect();
+    if !events.is_empty()
+        && let Some(watch) = watched.remove(&id)
+        && let [(EventType::Delete, deleted)] = events[..]
+        && watch.keys[0].as_bytes() == deleted.key()
+    {
+        let _ = watch.changed.send(deleted.mod_revision());
     }
     Ok(())
 }

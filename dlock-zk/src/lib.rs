@@ -8,6 +8,7 @@ mod counter;
 mod election;
 mod error;
 mod folders;
+mod hand_over;
 mod names;
 mod notes;
 mod session;

@@ -28,7 +28,7 @@ pub struct ZkSession {
     last_zxid: AtomicI64,
     /// Fires when the servers have lost their data, and with it the session.
     forgotten: Cancel,
-    watches: Watches,
+    pub(crate) watches: Watches,
 }
 
 /// How long a session must be without a connection before the client asks whether the servers have lost their data.

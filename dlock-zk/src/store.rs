@@ -386,6 +386,21 @@ impl SessionStore for ZkStore {
         session.watch(self.clients.root(), &self.folder(key), entries).await
     }
 
+    fn can_watch_hand_over(&self) -> bool {
+        true
+    }
+
+    async fn watch_hand_over(
+        &self,
+        session: &ZkSession,
+        key: &LockKey,
+        _: &Queue,
+        ahead: &QueueEntry,
+        own: &QueueEntry,
+    ) -> Result<(BoxFuture<'static, bool>, Queue)> {
+        crate::hand_over::watch(session, self.clients.root(), &self.folder(key), ahead, own).await
+    }
+
     async fn delete(&self, session: &ZkSession, entry: &QueueEntry) -> Result<bool> {
         let client = session.client()?;
         self.containers.left(&entry.name);

@@ -5,6 +5,7 @@ use super::lease::SessionLease;
 use super::open_session::{EntryRef, OpenSession};
 use super::parking::{Mover, NewTime};
 use super::pool::SessionPool;
+use super::watching::{News, Waiter};
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
 use crate::backend::{Lease, NoteStore, Parked, in_groups};
 use crate::{
@@ -161,16 +162,7 @@ impl<S: SessionStore> SessionBackend<S> {
             let has_details = info.holders.iter().all(|holder| holder.label.is_some());
             let (job, job_ends) = finished_job::holding(&info, &self.0.clock).unzip();
             request.report_queued(Some(info));
-            let read = || session.call(answer_by(), store.queue(handle, key));
-            let blocking = queue.blocking(&own);
-            let next = async {
-                let watch = store.watch(handle, key, &queue, blocking);
-                match session.call(answer_by(), watch).await? {
-                    (_, Some(latest)) if latest.blocking(&own) != blocking => return Ok(latest),
-                    (changed, _) => changed.await,
-                }
-                read().await
-            };
+            let waiter = Waiter { session, request, own: &own, queue: &queue };
             queue = tokio::select! {
                 biased;
                 () = request.cancel().fired() => {
@@ -178,16 +170,19 @@ impl<S: SessionStore> SessionBackend<S> {
                     return Ok(WaitOutcome::Cancelled);
                 }
                 _ = session.deadline.ended() => return Ok(WaitOutcome::Gone),
-                next = next => next?,
+                news = waiter.news() => match news? {
+                    News::HandedOver => return Ok(WaitOutcome::Holds(own)),
+                    News::Queue(latest) => latest,
+                },
                 () = self.0.clock.sleep_until(job_ends.unwrap_or(Moment::MAX)) => {
                     // The wall clock may have been set back in the meantime.
                     let has_ended = !finished_job::as_of_now(queue.info(key), &self.0.clock).is_held();
-                    if let Some(job) = job.filter(|_| has_ended) {
+                    if has_ended && let Some(job) = job {
                         session.call(answer_by(), store.break_lock(Some(handle), key, &job)).await?;
                     }
-                    read().await?
+                    waiter.read().await?
                 }
-                () = self.report_details(request, has_details) => read().await?,
+                () = self.report_details(request, has_details) => waiter.read().await?,
             };
         }
     }

@@ -27,6 +27,7 @@ mod open_session;
 mod parking;
 mod pool;
 mod queue;
+mod watching;
 
 pub use backend::SessionBackend;
 #[doc(hidden)]
@@ -150,6 +151,30 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         queue: &Queue,
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)>;
+
+    /// Whether the store implements [`watch_hand_over`](Self::watch_hand_over). An exclusive lock then passes to its next waiter in one
+    /// round trip instead of two.
+    fn can_watch_hand_over(&self) -> bool {
+        false
+    }
+
+    /// Watches the entry `own` and the entry `ahead` of it. Returns a future, and the lock's queue at a moment at which the watch
+    /// was in place. `queue` is the caller's last read. The future resolves in the same cases as that of [`watch`](Self::watch).
+    ///
+    /// **If the future returns `true`, the caller may take the lock without another read** (rule Q2). So it must prove that the first
+    /// change of these two entries since the returned queue has deleted `ahead`, and has left `own` alone. `false` is always safe. Return
+    /// it if an event may be missing or out of order, as after a new connection.
+    async fn watch_hand_over(
+        &self,
+        _session: &Self::Session,
+        _key: &LockKey,
+        _queue: &Queue,
+        _ahead: &QueueEntry,
+        _own: &QueueEntry,
+    ) -> Result<(BoxFuture<'static, bool>, Queue)> {
+        let message = "the store returns true from can_watch_hand_over, but lacks watch_hand_over";
+        Err(crate::Error::new(crate::ErrorKind::Unsupported, message))
+    }
 
     /// Deletes an entry. Returns whether the store still had the entry.
     async fn delete(&self, session: &Self::Session, entry: &QueueEntry) -> Result<bool>;

@@ -9,6 +9,7 @@
 //! | `work`, `scopes`, `jobs`, `schedules`, `deployments`, `tickets`, `elections` | what the programs do |
 //! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
 //! | `pressure` | a service with bursts of calls and short time limits, during an outage and after it |
+//! | `hand_overs` | the watches that grant a lock, and a search of its own among the waiters of one lock |
 //! | `model` | judges what the programs have seen |
 //! | `audit` | compares that with what the stores contain, at every moment |
 //! | `progress` | checks that the clients renew, take and leave their locks in time |
@@ -27,6 +28,7 @@ mod deployments;
 mod elections;
 mod faults;
 mod gates;
+mod hand_overs;
 mod hosts;
 mod jobs;
 mod model;

@@ -1,5 +1,6 @@
 //! [`Sessions`]: a remote session store in memory, which behaves like etcd or like Consul.
 
+use super::hand_overs::HandOvers;
 use super::network::Link;
 use super::notes::Notes;
 use super::rules::{Rule, Sighting};
@@ -28,6 +29,7 @@ pub(super) struct Server {
     entries: Vec<StoredEntry>,
     /// The id and the session of each entry that was ever added, by its key and label.
     added: BTreeMap<(LockKey, String), Vec<(HolderId, i64)>>,
+    pub(super) hand_overs: HandOvers,
     pub(super) sightings: Vec<Sighting>,
 }
 
@@ -84,10 +86,21 @@ impl Server {
     /// After a restart or an election, each session has its whole TTL again.
     pub(super) fn restart(&mut self, now: Moment) {
         self.sessions.values_mut().for_each(|session| session.ends = now + session.ttl);
+        self.hand_overs.lose_connections();
+    }
+
+    pub(super) fn end_session_of(&mut self, holder: &HolderId, now: Moment) {
+        if let Some(stored) = self.entries.iter().find(|stored| stored.entry.id == *holder) {
+            self.sessions.remove(&stored.session);
+            self.expire(now);
+        }
     }
 
     fn delete(&mut self, which: impl Fn(&StoredEntry) -> bool) -> bool {
-        self.entries.extract_if(.., |stored| which(stored)).map(|stored| stored.changed.fire()).count() > 0
+        let deleted = self.entries.extract_if(.., |stored| which(stored)).inspect(|stored| stored.changed.fire());
+        let deleted: Vec<_> = deleted.map(|stored| stored.entry).collect();
+        self.hand_overs.report_deletion(&deleted, self.entries.first().map(|stored| &stored.entry));
+        !deleted.is_empty()
     }
 
     fn queue(&self, key: &LockKey) -> Queue {
@@ -316,6 +329,23 @@ impl SessionStore for Sessions {
         Ok((select_all(changes).map(drop).boxed(), None))
     }
 
+    fn can_watch_hand_over(&self) -> bool {
+        !locked(&self.server).is_like_consul
+    }
+
+    async fn watch_hand_over(
+        &self,
+        session: &Session,
+        key: &LockKey,
+        _: &Queue,
+        ahead: &QueueEntry,
+        own: &QueueEntry,
+    ) -> Result<(BoxFuture<'static, bool>, Queue)> {
+        let (server, clock, ahead, own) = (self.server.clone(), self.link.clock().clone(), ahead.clone(), own.clone());
+        let proof = self.link.read(move || locked(&server).hand_overs.watch(&ahead, &own, clock)).await?;
+        Ok((proof, self.queue(session, key).await?))
+    }
+
     async fn delete(&self, session: &Session, entry: &QueueEntry) -> Result<bool> {
         let id = session.id;
         let revision = entry.revision;
@@ -388,6 +418,7 @@ impl SessionStore for Sessions {
             stored.label = label_of(&stored.entry);
             stored.is_moved = true;
             std::mem::take(&mut stored.changed).fire();
+            server.hand_overs.report_move(&entry);
             let from = std::mem::replace(&mut stored.session, to);
             server.refuse_requests_in_flight(from);
             server.sessions.retain(|id, _| !is_parked || *id != from);

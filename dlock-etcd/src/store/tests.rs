@@ -119,6 +119,25 @@ async fn entry_is_withdrawn_while_the_database_is_full() {
     assert!(server.keys("dlock/").is_empty());
 }
 
+#[tokio::test]
+async fn parked_holder_and_deletion_of_both_entries_prove_no_hand_over() {
+    let server = EtcdServer::start();
+    let store = store(&server).await;
+    let (session, _) = store.open(Duration::from_secs(600)).await.unwrap();
+    for name in ["parked", "both"] {
+        let key = LockKey::new(name).unwrap();
+        let (ahead, _) = store.enqueue(&session, &Request::new(key.clone()), false).await.unwrap();
+        let (own, queue) = store.enqueue(&session, &Request::new(key.clone()), false).await.unwrap();
+        let (proof, _) = store.watch_hand_over(&session, &key, &queue, &ahead, &own).await.unwrap();
+        if name == "parked" {
+            server.ctl(&["put", &ahead.name, "moved"]);
+        } else {
+            store.end(&session).await.unwrap();
+        }
+        assert!(!tokio::time::timeout(Duration::from_secs(30), proof).await.unwrap(), "{name}");
+    }
+}
+
 /// Sends the requests at once. All but the first wait in the same batch.
 async fn enqueue_all(store: &EtcdStore, session: &EtcdSession, keys: &[&str]) -> Vec<QueueEntry> {
     let requests: Vec<_> = keys.iter().map(|key| Request::new(LockKey::new(*key).unwrap())).collect();
