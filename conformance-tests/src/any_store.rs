@@ -161,6 +161,10 @@ impl<S: RecordStore> RecordStore for Erased<S> {
         self.0.clock_margin()
     }
 
+    fn charges_by_size(&self) -> bool {
+        self.0.charges_by_size()
+    }
+
     fn max_queue(&self) -> usize {
         self.0.max_queue()
     }

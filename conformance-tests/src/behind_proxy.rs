@@ -107,6 +107,10 @@ impl RecordStore for BehindProxy {
         self.store.clock_margin()
     }
 
+    fn charges_by_size(&self) -> bool {
+        self.store.charges_by_size()
+    }
+
     fn max_queue(&self) -> usize {
         self.store.max_queue()
     }

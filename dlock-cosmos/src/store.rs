@@ -83,6 +83,10 @@ impl RecordStore for CosmosStore {
         self.0.clock.clone()
     }
 
+    fn charges_by_size(&self) -> bool {
+        true
+    }
+
     fn clock_margin(&self) -> Duration {
         self.0.settings.polling.clock_margin
     }

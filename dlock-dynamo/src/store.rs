@@ -130,6 +130,10 @@ impl RecordStore for DynamoStore {
         self.0.requester.clock.clone()
     }
 
+    fn charges_by_size(&self) -> bool {
+        true
+    }
+
     fn clock_margin(&self) -> Duration {
         self.0.settings.polling.clock_margin
     }

@@ -51,12 +51,13 @@ impl<S: RecordStore> RecordBackend<S> {
     }
 
     /// Sends a request to acquire the lock, or to refresh a queue entry. Returns `None` if it was cancelled, or if the writes of
-    /// other clients have left no room for it.
+    /// other clients have left no room for it. `grants` is how often the request has seen the lock go to others.
     async fn request(
         &self,
         request: &Request,
         kind: AcquireKind,
         gate: Option<&PassedGate<S>>,
+        grants: usize,
     ) -> Result<Option<Updated<AcquireOutcome, S::Version>>> {
         let entry = Entry::of(request, self.0.store.origin());
         let purpose = if request.is_bulk { Purpose::BulkAcquire(entry.ttl()) } else { Purpose::Acquire(entry.ttl()) };
@@ -65,7 +66,8 @@ impl<S: RecordStore> RecordBackend<S> {
         let updater = self.0.clone();
         let acquire = move |record: &mut super::Record, view: &ExpiryView| {
             // `Try` does not create a queue entry, but still refreshes an existing one.
-            let is_full = kind == AcquireKind::Enqueue && record.queue.len() >= updater.max_queue(refresh_interval);
+            let is_full =
+                kind == AcquireKind::Enqueue && record.queue.len() >= updater.max_queue(refresh_interval, grants);
             let mut entry = entry.clone();
             let must_wait = record.holders.iter().any(|holder| holder.entry.id != entry.id);
             // Only remote stores get extra tokens. Other stores are so fast that the tokens would run ahead of the clock (rule T2).
@@ -222,7 +224,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
         let Updated { answer, snapshot, view, sent, .. } =
-            self.request(request, AcquireKind::Try, None).await?.ok_or_else(crowded)?;
+            self.request(request, AcquireKind::Try, None, 0).await?.ok_or_else(crowded)?;
         Ok(match answer {
             AcquireOutcome::Granted(holder) => {
                 Attempt::Acquired(self.lease(request, &holder, sent, holder.entry.ttl(), None))
@@ -252,6 +254,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
         };
         let mut subscription = self.0.notifier.subscribe(request.holder());
         let mut pauses = crate::backoff();
+        let (mut grants, mut last_token) = (0, 0);
         let mut speed = QueueSpeed::default();
         while !request.cancel().is_fired() {
             // The first request has had its turn in the client.
@@ -263,7 +266,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                     () = request.cancel().fired() => break,
                 }
             }
-            let updated = self.request(request, kind, gate.as_ref()).await?;
+            let updated = self.request(request, kind, gate.as_ref(), grants).await?;
             if updated.is_none() && request.cancel().is_fired() {
                 break;
             }
@@ -289,6 +292,11 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                 AcquireOutcome::Held | AcquireOutcome::ModeConflict(_) => AcquireKind::Enqueue,
             };
             request.report_queued(Some(lock_info(request.key(), &updated.snapshot, &updated.view)));
+            if self.0.store.charges_by_size() && last_token != updated.snapshot.record.last_token {
+                last_token = updated.snapshot.record.last_token;
+                grants += 1;
+                pauses = crate::backoff();
+            }
             let keep_until = self.0.clock.now() + time_to_keep(&updated.snapshot.record, &updated.view);
             gate.iter().for_each(|gate| gate.keep_until(keep_until));
             let granted = async {

@@ -58,6 +58,12 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
         MAX_QUEUE
     }
 
+    /// Whether a request costs more money if its record is larger. Each waiter reads and rewrites the whole queue, so dlock then keeps the
+    /// queue short while the lock stays with one holder (rule E7).
+    fn charges_by_size(&self) -> bool {
+        false
+    }
+
     /// Returns the notifier that wakes the waiters of this process. All clients of the same store in one process should share one
     /// notifier.
     ///

@@ -110,7 +110,13 @@ impl<S: RecordStore> RecordUpdater<S> {
 
     /// The longest queue that a waiter joins if it must refresh its entry at this interval (rule E7). A record takes at most one write
     /// per round trip, and most of these writes must be left for hand-overs.
-    pub(super) fn max_queue(&self, refresh_interval: Duration) -> usize {
+    ///
+    /// Where size costs money, the waiter stays out of a long queue until it has seen as many `grants` as a short one has waiters.
+    /// Otherwise, the clients of a busy lock could keep it out for ever.
+    pub(super) fn max_queue(&self, refresh_interval: Duration, grants: usize) -> usize {
+        if self.store.charges_by_size() && grants < MIN_QUEUE {
+            return MIN_QUEUE.min(self.store.max_queue());
+        }
         let writes = refresh_interval.as_nanos() / u128::from(self.round_trip.load(Ordering::Relaxed).max(1));
         usize::try_from(writes / 4).unwrap_or(usize::MAX).max(MIN_QUEUE).min(self.store.max_queue())
     }

@@ -32,6 +32,7 @@ struct CountingStore {
     /// If this is set, every swap waits for this duration and then fails with a conflict.
     conflicts_after: Option<Duration>,
     max_queue: usize,
+    charges_by_size: bool,
 }
 
 impl CountingStore {
@@ -45,6 +46,7 @@ impl CountingStore {
             is_slow: false,
             conflicts_after: None,
             max_queue: MAX_QUEUE,
+            charges_by_size: false,
         }
     }
 
@@ -76,6 +78,10 @@ impl RecordStore for CountingStore {
 
     fn read_clock(&self) -> Option<ClockReading> {
         self.inner.read_clock().filter(|_| !self.only_reads_have_time)
+    }
+
+    fn charges_by_size(&self) -> bool {
+        self.charges_by_size
     }
 
     fn max_queue(&self) -> usize {
@@ -375,4 +381,51 @@ fn loss_is_reported_outside_of_any_runtime() {
     assert!(lost.as_mut().poll(&mut context).is_pending());
     clock.advance(Duration::from_secs(31));
     assert!(lost.as_mut().poll(&mut context).is_ready());
+}
+
+/// Lets the manual clock run. Needs tokio's paused time.
+async fn pass(clock: &Clock, seconds: u32) {
+    for _ in 0..seconds * 10 {
+        clock.advance(Duration::from_millis(100));
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Starts a client that holds the lock this often, for 300 ms each time.
+fn take_turns(store: CountingStore, turns: usize) -> JoinHandle<()> {
+    let backend = RecordBackend::with_store(store);
+    tokio::spawn(async move {
+        for _ in 0..turns {
+            let Attempt::Acquired(lease) = backend.acquire(&request()).await.unwrap() else { panic!() };
+            backend.clock().sleep(Duration::from_millis(300)).await;
+            lease.release(answer_by(&backend)).await.unwrap();
+        }
+    })
+}
+
+#[tokio::test(start_paused = true)]
+async fn where_size_costs_money_only_sixteen_standbys_queue() {
+    let clock = Clock::manual();
+    let memory = Memory::with_clock(clock.clone());
+    let leader = acquire_now(&memory, &request().with_ttl(Ttl::new(Duration::from_secs(600)).unwrap())).await;
+    let store = CountingStore { charges_by_size: true, ..CountingStore::new(&memory) };
+    let standbys: Vec<_> = (0..30).map(|_| take_turns(store.clone(), 1)).collect();
+    pass(&clock, 30).await;
+    assert_eq!(memory.inspect(request().key()).await.unwrap().waiters.unwrap().len(), 16);
+    leader.release(answer_by(&memory)).await.unwrap();
+    pass(&clock, 15).await;
+    for standby in standbys {
+        standby.now_or_never().expect("each standby is served").unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_that_keep_a_queue_long_do_not_keep_a_thrifty_one_out() {
+    let clock = Clock::manual();
+    let memory = Memory::with_clock(clock.clone());
+    let _crowd: Vec<_> = (0..24).map(|_| take_turns(CountingStore::new(&memory), usize::MAX)).collect();
+    pass(&clock, 1).await;
+    let thrifty = take_turns(CountingStore { charges_by_size: true, ..CountingStore::new(&memory) }, 1);
+    pass(&clock, 20).await;
+    thrifty.now_or_never().expect("the client is served").unwrap();
 }

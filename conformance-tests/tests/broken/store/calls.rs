@@ -46,6 +46,10 @@ impl RecordStore for Store {
         Duration::ZERO
     }
 
+    fn charges_by_size(&self) -> bool {
+        false
+    }
+
     fn max_queue(&self) -> usize {
         128
     }
