@@ -8,9 +8,14 @@ use super::updater::RecordUpdater;
 use super::writer::Patience;
 use super::{Entry, ExpiryView, Holder, MAX_TOKEN_LEAD, Record, RecordStore, Snapshot, queue_ttl};
 use crate::backend::batcher::Batching;
-use crate::{Effect, Mode, Moment, Request, Result};
+use crate::{Effect, Mode, Moment, Request, Result, drift};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// In a crowd, a request may wait this many times as long as the client's last one, up to [`LONGEST_WAIT`] (rule G6).
+const WAIT_FACTOR: u32 = 3;
+/// Enough for a thousand clients with the longest holds.
+const LONGEST_WAIT: Duration = Duration::from_secs(200);
 
 pub(super) type PassedGate<S> = Box<dyn Gate<<S as RecordStore>::Version>>;
 
@@ -22,6 +27,12 @@ pub(super) enum Entrance<S: RecordStore> {
     Record(Option<PassedGate<S>>),
     /// The request was cancelled, and has left nothing behind.
     Cancelled,
+}
+
+enum Visited<S: RecordStore> {
+    Entered(Entrance<S>),
+    /// The gate has stayed closed for this time.
+    InVain(Duration),
 }
 
 pub(super) struct Taken {
@@ -54,15 +65,34 @@ impl<S: RecordStore> Reply<S> {
 }
 
 impl<S: RecordStore> RecordUpdater<S> {
-    /// First asks without waiting, so that a free lock gets its whole TTL, and a caller learns at once who holds a busy one.
-    /// That request takes the gate only if the lock was busy at this client's last request (rule G5).
     pub(super) async fn enter(self: &Arc<Self>, request: &Request) -> Result<Entrance<S>> {
         let is_first_request = !request.has_waited() && !request.is_in_doubt();
-        let may_enter = is_first_request && request.mode() == Mode::Exclusive && !request.is_bulk;
-        let gates = match self.store.gates() {
-            Some(gates) if may_enter && !request.cancel().is_fired() => gates,
-            _ => return Ok(Entrance::Record(None)),
-        };
+        if !is_first_request || request.mode() != Mode::Exclusive || request.is_bulk {
+            return Ok(Entrance::Record(None));
+        }
+        let mut in_vain = Duration::ZERO;
+        while let Some(gates) = self.store.gates()
+            && !request.cancel().is_fired()
+            && in_vain < LONGEST_WAIT
+        {
+            match self.visit(gates, request, in_vain).await? {
+                Visited::Entered(entrance) => return Ok(entrance),
+                Visited::InVain(wait) => in_vain = wait,
+            }
+        }
+        Ok(Entrance::Record(None))
+    }
+
+    /// First asks without waiting, so that a free lock gets its whole TTL, and a caller learns at once who holds a busy one.
+    /// That request takes the gate only if the lock was busy at this client's last request (rule G5).
+    ///
+    /// `in_vain` is how long the request has waited at its last visit.
+    async fn visit(
+        self: &Arc<Self>,
+        gates: &dyn Gates<S::Version>,
+        request: &Request,
+        in_vain: Duration,
+    ) -> Result<Visited<S>> {
         let key = request.key();
         let ttl = request.ttl().get();
         let from = self.clock.now();
@@ -76,9 +106,10 @@ impl<S: RecordStore> RecordUpdater<S> {
             self.cache(key, snapshot);
         }
         let visit = Visit { key: key.clone(), wait: Duration::ZERO, answer_by, has_leases: false };
-        let first_gate = self.was_contended(key).then_some(gates);
+        let last_wait = self.last_wait(key);
+        let first_gate = last_wait.and(Some(gates));
         let Some(mut reply) = self.take(first_gate, request, &visit, request.tokens(), ttl).await? else {
-            return Ok(Entrance::Record(None));
+            return Ok(Visited::Entered(Entrance::Record(None)));
         };
         if reply.shows_contention(request) {
             // Without the gate, a compare-and-swap would keep losing against a client that takes the lock in a loop.
@@ -88,33 +119,47 @@ impl<S: RecordStore> RecordUpdater<S> {
         drop(turn);
         self.record_round_trip(reply.sent);
         let record = &reply.entered.snapshot.record;
-        let wait = patience(record, &reply.view, queue_ttl(ttl));
+        let usual = patience(record, &reply.view, queue_ttl(ttl));
+        let wait = if has_just_changed_hands(record, &reply.view) {
+            usual.max(in_vain.max(last_wait.unwrap_or_default()) * WAIT_FACTOR).min(LONGEST_WAIT)
+        } else if in_vain.is_zero() {
+            usual
+        } else {
+            Duration::ZERO
+        };
         let is_closed = reply.entered.is_closed;
         let is_contended = record.holder(&request.holder()).is_none() && (is_closed || !record.is_idle());
-        self.set_contended(key, is_contended);
+        self.set_last_wait(key, is_contended.then_some(Duration::ZERO));
         if is_contended && is_closed && !wait.is_zero() {
             request.report_waiting(lock_info(key, &reply.entered.snapshot, &reply.view));
             if request.cancel().is_fired() {
-                return Ok(Entrance::Cancelled);
+                return Ok(Visited::Entered(Entrance::Cancelled));
             }
-            let answer_by = self.clock.now() + wait + request.op_timeout();
+            let began = self.clock.now();
+            let answer_by = began + wait + request.op_timeout();
             let visit = Visit { wait, answer_by, has_leases: self.has_leases(), ..visit };
             let tokens = request.tokens().max(super::backend::MIN_TOKENS_WHEN_QUEUED);
             let waited = tokio::select! {
                 biased;
                 waited = self.take(Some(gates), request, &visit, tokens, queue_ttl(ttl)) => waited?,
-                () = request.cancel().fired() => return self.leave(request).await,
+                () = request.cancel().fired() => return self.leave(request).await.map(Visited::Entered),
             };
-            let Some(waited) = waited else { return Ok(Entrance::Record(None)) };
+            let took = self.clock.now().since(began);
+            if waited.as_ref().is_some_and(|reply| reply.entered.gate.is_some()) {
+                self.set_last_wait(key, Some(took));
+            } else if took + drift(wait) >= wait {
+                return Ok(Visited::InVain(wait));
+            }
+            let Some(waited) = waited else { return Ok(Visited::Entered(Entrance::Record(None))) };
             reply = waited;
         }
         let Reply { entered: Entered { gate, snapshot, .. }, sent, ttl, .. } = reply;
         let holder = snapshot.record.holder(&request.holder()).cloned();
         self.cache(key, snapshot);
-        Ok(match holder {
+        Ok(Visited::Entered(match holder {
             Some(holder) => Entrance::Taken(Taken { holder, sent, ttl }, gate),
             None => Entrance::Record(gate),
-        })
+        }))
     }
 
     /// Asks for a lease that expires `ttl` from now, however long the request waits (rule E6). Without `gates`, the request only
@@ -150,7 +195,12 @@ impl<S: RecordStore> RecordUpdater<S> {
     }
 }
 
-/// How long a request may wait at the gate. A third of its lease must be left, and a frozen holder may delay it only until its expiry.
+/// A token is the time of its grant (rule F1).
+fn has_just_changed_hands(record: &Record, view: &ExpiryView) -> bool {
+    Duration::from_micros(view.now.unix_micros.abs_diff(record.last_token)) < LONGEST_HOLD * 2
+}
+
+/// How long a request usually waits at the gate. A third of its lease must be left, and a frozen holder may delay it only until its expiry.
 fn patience(record: &Record, view: &ExpiryView, ttl: Duration) -> Duration {
     let ends = record.holders.iter().map(|holder| (holder.expires + view.margin).since(view.now.earliest));
     // A holder whose lease came from a long wait has little time left, but will pass the gate on soon.

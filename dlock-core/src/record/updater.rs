@@ -30,8 +30,8 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     expiry: Mutex<ExpiryTracker>,
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
     cache: Mutex<LruCache<LockKey, Snapshot<S::Version>>>,
-    /// The locks that were busy when this client last asked for them.
-    contended: Mutex<LruCache<LockKey, ()>>,
+    /// The locks that were busy when this client last asked for them, and how long it then waited at their gates.
+    contended: Mutex<LruCache<LockKey, Duration>>,
     streaks: Streaks,
     /// The duration of the fastest recent request, in nanoseconds.
     round_trip: AtomicU64,
@@ -63,15 +63,18 @@ impl<S: RecordStore> RecordUpdater<S> {
         }
     }
 
-    pub(super) fn was_contended(&self, key: &LockKey) -> bool {
-        locked(&self.contended).contains(key)
+    /// `None` if the lock was free.
+    pub(super) fn last_wait(&self, key: &LockKey) -> Option<Duration> {
+        locked(&self.contended).peek(key).copied()
     }
 
-    pub(super) fn set_contended(&self, key: &LockKey, is_contended: bool) {
+    pub(super) fn set_last_wait(&self, key: &LockKey, wait: Option<Duration>) {
         let mut contended = locked(&self.contended);
-        if !is_contended {
-            contended.pop(key);
-        } else if contended.put(key.clone(), ()).is_none() && contended.len() > CACHED {
+        match wait {
+            Some(wait) => contended.put(key.clone(), wait),
+            None => contended.pop(key),
+        };
+        if contended.len() > CACHED {
             contended.pop_lru();
         }
     }
