@@ -19,9 +19,12 @@ const MIN_BYTES: i64 = 64 << 10;
 const CLOCK_MARGIN: Duration = Duration::from_millis(200);
 /// How long an expired lease may still block other clients, in addition to the clock margin.
 const LATENESS: Duration = Duration::from_millis(100);
-/// The client divides the operation timeout by this number to get its ping interval. If the server does not reply for three ping
-/// intervals, the client replaces the connection. That leaves enough time to retry a request on the new connection.
-const PINGS_PER_TIMEOUT: u32 = 4;
+
+/// The driver replaces a connection that is silent for three of these intervals, and sends its ping after the first. So two should be
+/// enough for a slow reply (rule K1), but three must leave time to renew a short lease on the new connection.
+fn ping_interval(op_timeout: Duration, ttl: Duration) -> Duration {
+    (ttl / 15 * 2).clamp(op_timeout / 4, op_timeout / 5 * 2)
+}
 
 /// The capabilities of this backend with the default settings.
 pub const NATS_CAPABILITIES: Capabilities = Capabilities {
@@ -113,7 +116,10 @@ impl Settings {
             // The driver's own part of the inbox can be the same in two forked workers, which would get each other's replies.
             .custom_inbox_prefix(format!("{inbox}.{:016x}", dlock_core::backend::random_id()))
             .connection_timeout(settings.op_timeout)
-            .ping_interval(settings.op_timeout / PINGS_PER_TIMEOUT);
+            .ping_interval(ping_interval(
+                settings.op_timeout,
+                url.duration("ttl")?.unwrap_or(dlock_core::Ttl::DEFAULT.get()),
+            ));
         Ok((settings, with_tls(options, url)?))
     }
 

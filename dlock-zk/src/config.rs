@@ -91,8 +91,11 @@ impl Settings {
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Client, zookeeper_client::Error> {
         self.reload();
         let connector = self.connector.clone().with_session_timeout(timeout);
-        let silence = connection_timeout(timeout, self.op_timeout);
-        let silence = if self.hosts.contains(',') { share_of_one_server(silence) } else { silence };
+        let silence = if self.hosts.contains(',') {
+            share_of_one_server(connection_timeout(timeout, self.op_timeout))
+        } else {
+            patience_with_only_server(timeout, self.op_timeout)
+        };
         connector.with_connection_timeout(silence).connect(&self.hosts).await
     }
 
@@ -107,6 +110,12 @@ impl Settings {
 /// shorter than the TTL, so that the client can reconnect before its session expires.
 fn connection_timeout(ttl: Duration, op_timeout: Duration) -> Duration {
     (op_timeout * 4 / 5).clamp(*CONNECTION_TIMEOUT_RANGE.start(), *CONNECTION_TIMEOUT_RANGE.end()).min(ttl * 2 / 5)
+}
+
+/// Without another server, a new connection does not help against slow replies. The driver sends its ping after three eighths of this
+/// time, and the rest should be enough for a reply that takes most of `op_timeout` (rule K1).
+fn patience_with_only_server(ttl: Duration, op_timeout: Duration) -> Duration {
+    (op_timeout / 3 * 4).min(*CONNECTION_TIMEOUT_RANGE.end()).min(ttl / 20 * 9).max(connection_timeout(ttl, op_timeout))
 }
 
 /// After a silence, the driver shuffles the hosts, and may wait for the same server again. So the time for one connection must be enough

@@ -97,7 +97,12 @@ impl<S: RecordStore> RecordUpdater<S> {
         let ttl = request.ttl().get();
         let from = self.clock.now();
         let answer_by = from + request.op_timeout();
-        let mut turn = self.writers.of(key).0.turn(Patience { from, answer_by, round_trip: self.round_trip() }).await;
+        let mut turn = self
+            .writers
+            .of(key)
+            .0
+            .turn(Patience { from, answer_by, round_trip: self.round_trip(), is_renewal: false })
+            .await;
         // A take may change the record.
         turn.known = None;
         if !self.knows_time(ttl) {

@@ -18,8 +18,9 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// If a waiter has changed the record, a renewal needs a refused write, a read and another write.
-const REQUESTS_PER_RENEWAL: u32 = 3;
+/// If a waiter has changed the record, a renewal needs a refused write, a read and another write. The waiter may come between
+/// those two once more, before it sees that the renewal is late (rule E7).
+const REQUESTS_PER_RENEWAL: u32 = 5;
 
 pub(super) struct RecordLease<S: RecordStore> {
     pub(super) updater: Arc<RecordUpdater<S>>,

@@ -27,7 +27,7 @@ pub(super) struct Terms {
     pub(super) slowest_reply: Duration,
     /// The shortest TTL that the round writes.
     ttl: Option<Duration>,
-    is_renewal: bool,
+    pub(super) is_renewal: bool,
     is_withdrawal: bool,
     is_bulk: bool,
     /// Whether the requests may share a batch with those for other records.

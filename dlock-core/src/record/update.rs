@@ -144,7 +144,12 @@ impl<'a, S: RecordStore> Update<'a, S> {
                 request.report_outrun();
             }
         };
-        let patience = Patience { from: now + pause, answer_by: terms.answer_by, round_trip: updater.round_trip() };
+        let patience = Patience {
+            from: now + pause,
+            answer_by: terms.answer_by,
+            round_trip: updater.round_trip(),
+            is_renewal: terms.is_renewal,
+        };
         let turn = match self.writer.try_turn(patience, now) {
             Some(turn) => turn,
             // A write through a gate goes alone, because a withdrawal must not use the gate (rule G2).

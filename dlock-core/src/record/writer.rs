@@ -93,6 +93,7 @@ pub(super) struct Patience {
     pub(super) answer_by: Moment,
     /// The duration of the client's fastest recent request.
     pub(super) round_trip: Duration,
+    pub(super) is_renewal: bool,
 }
 
 /// The right to send a round. Dropping this value lets the next round begin.
@@ -156,15 +157,20 @@ impl<V> State<V> {
     }
 
     /// When a caller may begin a round. It overtakes a round that hangs, and waits for a quarter of its time at most (rules K3 and K5).
+    ///
+    /// A renewal also lets a round take its usual time. On a slow store, a second write would defeat the first, or need a new connection.
     fn free_at(&self, patience: Patience) -> Moment {
-        let Patience { from, answer_by, round_trip } = patience;
+        let Patience { from, answer_by, round_trip, is_renewal } = patience;
         let longest = answer_by.since(from) / 4;
-        let free = match self.phase {
-            // A round may need a read and a write.
-            Phase::InFlightSince(begun) => begun + (self.usual.max(round_trip) * 3).max(MAX_PAUSE).min(longest),
-            Phase::FreeFrom(free) => free,
-        };
-        free.clamp(from, from + longest)
+        match self.phase {
+            Phase::InFlightSince(begun) => {
+                // A round may need a read and a write.
+                let hangs_at = begun + (self.usual.max(round_trip) * 3).max(MAX_PAUSE).min(longest);
+                let free = hangs_at.clamp(from, from + longest);
+                if is_renewal { free.max(answer_by.min(begun + self.usual / 4 * 5)) } else { free }
+            }
+            Phase::FreeFrom(free) => free.clamp(from, from + longest),
+        }
     }
 }
 
