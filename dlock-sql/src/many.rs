@@ -30,7 +30,11 @@ pub(crate) fn note_refusal<DB: Dialect>(table: &LockTable<DB>, error: &Error) {
 }
 
 /// Divides a batch into parts that each fit into one statement.
-fn parts<'a, DB: Dialect, T>(table: &LockTable<DB>, batch: &'a [T], row: impl Fn(&T) -> Value) -> Vec<&'a [T]> {
+pub(crate) fn parts<'a, DB: Dialect, T>(
+    table: &LockTable<DB>,
+    batch: &'a [T],
+    row: impl Fn(&T) -> Value,
+) -> Vec<&'a [T]> {
     if !table.options.pooler {
         return vec![batch];
     }

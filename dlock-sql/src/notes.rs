@@ -1,53 +1,71 @@
 //! Keeps notes as rows of the lock table. The key is the name and [`NOTE_MARK`], so a row policy for a prefix also covers its notes.
 
-use crate::columns::Columns;
+mod requests;
+
 use crate::dialect::Dialect;
-use crate::error::no_row;
 use crate::lock_table::LockTable;
 use crate::reply::Row;
 use crate::statements::{Arg, NOTE_MARK};
 use async_trait::async_trait;
+use dlock_core::__private::{Batcher, Batching};
 use dlock_core::backend::{Note, NoteStore, random_id};
-use dlock_core::{Clock, Error, ErrorKind, LockKey, Moment, Result};
+use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use requests::{Read, Write};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// With notes of the largest size, a statement then has about a megabyte.
+const MOST_IN_A_BATCH: usize = 100;
 
 #[derive(Debug)]
-pub(crate) struct Notes<DB: Dialect>(pub(crate) Arc<LockTable<DB>>);
+pub(crate) struct Notes<DB: Dialect> {
+    table: Arc<LockTable<DB>>,
+    reads: Batcher<LockTable<DB>, Read>,
+    inserts: Batcher<LockTable<DB>, Write>,
+    updates: Batcher<LockTable<DB>, Write>,
+}
+
+impl<DB: Dialect> Notes<DB> {
+    pub(crate) fn new(table: &Arc<LockTable<DB>>) -> Self {
+        let size = |table: &LockTable<DB>| if table.updates_many.load(Ordering::Relaxed) { MOST_IN_A_BATCH } else { 1 };
+        Self {
+            table: table.clone(),
+            reads: Batcher::new(table, Clock::system(), size),
+            inserts: Batcher::new(table, Clock::system(), size),
+            updates: Batcher::new(table, Clock::system(), size),
+        }
+    }
+
+    fn row(&self, name: &LockKey) -> Read {
+        Read { key: format!("{name}{NOTE_MARK}"), answer_by: self.table.connections.limit(Moment::MAX) }
+    }
+}
 
 #[async_trait]
 impl<DB: Dialect> NoteStore for Notes<DB> {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
-        let key = format!("{name}{NOTE_MARK}");
-        let answer_by = self.0.connections.limit(Moment::MAX);
-        let _turn = self.0.note_turns.wait(&Clock::system(), answer_by).await;
-        let mut reply = self.0.run(&self.0.sql.read, &[Arg::Key(key.as_bytes())], answer_by).await?;
-        let Row { version: Some(version), record: Some(text), .. } = reply.rows.pop().ok_or_else(no_row)? else {
+        let stored = self.reads.send(self.row(name), Batching::Welcome).await;
+        let Some((version, text)) = stored.map_err(|error| error.with_effect(Effect::NotApplied))? else {
             return Ok(None);
         };
         Ok(Some(Note::new(checked(name, text)?, version.to_string())))
     }
 
     async fn swap_note(&self, name: &LockKey, expected: Option<&Note>, text: &str) -> Result<bool> {
-        let key = format!("{name}{NOTE_MARK}");
-        let columns = Columns::default();
-        let mut args = columns.args(random_id().cast_signed(), text, &key);
-        args.extend([Arg::Int(expected.and_then(|note| note.version.parse().ok())), Arg::Text("[]")]);
-        let statement = if expected.is_some() { &self.0.sql.update } else { &self.0.sql.insert };
-        let answer_by = self.0.connections.limit(Moment::MAX);
-        let turn = self.0.note_turns.wait(&Clock::system(), answer_by).await;
-        let reply = self.0.write(statement, &args, answer_by).await?;
-        drop(turn);
-        if reply.affected == 0 && reply.rows.is_empty() {
-            // On a read-only MySQL server, the update matches no row. Only a read reports that.
-            self.read_note(name).await?;
+        // No row has a version that is no number.
+        let Ok(expected) = expected.map(|note| note.version.parse::<i64>()).transpose() else { return Ok(false) };
+        let write = Write { row: self.row(name), expected, next: random_id().cast_signed(), text: text.to_owned() };
+        let batcher = if expected.is_some() { &self.updates } else { &self.inserts };
+        match batcher.send(write.clone(), Batching::Welcome).await? {
+            Some(is_written) => Ok(is_written),
+            None => write.alone(&self.table).await,
         }
-        Ok(reply.affected > 0)
     }
 
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>> {
-        let table = self.0.clone();
+        let table = self.table.clone();
         let prefix = prefix.to_owned();
         let notes = async move {
             let sql = format!("{} AND l.key LIKE '%{NOTE_MARK}'", table.sql.scan_notes);

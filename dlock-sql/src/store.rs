@@ -41,7 +41,7 @@ pub type MySqlBackend = RecordBackend<MySqlStore>;
 #[derive(Debug)]
 pub struct SqlStore<DB: SqlDatabase> {
     table: Arc<LockTable<DB>>,
-    notes: Notes<DB>,
+    notes: Arc<Notes<DB>>,
     gates: Arc<SqlGates<DB>>,
     listener: Option<Arc<Listener>>,
     purger: Purger,
@@ -51,7 +51,7 @@ impl<DB: SqlDatabase> Clone for SqlStore<DB> {
     fn clone(&self) -> Self {
         Self {
             table: self.table.clone(),
-            notes: Notes(self.table.clone()),
+            notes: self.notes.clone(),
             gates: self.gates.clone(),
             listener: self.listener.clone(),
             purger: self.purger.clone(),
@@ -105,7 +105,7 @@ impl<DB: SqlDatabase> SqlStore<DB> {
         let is_usual_session = table.explained(table.check().await).await?;
         let listener = DB::start(&table, is_usual_session).await?.map(Arc::new);
         let gates = Arc::new(SqlGates::new(table.clone()));
-        let mut store = Self { notes: Notes(table.clone()), table, gates, listener, purger: Purger::default() };
+        let mut store = Self { notes: Arc::new(Notes::new(&table)), table, gates, listener, purger: Purger::default() };
         if let Some(unused_for) = store.table.options.purge_after {
             store.purger = Purger::start(store.clone(), "", unused_for);
         }
@@ -211,7 +211,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
-        Some(&self.notes)
+        Some(&*self.notes)
     }
 
     async fn diagnose(&self) -> Result<dlock_core::Diagnosis> {

@@ -35,7 +35,7 @@ pub trait NoteStore: Send + Sync {
     fn list_notes(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, String)>>;
 }
 
-/// No API. Keeps most requests for notes outside a pool of connections. They share no batches, so a thousand jobs would otherwise stand in
+/// No API. Keeps most requests for notes outside a pool of connections. A thousand jobs would otherwise stand in
 /// front of each request for a lock (rule K5).
 #[derive(Debug)]
 #[non_exhaustive]
