@@ -293,6 +293,13 @@ pub enum NemesisEvent {
         /// The fault, with its targets.
         fault: crate::schedule::Fault,
     },
+    /// An operator has tried to break a holder or a waiter.
+    Broke {
+        /// Its id in the store.
+        holder: String,
+        /// `false` if it was certainly still waiting. It must then not take the lock beside the next waiter.
+        may_have_held: bool,
+    },
     /// The switch of a move has been made.
     Switched,
     /// No lock lives only in the old store, so workers that start from now on may use only the new one.

@@ -14,6 +14,7 @@
 //! The history of a run is a folder. It contains the run's parameters in `run.json`, and one `.jsonl` file per process. All processes
 //! run on one machine, so their times can be compared.
 
+mod breaker;
 pub mod check;
 pub mod history;
 mod moving;

@@ -69,6 +69,9 @@ struct Run {
     /// Do a control run: ignore lost locks and stale tokens, and fail unless the checker finds violations
     #[arg(long)]
     no_checks: bool,
+    /// Also break the holders and waiters of one lock
+    #[arg(long)]
+    breaks: bool,
     /// How many stores to test at once; higher values finish sooner, but slow down each store
     #[arg(long, default_value_t = 1)]
     at_once: usize,
@@ -119,6 +122,7 @@ fn run_stores(options: &Run) -> Result<(), String> {
             length: Duration::from_secs_f64(options.minutes.clamp(0.05, 1_440.0) * 60.0),
             seed,
             checks: !options.no_checks,
+            breaks: options.breaks,
             workers: options.workers.max(2),
             tasks: options.tasks.max(1),
             histories: options.histories.clone(),

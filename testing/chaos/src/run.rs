@@ -31,6 +31,8 @@ pub struct RunOptions {
     pub seed: u64,
     /// `false` for a control run, in which the checker must find violations.
     pub checks: bool,
+    /// Whether an operator breaks holders and waiters.
+    pub breaks: bool,
     /// The number of worker processes.
     pub workers: u32,
     /// The number of tasks in each worker process.
@@ -128,7 +130,17 @@ async fn record_history(options: &RunOptions, folder: &Path) -> Result<(), Strin
         nemesis.clone().run(&schedule, options.length, interrupted.clone()).await;
         if *interrupted.borrow() { Err("interrupted".to_owned()) } else { Ok(()) }
     };
-    tokio::try_join!(faults, Box::pin(advance_move(&url, options.length, &nemesis.recorder, &may_leave_old_store)))?;
+    let breaks = async {
+        if options.breaks {
+            Box::pin(crate::breaker::keep_breaking(&locks, &nemesis.recorder, options.length)).await;
+        }
+        Ok(())
+    };
+    tokio::try_join!(
+        faults,
+        breaks,
+        Box::pin(advance_move(&url, options.length, &nemesis.recorder, &may_leave_old_store))
+    )?;
     check_recovery(options, &nemesis, &locks, folder).await
 }
 

@@ -17,6 +17,7 @@ fn one_run(store: &str, seed: u64) -> Report {
         length: Duration::from_secs(40),
         seed,
         checks: true,
+        breaks: false,
         workers: 4,
         tasks: 3,
         histories: PathBuf::from(env!("CARGO_TARGET_TMPDIR")),

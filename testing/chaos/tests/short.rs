@@ -13,6 +13,7 @@ fn short_run(store: &str, checks: bool, seed: u64) -> Report {
         length: Duration::from_secs(10),
         seed,
         checks,
+        breaks: false,
         workers: 4,
         tasks: 3,
         histories: PathBuf::from(env!("CARGO_TARGET_TMPDIR")),

@@ -3,7 +3,7 @@
 use super::History;
 use crate::history::{AcquisitionId, Mode, Nanos, NemesisEvent, WorkerEvent};
 use crate::schedule::Fault;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 #[derive(Clone, Debug)]
 pub(super) struct Acquisition {
@@ -72,7 +72,13 @@ pub(super) struct Failure {
     pub(super) error: Option<String>,
 }
 
+/// Leaves out the holds that an operator has broken, because the next holder may overlap them.
 pub(super) fn collect(history: &History) -> Vec<Acquisition> {
+    let broken = history.faults.iter().filter_map(|record| match &record.event {
+        NemesisEvent::Broke { holder, may_have_held: true } => Some(holder),
+        _ => None,
+    });
+    let broken: HashSet<_> = broken.collect();
     let mut acquisitions: BTreeMap<AcquisitionId, Acquisition> = BTreeMap::new();
     for record in history.workers.iter().flatten() {
         let at = record.at;
@@ -90,6 +96,9 @@ pub(super) fn collect(history: &History) -> Vec<Acquisition> {
             };
             acquisitions.insert(id, acquisition);
             continue;
+        }
+        if matches!(&record.event.event, WorkerEvent::Acquired { holder, .. } if broken.contains(holder)) {
+            acquisitions.remove(&id);
         }
         let Some(acquisition) = acquisitions.get_mut(&id) else { continue };
         match (&record.event.event, &mut acquisition.hold) {

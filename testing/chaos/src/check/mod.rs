@@ -145,6 +145,8 @@ pub fn check_history(history: &History) -> Report {
     let accepted = history.requests.iter().filter(|request| request.event.accepted);
     let faults = history.faults.iter().filter_map(|fault| match &fault.event {
         NemesisEvent::Started { fault, .. } => Some(fault.name()),
+        NemesisEvent::Broke { may_have_held: true, .. } => Some("break_holder"),
+        NemesisEvent::Broke { .. } => Some("break_waiter"),
         _ => None,
     });
     let pieces = history.workers.iter().flatten().filter_map(|record| match record.event.event {
