@@ -31,8 +31,9 @@ impl<'a> Outlook<'a> {
             Some(run) if !has_schedule(run, &of_plan) => rules_of_run(run, allowance),
             _ => return only(of_plan),
         };
-        let has_missed = |rules| Timetable { facts, rules }.missed_at().is_some();
-        if !has_missed(&of_run) && (facts.run_since_plan().is_some() || has_missed(&of_plan)) {
+        // A replica had the plan's schedule at `plan.since`, so only a later time shows that it has left.
+        let has_missed = |rules, since| Timetable { facts, rules }.missed_since(since).is_some();
+        if !has_missed(&of_run, 0) && (facts.run_since_plan().is_some() || has_missed(&of_plan, plan.since)) {
             Some(Self { facts, in_force: of_run, other: Some(of_plan) })
         } else {
             Some(Self { facts, in_force: of_plan, other: Some(of_run) })
@@ -70,7 +71,9 @@ impl<'a> Outlook<'a> {
         if !self.is_spawned() && !self.in_force.period.as_ref()?.is_schedule() {
             return None;
         }
-        self.dropped().or_else(|| self.timetable().missed_at())
+        let is_other_on_time =
+            self.other.as_ref().is_some_and(|rules| Timetable { facts: self.facts, rules }.missed_at().is_none());
+        if is_other_on_time { self.dropped() } else { self.dropped().or_else(|| self.timetable().missed_at()) }
     }
 
     /// The missed time of the earlier schedule. It counts until the next run, unless the period of the last run contains it.

@@ -26,8 +26,13 @@ pub(super) enum Check {
 pub(super) fn to_announce(own: &Timetable<'_>, present: Span, check: Check) -> Option<Plan> {
     let Facts { ledger, orders, now, .. } = own.facts;
     let stored = orders.active_plan();
-    if stored.is_some_and(|plan| plan.times == own.rules.times) {
-        return None;
+    if let Some(plan) = stored
+        && plan.times == own.rules.times
+    {
+        // A schedule that misses a time before its first run looks like that of a canary that has left. So its replica says that it is back.
+        let has_had_no_run = ledger.latest_period(now).is_some_and(|run| !has_schedule(run, own.rules));
+        let is_back = has_had_no_run && own.missed_since(plan.since).is_some();
+        return is_back.then(|| Plan { since: now, ..plan.clone() });
     }
     match check {
         Check::AtStart => Some(taking_over(own, present)),

@@ -229,7 +229,12 @@ impl<'a> Timetable<'a> {
 
     /// The first time since the last run at which a run should have started.
     pub(super) fn missed_at(&self) -> Option<Millis> {
-        let due = self.first_unpaused(self.after_last_run(), Self::settling_run)?;
+        self.missed_since(0)
+    }
+
+    /// Like [`missed_at`](Self::missed_at), but only for the times from `since` on.
+    pub(super) fn missed_since(&self, since: Millis) -> Option<Millis> {
+        let due = self.first_unpaused(self.after_last_run().max(since), Self::settling_run)?;
         let patience = due.period.length().clamp(SHORTEST_PATIENCE, LONGEST_PATIENCE);
         if self.facts.now >= due.at.saturating_add(patience) { Some(due.at) } else { None }
     }

@@ -108,8 +108,8 @@ impl Life {
             self.model.pauses.last_mut().unwrap().end = self.model.now;
             return Ok(());
         }
-        // If a schedule misses a time before its first run, the store takes it for that of a canary.
-        let is_clear = self.model.is_confirmed() || self.model.missed.is_none();
+        // If a schedule misses a time before its first run, the store takes it for that of a canary, until a replica is back.
+        let is_clear = self.model.is_confirmed() || self.model.missed.is_none() || !self.replicas.is_empty();
         match below(13) {
             0 | 1 if is_clear => self.change("change", any_times()).await?,
             2 if is_clear => self.change("rollback", self.earlier).await?,
@@ -294,7 +294,7 @@ impl Life {
         let was_due = self.model.due_since().is_some() && scheduled == self.model.present();
         let earlier_starts = self.model.starts.len();
         self.advance(longest).await?;
-        if self.replicas.is_empty() || was_due || self.model.missed.is_some() && !self.model.is_confirmed() {
+        if self.replicas.is_empty() || was_due {
             return Ok(());
         }
         let has_started = self.model.now > next_time && self.model.starts.len() > earlier_starts;
@@ -348,6 +348,10 @@ impl Life {
         let is_right = match reported {
             _ if model.is_paused_at(model.now) => reported.is_none(),
             _ if model.has_dropped => true,
+            // The store has no limit of attempts. So it takes a time for given up if a failure under another schedule counts for it.
+            Some(_) if model.missed.is_some_and(|time| model.used(model.times.at_or_before(time)) > 0) => {
+                reported >= model.missed
+            }
             Some(_) => reported == model.missed,
             None => model.missed.is_none() || !model.is_confirmed(),
         };
