@@ -10,9 +10,12 @@ pub(crate) static TABLE: StoreTable = StoreTable::new("mongo", &["mongodb", "mon
         Parameter::setting("database", "The database that has the locks, if the path is only for the login.")
             .default("the path; `dlock` if that is empty or `admin`")
             .selects_locks(),
-        Parameter::setting("collection", "The collection of the locks. Notes are in the same name plus `.notes`.")
-            .default("`dlock_locks`")
-            .selects_locks(),
+        Parameter::setting(
+            "collection",
+            "The collection of the locks. Job histories are in the same name plus `.notes`.",
+        )
+        .default("`dlock_locks`")
+        .selects_locks(),
         Parameter::setting("replicaSet", "The name of the replica set."),
         Parameter::setting("directConnection", "`true` uses only the URL's host, which must be the primary.")
             .default("`false`"),
