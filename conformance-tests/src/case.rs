@@ -219,6 +219,7 @@ pub fn cases() -> Vec<Case> {
         crate::cases::waiting::CASES,
         crate::cases::crowds::CASES,
         crate::cases::spinning::CASES,
+        crate::cases::pressure::CASES,
         crate::cases::settings::CASES,
         crate::cases::local_queue::CASES,
         crate::cases::cancellation::CASES,

@@ -29,9 +29,10 @@ const ANSWERED_BY_CORE: [&str; 10] = [
     "parking::label_does_not_make_a_holder_parked",
 ];
 
-/// The groups `pieces`, `jobs` and `any` combine calls whose flaws the other groups find.
+/// The groups `pieces`, `jobs`, `any` and `pressure` combine calls whose flaws the other groups find.
 fn is_answered_by_core(case: &str) -> bool {
-    ANSWERED_BY_CORE.contains(&case) || ["pieces::", "jobs::", "any::"].iter().any(|group| case.starts_with(group))
+    ANSWERED_BY_CORE.contains(&case)
+        || ["pieces::", "jobs::", "any::", "pressure::"].iter().any(|group| case.starts_with(group))
 }
 
 /// Returns the backend to which `kind` belongs, with `flaw` as its only bug.

@@ -15,6 +15,8 @@ mod index;
 mod late_tasks;
 #[path = "locked_rows.rs"]
 mod locked_rows;
+#[path = "notes.rs"]
+mod notes;
 #[path = "purge.rs"]
 mod purge;
 #[path = "refusals.rs"]

@@ -425,3 +425,25 @@ async fn an_idle_client_falls_silent() {
     };
     join_all(Server::both().map(idle)).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_stays_at_the_gate_while_the_lock_changes_hands() {
+    for server in Server::both() {
+        // With this TTL, the usual wait at the gate is two seconds.
+        let url = format!("{}?create=true&ttl=3s", server.url());
+        let (waiter, crowd) = (connect(&url).await.unwrap(), connect(&url).await.unwrap());
+        crowd.lock("k").acquire().await.unwrap().release().await.unwrap();
+        let gate = close_gate(&server).await;
+        let waiting = tokio::spawn(waiter.lock("k").acquire());
+        wait_for(&server, at_gate(&server), "1");
+        // A try needs no gate, so it stands in for the clients in front of the waiter.
+        let end = Instant::now() + Duration::from_secs(3);
+        while Instant::now() < end {
+            let guard = crowd.lock("k").try_acquire().await.unwrap().expect("[delay] the waiter has left the gate");
+            guard.release().await.unwrap();
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        drop(gate);
+        assert!(granted(waiting).await.is_valid());
+    }
+}

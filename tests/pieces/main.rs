@@ -4,6 +4,7 @@
 
 mod round_trips;
 mod shards;
+mod slow_replies;
 mod standbys;
 mod worker;
 

@@ -32,6 +32,7 @@ pub(crate) mod parked_states;
 pub(crate) mod parking;
 pub(crate) mod permits;
 pub(crate) mod pieces;
+pub(crate) mod pressure;
 pub(crate) mod processes;
 pub(crate) mod purge_deletions;
 pub(crate) mod purge_faults;
