@@ -45,12 +45,6 @@ pub(super) struct Hold<S: RecordStore> {
     pub(super) _counted: Arc<()>,
 }
 
-enum Renewed {
-    Now(Holder),
-    ByAnotherAttempt,
-    Gone,
-}
-
 impl<S: RecordStore> RecordLease<S> {
     /// May go on after `answer_by`, but not beyond the deadline.
     fn renewal(&self, answer_by: Moment) -> impl Future<Output = Result<()>> + Send + use<S> {
@@ -61,27 +55,26 @@ impl<S: RecordStore> RecordLease<S> {
         let ttl = self.ttl();
         let before = deadline.at();
         let slowest_reply = slowest_reply(ttl, self.op_timeout).max(answer_by.since(updater.clock.now()));
-        let renew = {
-            let id = self.holder();
-            let deadline = deadline.clone();
-            move |record: &mut Record, view: &ExpiryView| {
-                // On a slow store, a second write would outdate the record that the next renewal expects.
-                if deadline.at() > before && record.holder(&id).is_some() {
-                    return Renewed::ByAnotherAttempt;
-                }
-                record.renew(&id, view).map_or(Renewed::Gone, Renewed::Now)
-            }
-        };
+        let id = self.holder();
+        let renew = move |record: &mut Record, view: &ExpiryView| record.renew(&id, view);
         async move {
             let last = before.min(updater.clock.now() + slowest_reply.saturating_mul(REQUESTS_PER_RENEWAL));
             let mut update = Update::new(&updater, &key, Purpose::Renew(ttl), answer_by.max(last));
             update.terms.slowest_reply = slowest_reply;
-            let renewed = update.run(renew).await?.ok_or_else(crowded)?;
+            let is_renewed_by_another_attempt = async {
+                deadline.moved(before).await;
+                deadline.at() > before.max(updater.clock.now())
+            };
+            let renewed = tokio::select! {
+                biased;
+                // On a slow store, a further request would only be in the way of the next renewal.
+                true = is_renewed_by_another_attempt => return Ok(()),
+                renewed = update.run(renew) => renewed?.ok_or_else(crowded)?,
+            };
             let now = updater.clock.now();
             let is_extended = match renewed.answer {
-                Renewed::Now(holder) => deadline.extend(now, updater.valid_until(&holder, renewed.sent, ttl)),
-                Renewed::ByAnotherAttempt => now < deadline.at(),
-                Renewed::Gone => {
+                Some(holder) => deadline.extend(now, updater.valid_until(&holder, renewed.sent, ttl)),
+                None => {
                     // Once the holder has started releasing the lock, a missing entry does not count as a lost lock (rule R4).
                     if state.is_held() {
                         deadline.mark_gone(now);
