@@ -120,7 +120,15 @@ impl Service {
             let call = Call::new(self.world.clone(), self.process.clone());
             call.start("a request after the outage".into(), move |call| async move {
                 let handled = call.handle(&lock).await;
-                handled.inspect_err(|error| call.violation(Rule::UsedClientWorksLikeANewOne, error))
+                // After a step of the store's clock, a client must watch an expired entry for a whole TTL (rule C2).
+                let key = crate::LockKey::new(&*lock.0.key)?;
+                let is_distrusted = crate::locked(&call.world.table).has_distrusted_entries(&key, call.clock().now());
+                if let Err(error) = &handled
+                    && !is_distrusted
+                {
+                    call.violation(Rule::UsedClientWorksLikeANewOne, error);
+                }
+                handled
             })
         };
         let calls: Vec<_> = (0..BURST).map(call).collect();

@@ -1,0 +1,469 @@
+//! Tests the keep-alives and the clean-up on a manual clock.
+
+use crate::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
+use crate::{
+    Attempt, Capabilities, Clock, Effect, Error, ErrorKind, HolderId, InspectFields, Lease, Lifetime, LockBackend,
+    LockInfo, LockKey, LostCause, Request, Result, Standing, StoreUrl, TokenSurvives, Ttl, TtlRange, Wake,
+};
+use async_trait::async_trait;
+use futures_core::future::BoxFuture;
+use futures_util::FutureExt;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// An in-memory store. Each clone acts as another client of the same store.
+#[derive(Clone, Debug)]
+struct FakeStore(Arc<watch::Sender<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    revision: i64,
+    /// All entries, each with its session and its lock.
+    entries: Vec<(i64, LockKey, QueueEntry)>,
+    ended_sessions: HashSet<i64>,
+    /// Whether the store ignores keep-alives and requests to open a session.
+    is_silent: bool,
+    fails_to_end: bool,
+    /// Whether the store refuses keep-alives and requests to end a session.
+    refuses: bool,
+    panics_in_open: bool,
+    /// The entry whose deletion is still on its way to the store.
+    delays_delete_of: Option<HolderId>,
+    /// The requests to open, renew and end sessions.
+    requests: Vec<&'static str>,
+}
+
+impl State {
+    fn count(&self, request: &str) -> usize {
+        self.requests.iter().filter(|other| **other == request).count()
+    }
+
+    fn check_rights(&self) -> Result<()> {
+        if self.refuses { Err(Error::new(ErrorKind::Unauthorized, "the user lacks a right")) } else { Ok(()) }
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.entries.iter().any(|(_, _, entry)| entry.name == name)
+    }
+
+    fn end_session(&mut self, ended: i64) {
+        self.ended_sessions.insert(ended);
+        self.entries.retain(|(session, _, _)| *session != ended);
+    }
+
+    fn add(&mut self, session: i64, request: &Request) -> QueueEntry {
+        let entry = QueueEntry {
+            name: format!("{}/{}", request.key(), request.holder()),
+            id: request.holder(),
+            mode: request.mode(),
+            revision: Some(self.revision),
+            metadata: EntryMetadata::read(&EntryMetadata::write(request)),
+        };
+        self.entries.push((session, request.key().clone(), entry.clone()));
+        entry
+    }
+
+    fn queue(&self, key: &LockKey) -> Queue {
+        let entries = self.entries.iter().filter(|(_, lock, _)| lock == key).map(|(_, _, entry)| entry.clone());
+        Queue { revision: self.revision, entries: entries.collect() }
+    }
+}
+
+impl FakeStore {
+    fn new() -> Self {
+        Self(Arc::new(watch::Sender::new(State::default())))
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut output = None;
+        self.0.send_modify(|state| {
+            state.revision += 1;
+            output = Some(change(state));
+        });
+        output.unwrap()
+    }
+
+    async fn wait_until(&self, done: impl FnMut(&State) -> bool) {
+        let mut states = self.0.subscribe();
+        let waited = tokio::time::timeout(Duration::from_secs(10), states.wait_for(done)).await;
+        waited.expect("the store changes within ten seconds").unwrap();
+    }
+}
+
+#[async_trait]
+impl SessionStore for FakeStore {
+    type Session = i64;
+
+    const NAME: &'static str = "fake";
+
+    const CAPABILITIES: Capabilities = Capabilities {
+        shared: true,
+        permits: true,
+        fifo: true,
+        wake: Wake::Event,
+        ttl: TtlRange { min: Duration::from_secs(1), step: Duration::from_secs(1), max: Ttl::MAX_DURATION },
+        lifetime: Lifetime::Session,
+        expires_after_ttls: 1,
+        lateness: Duration::ZERO,
+        death_seen_within: None,
+        token_survives: TokenSurvives { restart: false, data_loss: false },
+        leases_survive_restart: false,
+        fence_floor: true,
+        shows: InspectFields { label: true, remaining: false, since: true, waiters: true },
+    };
+
+    async fn connect(_: &StoreUrl) -> Result<Self> {
+        Ok(Self::new())
+    }
+
+    async fn open(&self, ttl: Duration) -> Result<(i64, Duration)> {
+        self.change(|state| state.requests.push("open"));
+        assert!(!self.0.borrow().panics_in_open, "on purpose");
+        self.wait_until(|state| !state.is_silent).await;
+        Ok((self.change(|state| state.revision), ttl))
+    }
+
+    fn entries_per_session(&self, key: &LockKey) -> usize {
+        if key.as_str().starts_with("long") { 2 } else { usize::MAX }
+    }
+
+    async fn keep_alive(&self, session: &i64) -> Result<()> {
+        self.change(|state| state.requests.push("keep_alive"));
+        self.0.borrow().check_rights()?;
+        let mut states = self.0.subscribe();
+        let state = states.wait_for(|state| !state.is_silent).await.unwrap();
+        match state.ended_sessions.contains(session) {
+            true => Err(Error::new(ErrorKind::Unavailable, "there is no such session")),
+            false => Ok(()),
+        }
+    }
+
+    async fn ended(&self, session: &i64) {
+        let mut states = self.0.subscribe();
+        states.wait_for(|state| state.ended_sessions.contains(session)).await.unwrap();
+    }
+
+    async fn end(&self, session: &i64) -> Result<()> {
+        self.change(|state| {
+            state.requests.push("end");
+            state.check_rights()?;
+            if state.fails_to_end {
+                return Err(Error::new(ErrorKind::Unavailable, "the store is down"));
+            }
+            state.end_session(*session);
+            Ok(())
+        })
+    }
+
+    async fn entries(&self, session: &i64) -> Result<Vec<QueueEntry>> {
+        let state = self.0.borrow();
+        Ok(state.entries.iter().filter(|(owner, _, _)| owner == session).map(|(_, _, entry)| entry.clone()).collect())
+    }
+
+    async fn enqueue(&self, session: &i64, request: &Request, _: bool) -> Result<(QueueEntry, Queue)> {
+        Ok(self.change(|state| (state.add(*session, request), state.queue(request.key()))))
+    }
+
+    async fn try_enqueue(&self, session: &i64, request: &Request, _: bool) -> Result<TryEnqueue> {
+        Ok(self.change(|state| match state.queue(request.key()).standing_of_next(request.mode()) {
+            Standing::Holds => TryEnqueue::Holds(state.add(*session, request)),
+            Standing::Waits { .. } => TryEnqueue::Held(state.queue(request.key()).info(request.key())),
+            Standing::Disagrees(other) => TryEnqueue::Disagrees(other),
+        }))
+    }
+
+    async fn queue(&self, _: &i64, key: &LockKey) -> Result<Queue> {
+        Ok(self.0.borrow().queue(key))
+    }
+
+    async fn watch(
+        &self,
+        _: &i64,
+        _: &LockKey,
+        _: &Queue,
+        entries: &[QueueEntry],
+    ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
+        let mut states = self.0.subscribe();
+        let entries = entries.to_vec();
+        let changed = async move {
+            states.wait_for(|state| !entries.iter().all(|entry| state.has(&entry.name))).await.unwrap();
+        };
+        Ok((changed.boxed(), None))
+    }
+
+    async fn delete(&self, _: &i64, entry: &QueueEntry) -> Result<bool> {
+        if self.change(|state| state.delays_delete_of.take_if(|id| *id == entry.id)).is_some() {
+            self.wait_until(|state| state.entries.iter().all(|(_, _, other)| other.id == entry.id)).await;
+        }
+        Ok(self.change(|state| {
+            let existed = state.has(&entry.name);
+            state.entries.retain(|(_, _, other)| other.name != entry.name);
+            existed
+        }))
+    }
+
+    async fn withdraw(&self, session: &i64, request: &Request) -> Result<()> {
+        self.change(|state| state.entries.retain(|(of, _, entry)| of != session || entry.id != request.holder()));
+        Ok(())
+    }
+
+    async fn inspect(&self, _: Option<&i64>, key: &LockKey) -> Result<LockInfo> {
+        Ok(self.0.borrow().queue(key).info(key))
+    }
+
+    async fn keys(&self, _: Option<&i64>, _: &str) -> Result<Vec<LockKey>> {
+        Ok(Vec::new())
+    }
+
+    async fn break_lock(&self, _: Option<&i64>, _: &LockKey, _: &HolderId) -> Result<bool> {
+        Ok(false)
+    }
+}
+
+const TTL: Duration = Duration::from_secs(30);
+
+fn request(key: &str) -> Request {
+    Request::new(LockKey::new(key).unwrap()).with_ttl(Ttl::new(TTL).unwrap())
+}
+
+async fn try_acquire(backend: &SessionBackend<FakeStore>, request: &Request) -> Arc<dyn Lease> {
+    match backend.try_acquire(request).await.unwrap() {
+        Attempt::Acquired(lease) => lease,
+        Attempt::Held(info) => panic!("the lock is held: {info:?}"),
+    }
+}
+
+#[tokio::test]
+async fn unneeded_entry_is_deleted_within_a_ttl() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), Duration::from_secs(5));
+    let lease = try_acquire(&backend, &request("held")).await;
+    let unneeded = request("unneeded");
+    // A late request adds an entry after its caller has given up.
+    let unneeded = store.change(|state| state.add(state.entries[0].0, &unneeded));
+    for _ in 0..4 {
+        assert!(clock.now() < lease.deadline().at());
+        let before = lease.deadline().at();
+        clock.advance(TTL / 3);
+        lease.deadline().moved(before).await;
+    }
+    store.wait_until(|state| !state.has(&unneeded.name)).await;
+    assert!(backend.inspect(&LockKey::new("held").unwrap()).await.unwrap().is_held());
+}
+
+#[tokio::test]
+async fn clean_up_does_not_overtake_a_release() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
+    let lease = try_acquire(&backend, &request("held")).await;
+    // The release arrives when the clean-up has deleted this entry.
+    store.change(|state| state.add(state.entries[0].0, &request("unneeded")));
+    store.change(|state| state.delays_delete_of = Some(lease.holder()));
+    let pass_time = async {
+        for _ in 0..4 {
+            let before = lease.deadline().at();
+            clock.advance(TTL / 3);
+            lease.deadline().moved(before).await;
+        }
+        std::future::pending().await
+    };
+    let released = tokio::select! {
+        biased;
+        released = lease.release(clock.now() + 10 * TTL) => released,
+        never = pass_time => never,
+    };
+    assert_eq!(released.unwrap(), crate::Release::Released);
+}
+
+#[tokio::test]
+async fn full_session_is_followed_by_another_that_ends_when_it_is_empty() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
+    let first = try_acquire(&backend, &request("long 1")).await;
+    let kept = try_acquire(&backend, &request("long 2")).await;
+    let third = request("long 3");
+    let _third = try_acquire(&backend, &third).await;
+    let last_session = || store.0.borrow().entries.last().unwrap().0;
+    let second_session = last_session();
+    assert_eq!(store.0.borrow().count("open"), 2);
+
+    // The first session has room again, but only for new requests.
+    first.release(clock.now() + TTL).await.unwrap();
+    assert_eq!(
+        backend.0.need_entry(&third, &third.holder(), clock.now() + TTL).await.unwrap().session.handle,
+        second_session
+    );
+    let _fourth = try_acquire(&backend, &request("long 4")).await;
+    assert_ne!(last_session(), second_session);
+    backend.withdraw(&third).await.unwrap();
+    assert_eq!(store.0.borrow().entries.len(), 2);
+
+    let second = backend.0.all().pop().unwrap();
+    while store.0.borrow().ended_sessions.is_empty() {
+        let before = [kept.deadline().at(), second.deadline.at()];
+        clock.advance(TTL / 3);
+        kept.deadline().moved(before[0]).await;
+        if !second.has_ended() {
+            second.deadline.moved(before[1]).await;
+        }
+    }
+    assert_eq!(store.0.borrow().ended_sessions, HashSet::from([second_session]));
+    assert_eq!(kept.deadline().cause(), None);
+}
+
+#[tokio::test]
+async fn refusals_end_neither_the_keep_alives_nor_the_attempts_to_end_a_session() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
+    let lease = try_acquire(&backend, &request("a")).await;
+    let refuse_thrice = async |request, first_after| {
+        store.change(|state| state.refuses = true);
+        for (pause, count) in [(first_after, 1), (Duration::from_secs(1), 2), (Duration::from_secs(1), 3)] {
+            clock.advance(pause);
+            store.wait_until(|state| state.count(request) == count).await;
+        }
+        store.change(|state| state.refuses = false);
+        clock.advance(Duration::from_secs(1));
+    };
+    let before = lease.deadline().at();
+    refuse_thrice("keep_alive", TTL / 3).await;
+    lease.deadline().moved(before).await;
+    assert!(lease.deadline().at() > before);
+    refuse_thrice("end", TTL).await;
+    store.wait_until(|state| state.entries.is_empty()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_is_one_warning_and_none_for_a_session_without_locks() {
+    for is_held in [true, false] {
+        let store = FakeStore::new();
+        let clock = Clock::manual();
+        let backend = SessionBackend::new(store.clone(), clock.clone(), TTL);
+        let lease = try_acquire(&backend, &request("a")).await;
+        if !is_held {
+            lease.release(clock.now() + TTL).await.unwrap();
+        }
+        store.change(|state| state.refuses = true);
+        crate::simulation::warnings::take();
+        for _ in 0..60 {
+            clock.advance(TTL / 30);
+            tokio::time::sleep(TTL).await;
+        }
+        assert!(store.0.borrow().count("keep_alive") > 10);
+        assert_eq!(crate::simulation::warnings::take().len(), usize::from(is_held));
+    }
+}
+
+#[tokio::test]
+async fn panic_while_a_session_is_opened_is_no_outage() {
+    let store = FakeStore::new();
+    store.change(|state| state.panics_in_open = true);
+    let backend = SessionBackend::new(store, Clock::manual(), Duration::from_secs(5));
+    let error = backend.try_acquire(&request("a")).await.unwrap_err();
+    assert!(!error.is_retryable() && error.to_string().contains("panicked"), "{error}");
+}
+
+#[tokio::test]
+async fn request_that_is_repeated_in_a_new_session_gets_a_new_id() {
+    let store = FakeStore::new();
+    let backend = SessionBackend::new(store, Clock::manual(), Duration::from_secs(5));
+    // The reply to an earlier call was lost, and the current session has no record of that call.
+    let request = request("a");
+    let old_id = request.holder();
+    request.record_effect(&Error::no_answer(Effect::Unknown));
+    assert_ne!(try_acquire(&backend, &request).await.holder(), old_id);
+    assert_eq!(request.take_old_ids(), [old_id], "the client must cancel the earlier call");
+}
+
+#[tokio::test]
+async fn lock_is_lost_at_its_deadline_without_answered_keep_alives() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), Duration::from_secs(5));
+    let lease = try_acquire(&backend, &request("a")).await;
+    let deadline = lease.deadline().at();
+    store.change(|state| state.is_silent = true);
+    clock.advance(TTL / 2);
+    assert_eq!(lease.deadline().at(), deadline);
+    clock.advance(TTL / 2);
+    assert_eq!(lease.deadline().ended().await, LostCause::Expired);
+    // The client itself ends the session in the store, so that other clients don't have to wait.
+    store.wait_until(|state| state.entries.is_empty()).await;
+    store.change(|state| state.is_silent = false);
+    let next = try_acquire(&backend, &request("a")).await;
+    assert!(next.token() > lease.token() && next.deadline().at() > clock.now());
+}
+
+#[tokio::test]
+async fn caller_waits_for_the_keep_alive_task_and_sends_no_keep_alive() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), Duration::from_secs(5));
+    let _held = try_acquire(&backend, &request("a")).await;
+    store.change(|state| state.is_silent = true);
+    clock.advance(TTL * 3 / 4);
+    store.wait_until(|state| state.count("keep_alive") == 1).await;
+    let next = request("b");
+    let mut acquiring = backend.try_acquire(&next);
+    assert!((&mut acquiring).now_or_never().is_none(), "granted with too little time left");
+    store.change(|state| state.is_silent = false);
+    assert!(matches!(acquiring.await.unwrap(), Attempt::Acquired(_)));
+    assert_eq!(store.0.borrow().count("keep_alive"), 1);
+}
+
+#[tokio::test]
+async fn session_is_ended_in_the_store_after_an_outage_of_many_ttls() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), Duration::from_secs(5));
+    let _lost = try_acquire(&backend, &request("a")).await;
+    store.change(|state| (state.is_silent, state.fails_to_end) = (true, true));
+    for tries in 0..5 {
+        store.wait_until(|state| state.count("end") == tries).await;
+        clock.advance(TTL);
+    }
+    store.change(|state| state.fails_to_end = false);
+    store.wait_until(|state| state.entries.is_empty()).await;
+}
+
+#[tokio::test]
+async fn session_that_opens_after_its_caller_has_left_serves_the_next_caller() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let backend = SessionBackend::new(store.clone(), clock, Duration::from_secs(5));
+    store.change(|state| state.is_silent = true);
+    assert!(backend.try_acquire(&request("a")).now_or_never().is_none());
+    store.wait_until(|state| state.count("open") == 1).await;
+    store.change(|state| state.is_silent = false);
+    try_acquire(&backend, &request("a")).await;
+    assert_eq!(store.0.borrow().count("open"), 1);
+}
+
+#[tokio::test]
+async fn waiter_whose_session_ended_queues_again_under_a_new_id() {
+    let store = FakeStore::new();
+    let client = || SessionBackend::new(store.clone(), Clock::system(), Duration::from_secs(5));
+    let one = client();
+    let two = client();
+    let lease = try_acquire(&one, &request("a")).await;
+    let waiting = request("a");
+    let old_id = waiting.holder();
+    let waiter = tokio::spawn({
+        let waiting = waiting.clone();
+        async move { two.acquire(&waiting).await }
+    });
+    store.wait_until(|state| state.entries.len() == 2).await;
+    store.change(|state| state.end_session(state.entries[1].0));
+    store.wait_until(|state| state.entries.len() == 2).await;
+    assert_ne!(waiting.holder(), old_id);
+    assert!(!waiter.is_finished(), "two clients hold the lock");
+    lease.release(one.clock().now() + TTL).await.unwrap();
+    let Attempt::Acquired(next) = waiter.await.unwrap().unwrap() else { panic!("the request was not cancelled") };
+    assert_eq!((next.holder(), next.deadline().cause()), (waiting.holder(), None));
+}
