@@ -25,9 +25,12 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    /// Computes the results for the time between the grants at `from` and `until`.
+    /// Computes the results for the time between the grants at `from` and `until`. Sorts the samples by the time of their grant.
+    ///
+    /// # Panics
+    /// Panics if the task of a sample is not below `clients`.
     #[allow(clippy::cast_precision_loss, reason = "all counts are far below 2^52")]
-    pub(super) fn new(clients: u32, samples: &mut [Sample], from: u64, until: u64) -> Self {
+    pub fn new(clients: u32, samples: &mut [Sample], from: u64, until: u64) -> Self {
         samples.sort_unstable_by_key(|sample| sample.acquired);
         let mut turns = vec![0; clients as usize];
         let mut outcome = Self::default();

@@ -1,8 +1,9 @@
 //! Compares dlock with the stores' own client libraries and with other lock libraries. `cargo xtask bench` runs this program.
 
 mod closures;
-mod many_keys;
+mod harness;
 mod network;
+mod pressure;
 mod setup;
 mod stores;
 
@@ -24,10 +25,12 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Let separate clients compete for one key behind a network, with dlock and with the store's usual lock
+    /// Measure dlock and the store's usual locks behind a network
     Network(network::Network),
-    /// Let the tasks of a few clients lock many keys behind a network, with dlock and with the store's other locks
-    ManyKeys(many_keys::ManyKeys),
+    /// Send more calls than a slowed server can serve
+    Overload(pressure::Overload),
+    /// Ask for many permits, or spawn many jobs, at the same moment
+    Bursts(harness::Target),
     /// Measure dlock, the raw client and other lock libraries on a store
     Compare {
         /// redis, postgres, mariadb, mongodb, etcd, zookeeper, consul, dynamodb, nats, kubernetes, local or memory
@@ -77,7 +80,8 @@ enum Command {
 async fn main() -> Result<(), BoxError> {
     match Arguments::parse().command {
         Command::Network(network) => network.compare_all().await,
-        Command::ManyKeys(many_keys) => many_keys.compare_all().await,
+        Command::Overload(overload) => overload.measure().await,
+        Command::Bursts(target) => pressure::bursts(&target).await,
         Command::Serve { store, url, subject } => {
             let setup = Setup::new(&store, &url, None)?;
             dlock_bench::protocol::serve(&*setup.subject(&subject)?).await

@@ -1,144 +1,177 @@
-//! [`Network`]: compares dlock with a store's usual lock while a relay delays all traffic.
+//! [`Network`]: chooses the loads and the locks of a comparison behind a network.
 
-use crate::setup::dlock;
-use dlock_bench::contention::{Comparison, Contention, Outcome};
-use dlock_bench::{Result, Subject, rate_text, time_text};
-use dlock_fixtures::Relay;
-use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use crate::harness::{DLOCK, HOLD, Keys, Load, Rival, Rivals, Row, Runner, Target};
+use dlock_bench::Result;
+use futures_util::future::join_all;
+use std::collections::hash_map::{Entry, HashMap};
 use std::path::PathBuf;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
-
-/// What the relay adds to a round trip. Its threads wake up a little late, so [`Probe`] measures the result.
-pub(crate) const DELAY: Duration = Duration::from_micros(1_250);
-const PROBE_INTERVAL: Duration = Duration::from_millis(20);
+use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Network {
-    /// postgres, mariadb, redis or mongodb
-    store: String,
-    /// The store's URL for dlock
-    url: String,
-    /// The server's port on 127.0.0.1
-    #[arg(long)]
-    port: u16,
-    /// How long a client holds the lock, in milliseconds
-    #[arg(long, required = true)]
+    #[command(flatten)]
+    target: Target,
+    /// What to measure
+    #[arg(long, required = true, value_delimiter = ',')]
+    parts: Vec<Part>,
+    /// How long a client of the grid holds the lock, in milliseconds
+    #[arg(long, value_delimiter = ',', default_value = "0,5,50")]
     holds: Vec<u64>,
-    /// The numbers of clients
-    #[arg(long, required = true)]
+    /// The numbers of clients in the grid
+    #[arg(long, value_delimiter = ',', default_value = "2,16,160")]
     clients: Vec<u32>,
     /// The number of runs for each lock
-    #[arg(long)]
-    rounds: u32,
-    /// Write the results to this file as JSON
-    #[arg(long, value_name = "FILE")]
-    json: PathBuf,
+    #[arg(long, default_value_t = 1)]
+    rounds: usize,
+    /// What the relay adds to a round trip, in milliseconds. The relay wakes up a little late, so each run measures the result
+    #[arg(long, default_value_t = 1.25)]
+    delay: f64,
+    /// How long Java warms up, in seconds
+    #[arg(long, default_value_t = 24)]
+    warm_up: u64,
+    /// The folder with the programs of locks in other languages. Without it, only dlock is measured
+    #[arg(long, value_name = "FOLDER")]
+    peers: Option<PathBuf>,
 }
 
-/// The lock that people use on a store if they don't use dlock.
-pub(crate) struct UsualLock {
-    pub(crate) store: &'static str,
-    pub(crate) name: &'static str,
-    pub(crate) subject: AtUrl,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    /// 16 clients on one key
+    OneKey,
+    /// 50 tasks on new keys
+    NewKeys,
+    /// On DynamoDB, clients that wait behind one holder
+    Standbys,
+    /// One key, with each hold and each number of clients
+    Grid,
+    /// New keys, a mix, and a long line
+    ManyKeys,
+    /// On etcd, one key with the deleted entries of earlier holds
+    Compaction,
 }
-
-pub(crate) type AtUrl = fn(&str) -> Box<dyn Subject>;
 
 impl Network {
-    /// Writes the results of all comparisons that succeed, and fails if any other one is left.
+    /// Writes the results of all runs that succeed, and fails if any other run is left.
     pub(crate) async fn compare_all(&self) -> Result<()> {
-        let usual_lock = crate::stores::usual_lock(&self.store)?;
-        let mut comparisons = Vec::new();
-        for hold in self.holds.iter().copied().map(Duration::from_millis) {
-            for &clients in &self.clients {
-                println!("{}, {clients} clients, holds of {hold:?}", usual_lock.store);
-                match self.compare(&usual_lock, Contention { clients, hold }).await {
-                    Ok(comparison) => comparisons.push(comparison),
-                    Err(error) => eprintln!("  not measured: {error}"),
-                }
+        let rivals = crate::stores::rivals(&self.target.store)?;
+        let mut runners = HashMap::new();
+        let mut results = Vec::new();
+        for &part in &self.parts {
+            if part == Part::Standbys {
+                results.extend(self.standbys(&rivals).await);
+                continue;
+            }
+            for load in self.loads(part) {
+                results.extend(self.compare(&self.locks(&rivals, part, &load), &load, &mut runners).await?);
             }
         }
-        std::fs::write(&self.json, serde_json::to_string_pretty(&comparisons)?)?;
-        if comparisons.iter().any(|comparison| comparison.dlock.overlaps > 0) {
-            return Err("two clients of dlock held the lock at the same time".into());
-        }
-        match self.holds.len() * self.clients.len() - comparisons.len() {
+        let failed = results.iter().filter(|row| row.is_none()).count();
+        self.target.write(&Vec::from_iter(results.into_iter().flatten()))?;
+        match failed {
             0 => Ok(()),
-            failed => Err(format!("{failed} comparisons failed; their errors are above").into()),
+            _ => Err(format!("{failed} measurements failed; their errors are above").into()),
         }
     }
 
-    async fn compare(&self, usual_lock: &UsualLock, contention: Contention) -> Result<Comparison> {
-        let locks: [(&str, AtUrl); 2] = [("dlock", |url| Box::new(dlock(url))), (usual_lock.name, usual_lock.subject)];
-        let mut outcomes = [Vec::new(), Vec::new()];
-        for round in 0..self.rounds {
-            // Each run may slow down the one after it.
-            for index in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-                let (name, subject) = locks[index];
-                let outcome = self.run(subject, contention).await.map_err(|error| format!("{name}: {error:?}"))?;
-                println!("  {name:<14}{}", progress(&outcome));
-                outcomes[index].push(outcome);
+    fn loads(&self, part: Part) -> Vec<Load> {
+        match part {
+            Part::OneKey => vec![Load::one_key(16, HOLD)],
+            Part::NewKeys => vec![Load::new_keys()],
+            Part::Grid => {
+                let holds = self.holds.iter().copied().map(Duration::from_millis);
+                holds.flat_map(|hold| self.clients.iter().map(move |clients| Load::one_key(*clients, hold))).collect()
+            }
+            Part::ManyKeys => vec![
+                Load { name: "new keys".into(), ..Load::new_keys() },
+                Load { name: "mix".into(), clients: 3, keys: Keys::Mixed, ..Load::new_keys() },
+                Load { name: "new keys, 50 ms".into(), delay: Some(Duration::from_millis(50)), ..Load::new_keys() },
+            ],
+            Part::Standbys if self.target.store == "dynamodb" => [3, 16, 50].map(Load::standbys).into(),
+            Part::Compaction if self.target.store == "etcd" => {
+                let load = |count| Load {
+                    name: format!("{count} deleted entries"),
+                    deleted_entries: count,
+                    ..Load::one_key(16, HOLD)
+                };
+                [0, 3_000, 15_000, 30_000].map(load).into()
+            }
+            Part::Standbys | Part::Compaction => Vec::new(),
+        }
+    }
+
+    fn locks(&self, rivals: &Rivals, part: Part, load: &Load) -> Vec<Rival> {
+        let mut others = match part {
+            _ if self.peers.is_none() => Vec::new(),
+            Part::OneKey | Part::Standbys => rivals.one_key[..rivals.in_overview].to_vec(),
+            Part::NewKeys => rivals.many_keys[..rivals.in_overview].to_vec(),
+            Part::Grid => Vec::from_iter(rivals.one_key.last().copied()),
+            Part::ManyKeys => rivals.many_keys.to_vec(),
+            Part::Compaction => Vec::new(),
+        };
+        if load.keys == Keys::Mixed {
+            // The programs in other languages have no mix, and etcd's Lock RPC does not keep the tasks of a client apart.
+            others.retain(|lock| lock.is_rust() && self.target.store != "etcd");
+        }
+        [DLOCK].into_iter().chain(others).collect()
+    }
+
+    fn runner(&self, lock: Rival) -> Runner {
+        Runner::new(lock, &self.peers.clone().unwrap_or_default())
+    }
+
+    /// Returns a row for each lock, or `None` if one of its rounds failed.
+    async fn compare(
+        &self,
+        locks: &[Rival],
+        load: &Load,
+        runners: &mut HashMap<&'static str, Runner>,
+    ) -> Result<Vec<Option<Row>>> {
+        for &lock in locks {
+            match runners.entry(lock.name) {
+                Entry::Occupied(runner) => runner.into_mut().switch_to(lock),
+                Entry::Vacant(place) => self.warm_up(lock, place.insert(self.runner(lock))).await?,
             }
         }
-        let [dlock, usual] = outcomes.map(|rounds| Outcome::of_rounds(&rounds));
-        Ok(Comparison { store: usual_lock.store.into(), usual_lock: usual_lock.name.into(), contention, dlock, usual })
+        let mut rounds: Vec<_> = locks.iter().map(|_| Vec::new()).collect();
+        // Each run may slow down the one after it, so each round begins with another lock.
+        for turn in (0..self.rounds).flat_map(|round| round..round + locks.len()) {
+            let index = turn % locks.len();
+            let runner = runners.get_mut(locks[index].name).expect("each lock has a runner");
+            rounds[index].push(self.run(locks[index], runner, load).await);
+        }
+        Ok(rounds.into_iter().map(|rows| Row::of_rounds(rows.into_iter().collect::<Option<_>>()?)).collect())
     }
 
-    /// Each run has its own key and its own relay, so nothing that an earlier run left behind is counted.
-    async fn run(&self, subject: AtUrl, contention: Contention) -> Result<Outcome> {
-        let relay = Relay::slow(self.port, DELAY);
-        let probe = Probe::start(DELAY)?;
-        let key = format!("bench-{}", uuid::Uuid::new_v4().simple());
-        let outcome = contention.run(&*subject(&relay.url(&self.url)), &key).await?;
-        Ok(Outcome { connections: relay.peak_connections(), round_trip: probe.median()?, ..outcome })
+    async fn warm_up(&self, lock: Rival, runner: &mut Runner) -> Result<()> {
+        let time = match Duration::from_secs(self.warm_up) {
+            time if lock.is_java() => time,
+            // This server runs on Java too.
+            time if self.target.store == "zookeeper" => time / 2,
+            _ => return Ok(()),
+        };
+        println!("{}: {} warms up for {time:?}", self.target.title()?, lock.name);
+        Ok(runner.warm_up(&self.target, time).await.map_err(|error| format!("{}: {error:?}", lock.name))?)
     }
-}
 
-fn progress(outcome: &Outcome) -> String {
-    let Outcome { overtaken, fewest_turns, connections, .. } = outcome;
-    format!(
-        "{:>6}/s, longest wait {}, overtaken {overtaken}, fewest turns {fewest_turns}, {connections} connections, round trip {}",
-        rate_text(outcome.rate),
-        time_text(outcome.longest_wait),
-        time_text(outcome.round_trip),
-    )
-}
-
-/// Measures round trips to an echo server through another relay. They show whether a busy machine made the relays late.
-pub(crate) struct Probe {
-    stop: mpsc::Sender<()>,
-    times: JoinHandle<io::Result<Vec<Duration>>>,
-}
-
-impl Probe {
-    pub(crate) fn start(delay: Duration) -> io::Result<Self> {
-        let echo = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let relay = Relay::slow(echo.local_addr()?.port(), delay);
-        thread::spawn(move || echo.accept().and_then(|(stream, _)| io::copy(&mut &stream, &mut &stream)));
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, relay.port()))?;
-        let (stop, stopped) = mpsc::channel();
-        let times = thread::spawn(move || {
-            let mut times = Vec::new();
-            while stopped.recv_timeout(PROBE_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let sent = Instant::now();
-                stream.write_all(&[0])?;
-                stream.read_exact(&mut [0])?;
-                times.push(sent.elapsed());
+    /// These runs only count requests, so they share the time, and need neither rounds nor a warm Java.
+    async fn standbys(&self, rivals: &Rivals) -> Vec<Option<Row>> {
+        let loads = self.loads(Part::Standbys);
+        let mut runs = Vec::new();
+        for load in &loads {
+            for lock in self.locks(rivals, Part::Standbys, load) {
+                runs.push(async move { self.run(lock, &mut self.runner(lock), load).await });
             }
-            Ok(times)
-        });
-        Ok(Self { stop, times })
+        }
+        join_all(runs).await
     }
 
-    /// Stops the probe, and returns the median round trip in nanoseconds.
-    pub(crate) fn median(self) -> Result<u64> {
-        drop(self.stop);
-        let mut times = self.times.join().map_err(|_| "the probe of the relay panicked")??;
-        times.sort_unstable();
-        let median = times.get(times.len() / 2).ok_or("the probe of the relay got no reply")?;
-        Ok(u64::try_from(median.as_nanos())?)
+    async fn run(&self, lock: Rival, runner: &mut Runner, load: &Load) -> Option<Row> {
+        let delay = load.delay.unwrap_or(Duration::from_secs_f64(self.delay / 1e3));
+        let result = runner.run(&self.target, load, delay).await;
+        match &result {
+            Ok(row) => println!("{row}"),
+            Err(error) => eprintln!("{}, {}: {} was not measured: {error:?}", self.target.store, load.name, lock.name),
+        }
+        result.ok()
     }
 }

@@ -1,7 +1,7 @@
 //! The second table: many workloads and locks on loopback, where CPU time decides.
 
 use super::peers::build_peers;
-use super::{Bench, STORES, build, machine};
+use super::{AWS_VARIABLES, Bench, STORES, build, machine};
 use crate::install::provide_all;
 use crate::shell::{TaskResult, at, root, run};
 use dlock_bench::{NotRun, Report};
@@ -68,7 +68,7 @@ pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
         let json = folder.join(format!("{store}.json"));
         let mut compare = Command::new(&program);
         compare.args(["compare", store, &url]).arg("--json").arg(&json);
-        compare.envs(kube.iter().flat_map(KubeServer::environment));
+        compare.envs(AWS_VARIABLES).envs(kube.iter().flat_map(KubeServer::environment));
         if let Some(folder) = &peers {
             compare.arg("--peers").arg(folder);
         }

@@ -1,10 +1,13 @@
 //! `cargo xtask bench`: compares dlock with the stores' own client libraries and with other lock libraries.
 
 mod loopback;
-mod many_keys;
 mod network;
 mod peers;
+mod plots;
+mod row;
+mod tables;
 
+use crate::install::provide_all;
 use crate::shell::{TaskResult, at, cargo, output, root, run};
 use dlock_bench::GROUPS;
 use dlock_fixtures::program;
@@ -28,21 +31,62 @@ const STORES: &[(&str, &str)] = &[
     ("memory", ""),
 ];
 
+/// The stores of the overview.
+const MAIN_STORES: &[&str] = &["redis", "etcd", "zookeeper", "dynamodb", "postgres"];
+const PARTS: [&str; 3] = ["one-key", "new-keys", "standbys"];
+
+/// Keeps the SDKs of AWS from looking for real credentials.
+const AWS_VARIABLES: [(&str, &str); 3] =
+    [("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "secret")];
+
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("on_loopback").multiple(true).conflicts_with_all(["holds", "clients", "many_keys"]))]
+#[command(group = clap::ArgGroup::new("on_loopback").multiple(true).conflicts_with_all(["kind", "selection", "line", "program"]))]
+#[command(group = clap::ArgGroup::new("selection").multiple(true).conflicts_with("kind"))]
+#[command(group = clap::ArgGroup::new("line").multiple(true).conflicts_with_all(["overload", "bursts"]))]
 pub(crate) struct Bench {
-    /// The stores to measure [default: postgres, mariadb, redis and mongodb; on loopback, all]
+    /// The stores to measure [default: redis, etcd, zookeeper, dynamodb and postgres; for the grid and --many-keys, postgres, mariadb,
+    /// redis and mongodb; on loopback, all]
     #[arg(value_parser = STORES.iter().map(|(store, _)| *store).collect::<Vec<_>>())]
     stores: Vec<String>,
-    /// How long a client holds the lock, in milliseconds
-    #[arg(long, value_delimiter = ',', default_value = "0,5,50")]
+    /// Measure only these parts of the overview
+    #[arg(long, group = "kind", value_delimiter = ',', value_parser = PARTS, default_values = PARTS)]
+    parts: Vec<String>,
+    /// Measure one key with several holds and numbers of clients, instead of the overview. The next two options imply this one
+    #[arg(long, group = "selection")]
+    grid: bool,
+    /// How long a client holds the lock, in milliseconds [default: 0,5,50]
+    #[arg(long, group = "selection", value_delimiter = ',')]
     holds: Vec<u64>,
-    /// The numbers of clients that compete for one key
-    #[arg(long, value_delimiter = ',', default_value = "2,16,160", value_parser = clap::value_parser!(u32).range(2..))]
+    /// The numbers of clients that compete for one key [default: 2,16,160]
+    #[arg(long, group = "selection", value_delimiter = ',', value_parser = clap::value_parser!(u32).range(2..))]
     clients: Vec<u32>,
-    /// Measure a key per order instead of one key
-    #[arg(long, conflicts_with_all = ["holds", "clients"])]
+    /// Measure a key per order: new keys, a mix, and a long line
+    #[arg(long, group = "kind")]
     many_keys: bool,
+    /// Measure how deleted entries slow down a busy key of etcd
+    #[arg(long, group = "kind", conflicts_with = "stores")]
+    compaction: bool,
+    /// Send up to five times the calls that a slowed server can serve
+    #[arg(long, group = "kind", conflicts_with = "rounds")]
+    overload: bool,
+    /// The calls per second that the slowed server can serve [default: 40]
+    #[arg(long, requires = "overload", value_parser = clap::value_parser!(u32).range(10..))]
+    capacity: Option<u32>,
+    /// Ask for 100 permits at once, and let three replicas spawn 250 jobs on PostgreSQL
+    #[arg(long, group = "kind", conflicts_with = "rounds")]
+    bursts: bool,
+    /// Measure only dlock
+    #[arg(long, group = "line")]
+    alone: bool,
+    /// What the relay adds to a round trip, in milliseconds [default: 1.25]
+    #[arg(long, group = "line")]
+    delay: Option<u32>,
+    /// How long Java warms up, in seconds [default: 24]
+    #[arg(long, group = "line")]
+    warm_up: Option<u32>,
+    /// Build nothing. Use this copy of dlock-bench-compare, and the peers of an earlier run
+    #[arg(long, value_name = "PATH")]
+    program: Option<PathBuf>,
     /// The number of rounds for each lock [default: 1; on loopback, 7, or 3 with --quick]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
@@ -77,11 +121,14 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
 /// Builds the comparison of a checkout, and returns the path of the program.
 fn build(checkout: &Path, stores: &[&str], with_peers: bool) -> TaskResult<PathBuf> {
     // These stores share one build, because each other set of features would compile the dependencies again.
-    let together = network::STORES.map(|(store, _)| store);
+    let together = [MAIN_STORES, &["mariadb"]].concat();
     let needs_them = together.iter().any(|store| stores.contains(store));
     let selected = STORES.iter().filter(|(store, _)| stores.contains(store) || needs_them && together.contains(store));
     let mut features: BTreeSet<&str> = selected.map(|(_, feature)| *feature).collect();
     features.extend((with_peers && stores.contains(&"redis")).then_some("distributed-lock"));
+    if features.contains("etcd") {
+        provide_all(&["protoc"])?;
+    }
     let mut build = cargo(&["build", "--release", "--locked", "--no-default-features", "--target-dir", "target/bench"]);
     build.args(["--features", &Vec::from_iter(features).join(",")]);
     run(build.arg("--manifest-path").arg(checkout.join("tools/bench/compare/Cargo.toml")))?;
@@ -101,6 +148,8 @@ fn machine() -> Vec<String> {
         format!("{cores} cores, with servers and clients on the same machine"),
         first_line("rustc", &["--version"]),
         first_line("redis-server", &["--version"]),
+        first_line(&program("etcd").unwrap_or_default().to_string_lossy(), &["--version"]),
+        first_line("java", &["--version"]),
         first_line("psql", &["--version"]),
         first_line("mariadbd", &["--version"]),
         first_line(&program("mongod").unwrap_or_default().to_string_lossy(), &["--version"]),

@@ -1,108 +1,226 @@
-//! Runs the benchmarks that have a durable server behind a network, and reports on separate clients that compete for one key.
+//! Runs the benchmarks that have a durable server behind a network.
 
-use super::{Bench, build, machine, many_keys};
+use super::peers::{build_go, build_java};
+use super::{AWS_VARIABLES, Bench, MAIN_STORES, build, machine, tables};
 use crate::install::provide_all;
 use crate::shell::{TaskResult, at, interrupted, root, run};
-use dlock_bench::contention::{self, Comparison};
 use dlock_bench::time_text;
 use dlock_fixtures::{
-    MariaDbServer, MongoServer, PostgresServer, RedisOptions, RedisServer, TestServer, with_data_on_disk,
-    with_parameters,
+    DynamoServer, EtcdServer, MariaDbServer, MongoServer, PostgresServer, RedisOptions, RedisServer, TestServer,
+    ZooKeeperServer, with_data_on_disk, with_parameters,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-/// The stores, and their server programs.
-pub(super) const STORES: [(&str, &str); 4] =
-    [("postgres", "postgres"), ("mariadb", "mariadbd"), ("redis", "redis-server"), ("mongodb", "mongod")];
+/// ZooKeeper flushes its log, and has Java's optimizing compiler. It removes no empty folders during the benchmark, because one lock's
+/// folders would slow down the run of the next lock.
+const ZOOKEEPER: &str =
+    "-Dzookeeper.forceSync=yes\n-XX:TieredStopAtLevel=4\n-Xmx1g\n-Dznode.container.checkIntervalMs=86400000";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Overview,
+    Grid,
+    ManyKeys,
+    Compaction,
+    Overload,
+    Bursts,
+}
+
+impl Kind {
+    fn of(options: &Bench) -> Self {
+        match options {
+            Bench { many_keys: true, .. } => Self::ManyKeys,
+            Bench { compaction: true, .. } => Self::Compaction,
+            Bench { overload: true, .. } => Self::Overload,
+            Bench { bursts: true, .. } => Self::Bursts,
+            Bench { grid: false, holds, clients, .. } if holds.is_empty() && clients.is_empty() => Self::Overview,
+            _ => Self::Grid,
+        }
+    }
+
+    /// The name of the files with the results.
+    fn name(self) -> &'static str {
+        match self {
+            Self::Overview => "overview",
+            Self::Grid => "network",
+            Self::ManyKeys => "many-keys",
+            Self::Compaction => "compaction",
+            Self::Overload => "overload",
+            Self::Bursts => "bursts",
+        }
+    }
+
+    fn default_stores(self) -> &'static [&'static str] {
+        match self {
+            Self::Grid | Self::ManyKeys => &["postgres", "mariadb", "redis", "mongodb"],
+            Self::Compaction => &["etcd"],
+            Self::Overview | Self::Overload | Self::Bursts => MAIN_STORES,
+        }
+    }
+}
+
+struct Benchmark<'a> {
+    options: &'a Bench,
+    kind: Kind,
+    program: PathBuf,
+    /// The folder with the programs of other locks, unless only dlock is measured.
+    peers: Option<PathBuf>,
+}
 
 pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
-    if let Some(other) = options.stores.iter().find(|name| STORES.iter().all(|(store, _)| store != name)) {
-        return Err(format!("{other} is measured only on loopback; add --loopback"));
+    let kind = Kind::of(options);
+    let mut stores: Vec<&str> = options.stores.iter().map(String::as_str).collect();
+    if stores.is_empty() {
+        stores = kind.default_stores().to_vec();
     }
-    let is_selected = |store: &str| options.stores.is_empty() || options.stores.iter().any(|name| name == store);
-    let (stores, servers): (Vec<_>, Vec<_>) = STORES.into_iter().filter(|(store, _)| is_selected(store)).unzip();
-    provide_all(&servers)?;
-    let program = build(&root(), &stores, false)?;
+    provide_all(&stores.iter().copied().map(server_programs).collect::<TaskResult<Vec<_>>>()?.concat())?;
+    let has_peers = !options.alone && matches!(kind, Kind::Overview | Kind::Grid | Kind::ManyKeys);
+    let peers = has_peers.then(|| folder.join("peers"));
+    let program = match &options.program {
+        Some(program) => program.clone(),
+        None => build_all(&stores, peers.as_deref())?,
+    };
     // The relay needs four file descriptors per connection.
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
         .map_err(|error| format!("the limit of open files can't be raised: {error}"))?;
-    let mut rows: Vec<Value> = Vec::new();
+    let benchmark = Benchmark { options, kind, program, peers };
+    let mut rows = Vec::new();
     let mut result = Ok(());
-    for store in stores.iter().take_while(|_| !interrupted()) {
-        // The limit must not decide the result.
-        let connections = 100 + 4 * options.clients.iter().max().unwrap_or(&0);
-        let server = with_data_on_disk(|| start(store, connections));
-        let needs_set_up = ["postgres", "mariadb"].contains(store);
-        let url = with_parameters(&server.url(), if needs_set_up { "create=true" } else { "" });
-        let results = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let json = results.path().join("comparisons.json");
-        let mut compare = Command::new(&program);
-        compare.arg(if options.many_keys { "many-keys" } else { "network" });
-        compare.args([store, url.as_str(), "--port", &server.port().to_string()]).arg("--json").arg(&json);
-        if !options.many_keys {
-            compare.args(options.holds.iter().map(|hold| format!("--holds={hold}")));
-            compare.args(options.clients.iter().map(|clients| format!("--clients={clients}")));
-        }
-        compare.arg(format!("--rounds={}", options.rounds.unwrap_or(1)));
+    // The slowed servers of an overload need little CPU time.
+    let at_once = if kind == Kind::Overload { stores.len() } else { 1 };
+    for stores in stores.chunks(at_once).take_while(|_| !interrupted()) {
         // The other results are still useful after a failure.
-        result = result.and(run(&mut compare));
-        if let Ok(text) = std::fs::read_to_string(&json) {
-            rows.extend(serde_json::from_str::<Vec<Value>>(&text).map_err(at(&json))?);
-        }
+        result = result.and(benchmark.measure(stores, &mut rows));
     }
     if rows.is_empty() {
-        return result;
+        return result.and(Err("these stores have no such part; standbys are measured on dynamodb".to_owned()));
     }
-    let (name, table) = match options.many_keys {
-        true => ("many-keys", many_keys::report(&rows, &folder.join("many-keys.svg"))?),
-        false => ("network", report(&rows, &folder.join("network.svg"))?),
-    };
-    let flush = time_text(flush_time().map_err(|error| format!("the disk can't be timed: {error}"))?);
-    let markdown = format!("{table}A flush of the disk took {flush}.\n");
-    for (ending, text) in [("md", &markdown), ("json", &format!("{:#}", Value::from(rows)))] {
-        let path = folder.join(name).with_extension(ending);
-        std::fs::write(&path, text).map_err(at(&path))?;
-    }
-    println!("\n{}\n\n{markdown}", machine().join("\n"));
-    println!("{name}.md, {name}.json and {name}.svg are in {}", folder.display());
-    result
+    result.and(benchmark.report(&rows, folder))
 }
 
-/// Starts a server with the durability that its makers chose as the default. Test servers have less.
-fn start(store: &str, connections: u32) -> Box<dyn TestServer> {
+fn server_programs(store: &str) -> TaskResult<&'static [&'static str]> {
     match store {
-        "postgres" => {
-            Box::new(PostgresServer::start_with(&["fsync=on", &format!("max_connections={connections}")], None))
-        }
-        "mariadb" => {
-            let options = ["--innodb-flush-log-at-trx-commit=1", &format!("--max-connections={connections}")];
-            Box::new(MariaDbServer::start_with(&options, None))
-        }
-        "mongodb" => Box::new(MongoServer::start()),
-        _ => {
-            let snapshots = ["--save", "3600 1 300 100 60 10000"];
-            Box::new(RedisServer::start_with(&RedisOptions::default().with_settings(&snapshots)))
-        }
+        "redis" => Ok(&["redis-server"]),
+        "etcd" => Ok(&["etcd"]),
+        "zookeeper" => Ok(&["zookeeper.jar", "java"]),
+        "dynamodb" => Ok(&["dynamo-server"]),
+        "postgres" => Ok(&["postgres"]),
+        "mariadb" => Ok(&["mariadbd"]),
+        "mongodb" => Ok(&["mongod"]),
+        other => Err(format!("{other} is measured only on loopback; add --loopback")),
     }
 }
 
-/// Draws the plot, and returns the table.
-fn report(rows: &[Value], plot: &Path) -> TaskResult<String> {
-    let comparisons: Vec<Comparison> = serde_json::from_value(rows.into()).map_err(|error| error.to_string())?;
-    contention::plot(&comparisons, plot).map_err(at(plot))?;
-    let round_trips = || comparisons.iter().flat_map(|both| [both.dlock.round_trip, both.usual.round_trip]);
-    Ok(format!(
-        "{}\nThe median round trip of a run was between {} and {}.\n",
-        contention::markdown(&comparisons),
-        time_text(round_trips().min().unwrap_or_default()),
-        time_text(round_trips().max().unwrap_or_default()),
-    ))
+/// Builds the comparison and its peers, and returns the path of the comparison.
+fn build_all(stores: &[&str], peers: Option<&Path>) -> TaskResult<PathBuf> {
+    if let Some(folder) = peers {
+        std::fs::create_dir_all(folder).map_err(at(folder))?;
+        if stores.contains(&"etcd") {
+            provide_all(&["go"])?;
+            build_go(folder, stores)?;
+        }
+        if ["redis", "zookeeper", "dynamodb"].iter().any(|store| stores.contains(store)) {
+            build_java(folder).map_err(|error| format!("{error}; install Maven and a JDK, or add --alone"))?;
+        }
+    }
+    build(&root(), stores, false)
+}
+
+impl Benchmark<'_> {
+    /// Measures these stores at the same time, and adds their results to `rows`.
+    fn measure(&self, stores: &[&str], rows: &mut Vec<Value>) -> TaskResult {
+        let results = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let servers: Vec<_> = stores.iter().map(|store| with_data_on_disk(|| self.start(store))).collect();
+        let result: TaskResult = std::thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for (store, server) in stores.iter().zip(&servers) {
+                let mut command = self.command(store, server.as_ref());
+                command.arg("--json").arg(results.path().join(store));
+                threads.push(scope.spawn(move || run(&mut command)));
+            }
+            threads.into_iter().try_for_each(|thread| thread.join().expect("running a command does not panic"))
+        });
+        for json in stores.iter().map(|store| results.path().join(store)) {
+            if let Ok(text) = std::fs::read_to_string(&json) {
+                rows.extend(serde_json::from_str::<Vec<Value>>(&text).map_err(at(&json))?);
+            }
+        }
+        result
+    }
+
+    fn command(&self, store: &str, server: &dyn TestServer) -> Command {
+        let Bench { parts, holds, clients, rounds, delay, warm_up, capacity, .. } = self.options;
+        let mut command = Command::new(&self.program);
+        match self.kind {
+            Kind::Overview => command.args(["network", "--parts", &parts.join(",")]),
+            Kind::Grid => command.args(["network", "--parts", "grid"]),
+            Kind::ManyKeys | Kind::Compaction => command.args(["network", "--parts", self.kind.name()]),
+            Kind::Overload | Kind::Bursts => command.arg(self.kind.name()),
+        };
+        let needs_set_up = ["postgres", "mariadb", "dynamodb"].contains(&store);
+        let url = with_parameters(&server.url(), if needs_set_up { "create=true" } else { "" });
+        command.args([store, url.as_str(), "--port", &server.port().to_string()]).envs(AWS_VARIABLES);
+        command.args(holds.iter().map(|hold| format!("--holds={hold}")));
+        command.args(clients.iter().map(|clients| format!("--clients={clients}")));
+        for (name, value) in [("rounds", rounds), ("delay", delay), ("warm-up", warm_up), ("capacity", capacity)] {
+            command.args(value.map(|value| format!("--{name}={value}")));
+        }
+        if let Some(folder) = &self.peers {
+            command.arg("--peers").arg(folder);
+        }
+        command
+    }
+
+    /// Starts a server that flushes its writes to disk. Test servers have less durability.
+    fn start(&self, store: &str) -> Box<dyn TestServer> {
+        // The limit must not decide the result.
+        let connections = 100 + 4 * self.options.clients.iter().max().unwrap_or(&160);
+        match store {
+            "postgres" => {
+                Box::new(PostgresServer::start_with(&["fsync=on", &format!("max_connections={connections}")], None))
+            }
+            "mariadb" => {
+                let options = ["--innodb-flush-log-at-trx-commit=1", &format!("--max-connections={connections}")];
+                Box::new(MariaDbServer::start_with(&options, None))
+            }
+            "mongodb" => Box::new(MongoServer::start()),
+            "etcd" => Box::new(EtcdServer::start()),
+            "zookeeper" => Box::new(ZooKeeperServer::start_with(ZOOKEEPER)),
+            "dynamodb" => Box::new(DynamoServer::start()),
+            // These tables show each server with its default durability, and Redis only takes snapshots by default.
+            _ if matches!(self.kind, Kind::Grid | Kind::ManyKeys) => {
+                let snapshots = ["--save", "3600 1 300 100 60 10000"];
+                Box::new(RedisServer::start_with(&RedisOptions::default().with_settings(&snapshots)))
+            }
+            _ => Box::new(RedisServer::start_with(&RedisOptions { persistent: true, ..RedisOptions::default() })),
+        }
+    }
+
+    fn report(&self, rows: &[Value], folder: &Path) -> TaskResult {
+        // A run for tuning must not replace the results of a comparison.
+        let name = format!("{}{}", self.kind.name(), if self.options.alone { "-alone" } else { "" });
+        let [json, markdown, plot] = ["json", "md", "svg"].map(|ending| folder.join(&name).with_extension(ending));
+        std::fs::write(&json, format!("{:#}", Value::from(rows))).map_err(at(&json))?;
+        let table = match self.kind {
+            Kind::Grid if self.peers.is_some() => tables::grid(rows, &plot)?,
+            Kind::Overview | Kind::Grid => tables::overview(rows, &plot)?,
+            Kind::ManyKeys => tables::many_keys(rows, &plot)?,
+            Kind::Compaction => tables::compaction(rows),
+            Kind::Overload => tables::overload(rows, &plot)?,
+            Kind::Bursts => tables::bursts(rows),
+        };
+        let flush = time_text(flush_time().map_err(|error| format!("the disk can't be timed: {error}"))?);
+        let text = format!("{table}\n{}A flush of the disk took {flush}.\n", tables::round_trips(rows));
+        std::fs::write(&markdown, &text).map_err(at(&markdown))?;
+        println!("\n{}\n\n{text}\nthe results are in {}.*", machine().join("\n"), folder.join(name).display());
+        Ok(())
+    }
 }
 
 /// Returns the median time of a small durable write on the servers' disk, in nanoseconds.

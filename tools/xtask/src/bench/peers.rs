@@ -9,10 +9,26 @@ use std::process::Command;
 /// The command that starts a program, or an error if the program could not be built.
 type PeerProgram = TaskResult<Vec<String>>;
 
+const SOURCES: &str = "tools/bench/compare/peers";
+
+pub(super) fn build_go(folder: &Path, stores: &[&str]) -> PeerProgram {
+    let program = folder.join("go-peer").display().to_string();
+    let tags = if stores.contains(&"kubernetes") { "kubernetes" } else { "" };
+    run(go()?.args(["build", "-tags", tags, "-o", &program, "."]).current_dir(root().join(SOURCES).join("go")))?;
+    Ok(vec![program])
+}
+
+pub(super) fn build_java(folder: &Path) -> PeerProgram {
+    let mut maven = Command::new("mvn");
+    maven.args(["-q", "-B", "-f"]).arg(root().join(SOURCES).join("java/pom.xml")).arg("package");
+    run(maven.arg(format!("-Dout={}", folder.display())))?;
+    Ok(vec!["java".to_owned(), "-jar".to_owned(), folder.join("java-peer.jar").display().to_string()])
+}
+
 /// Builds the benchmark programs for other lock libraries, and lists them in `peers.json`. Returns the folder.
 pub(super) fn build_peers(folder: &Path, stores: &[&str]) -> TaskResult<PathBuf> {
     std::fs::create_dir_all(folder).map_err(at(folder))?;
-    let sources = root().join("tools/bench/compare/peers");
+    let sources = root().join(SOURCES);
     let text = |path: PathBuf| path.display().to_string();
     let build_for = |stores_of_program: &[&str], build: &dyn Fn() -> PeerProgram| {
         let is_needed = stores.iter().any(|store| stores_of_program.contains(store));
@@ -23,17 +39,8 @@ pub(super) fn build_peers(folder: &Path, stores: &[&str]) -> TaskResult<PathBuf>
         let environment = venv(&folder.join("python"), &["--requirement", &requirements])?;
         Ok(vec![text(environment.join("bin/python")), text(sources.join("python/peer.py"))])
     });
-    let go = build_for(&["redis", "etcd", "consul", "kubernetes"], &|| {
-        let program = text(folder.join("go-peer"));
-        run(go()?.args(["build", "-o", &program, "."]).current_dir(sources.join("go")))?;
-        Ok(vec![program])
-    });
-    let java = build_for(&["redis", "zookeeper"], &|| {
-        let mut maven = Command::new("mvn");
-        maven.args(["-q", "-B", "-f"]).arg(sources.join("java/pom.xml")).arg("package");
-        run(maven.arg(format!("-Dout={}", folder.display())))?;
-        Ok(["java", "-jar", &text(folder.join("java-peer.jar"))].map(String::from).to_vec())
-    });
+    let go = build_for(&["redis", "etcd", "consul", "kubernetes"], &|| build_go(folder, stores));
+    let java = build_for(&["redis", "zookeeper"], &|| build_java(folder));
     let rust = build_for(&["postgres"], &|| {
         let target = folder.join("distributed-lock");
         let manifest = text(sources.join("distributed-lock/Cargo.toml"));

@@ -20,6 +20,11 @@
       <artifactId>curator-recipes</artifactId>
       <version>5.7.1</version>
     </dependency>
+    <dependency>
+      <groupId>com.amazonaws</groupId>
+      <artifactId>dynamodb-lock-client</artifactId>
+      <version>1.4.0</version>
+    </dependency>
   </dependencies>
   <build>
     <directory>${out}/java</directory>

@@ -1,6 +1,7 @@
 //! On DynamoDB, the benchmark compares dlock with a minimal lock that uses only the AWS SDK.
 
 use crate::closures::subject;
+use crate::harness::{Rival, Rivals};
 use crate::setup::Setup;
 use aws_sdk_dynamodb::Client;
 use aws_sdk_dynamodb::config::{BehaviorVersion, Credentials, Region};
@@ -12,6 +13,10 @@ use dlock_bench::{Result, Subject};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 const TABLE: &str = "bench_raw";
+
+const LOCKS: &[Rival] = &[Rival::java("Amazon's client", "amazon")];
+
+pub(crate) const RIVALS: Rivals = Rivals { store: "DynamoDB", one_key: LOCKS, many_keys: LOCKS, in_overview: 1 };
 
 pub(crate) fn add_subjects(setup: &mut Setup) -> Result<()> {
     let endpoint =

@@ -1,12 +1,13 @@
 //! On etcd, the benchmark compares dlock with the raw client and with etcd's own lock.
 
 use crate::closures::subject;
+use crate::harness::{Rival, Rivals};
 use crate::setup::Setup;
 use async_trait::async_trait;
-use dlock_bench::{RequestCounter, Result, Role, RunningCount};
+use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
 use etcd_client::{
-    Client, Compare, CompareOp, EventType, GetOptions, PutOptions, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse,
-    WatchOptions,
+    Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, LockOptions, PutOptions, SortOrder, SortTarget,
+    Txn, TxnOp, TxnOpResponse, WatchOptions,
 };
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex};
@@ -17,15 +18,23 @@ use tokio::sync::{OnceCell, oneshot};
 /// The TTL of a client's lease, in seconds. It is long enough to outlast the benchmark.
 const LEASE_TTL: i64 = 3_600;
 
+const LOCKS: &[Rival] =
+    &[Rival::rust("Lock RPC", |url| Box::new(lock_rpc(address(url)))), Rival::go("Go's mutex", "etcd")];
+
+pub(crate) const RIVALS: Rivals = Rivals { store: "etcd", one_key: LOCKS, many_keys: LOCKS, in_overview: 2 };
+
 pub(crate) fn add_subjects(setup: &mut Setup) -> Result<()> {
-    // `etcd://host:port/prefix`
-    let address = setup.plain_url().split("://").nth(1).unwrap_or_default();
-    let address = address.split('/').next().unwrap_or_default().to_owned();
+    let address = address(setup.plain_url());
     pairs(setup, address.clone());
     queue(setup, address.clone());
     own_lock(setup, address.clone());
     setup.request_counter = Some(Arc::new(Messages(address)));
     Ok(())
+}
+
+/// Returns the host and the port of `etcd://host:port/prefix`.
+fn address(url: &str) -> String {
+    url.split(['/', '?']).nth(2).unwrap_or_default().to_owned()
 }
 
 async fn connect(address: &str) -> Result<(Client, i64)> {
@@ -158,6 +167,49 @@ fn own_lock(setup: &mut Setup, address: String) {
     });
     let note = "uses the server's lock service, with a lease of 60 s for each acquisition, which is not renewed";
     setup.add("etcd-client lock()", Role::Peer, note, peer);
+}
+
+/// The server's lock service at its fastest, with one lease per client. The tasks of a client don't exclude each other.
+fn lock_rpc(address: String) -> impl Subject {
+    subject(move || {
+        let address = address.clone();
+        async move {
+            let (client, lease) = connect(&address).await?;
+            let client = client.lock_client();
+            Ok(move |key: String| {
+                let mut client = client.clone();
+                async move {
+                    let held = client.lock(key, Some(LockOptions::new().with_lease(lease))).await?;
+                    Ok(async move {
+                        client.unlock(held.key()).await?;
+                        Ok(())
+                    })
+                }
+            })
+        }
+    })
+}
+
+/// Leaves as many deleted entries in the folder of dlock's lock as `count` holds would.
+pub(crate) async fn leave_deleted_entries(url: &str, key: &str, count: u32) -> Result<()> {
+    /// The server's default limit.
+    const PER_TRANSACTION: u32 = 128;
+    let mut client = Client::connect([address(url)], None).await?;
+    let folder = format!("dlock/{key}/");
+    let locks = dlocks::connect(url).await?;
+    let guard = locks.lock(key).acquire().await?;
+    if client.get(folder.as_str(), Some(GetOptions::new().with_prefix())).await?.count() != 1 {
+        return Err(format!("the lock's entry is not in {folder}; use a URL without a path or a prefix").into());
+    }
+    guard.release().await?;
+    locks.close().await?;
+    for first in (0..count).step_by(PER_TRANSACTION as usize) {
+        let put = |_| TxnOp::put(format!("{folder}x-{}", uuid::Uuid::new_v4().simple()), "", None);
+        let puts: Vec<_> = (first..count.min(first + PER_TRANSACTION)).map(put).collect();
+        client.txn(Txn::new().and_then(puts)).await?;
+    }
+    client.delete(folder, Some(DeleteOptions::new().with_prefix())).await?;
+    Ok(())
 }
 
 /// Counts the gRPC messages that the server has received.

@@ -2,8 +2,7 @@
 
 use super::sql_pool::{self, Pool};
 use crate::closures::subject;
-use crate::many_keys::Rivals;
-use crate::network::UsualLock;
+use crate::harness::{Rival, Rivals};
 use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
 use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
@@ -96,11 +95,7 @@ fn get_lock(setup: &mut Setup) {
     setup.add("GET_LOCK, blocking", Role::Peer, note, peer);
 }
 
-pub(crate) const USUAL_LOCK: UsualLock = UsualLock {
-    store: "MariaDB",
-    name: "GET_LOCK",
-    subject: |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())),
-};
+const USUAL_LOCK: Rival = Rival::rust("GET_LOCK", |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())));
 
 /// The client has no pool, which would add a ping to each use and a second connection.
 fn lock_on_one_connection(url: String) -> impl Subject {
@@ -123,13 +118,11 @@ fn lock_on_one_connection(url: String) -> impl Subject {
     })
 }
 
-pub(crate) const RIVALS: Rivals = Rivals {
-    store: USUAL_LOCK.store,
-    locks: &[
-        ("bare row lock", |url| Box::new(bare_row_lock(plain_url(url).to_owned()))),
-        (USUAL_LOCK.name, |url| Box::new(lock_in_a_pool(plain_url(url).to_owned()))),
-    ],
-};
+const POOLED_LOCK: Rival = Rival::rust(USUAL_LOCK.name, |url| Box::new(lock_in_a_pool(plain_url(url).to_owned())));
+const ROW_LOCK: Rival = Rival::rust("bare row lock", |url| Box::new(bare_row_lock(plain_url(url).to_owned())));
+
+pub(crate) const RIVALS: Rivals =
+    Rivals { store: "MariaDB", one_key: &[USUAL_LOCK], many_keys: &[POOLED_LOCK, ROW_LOCK], in_overview: 1 };
 
 const ROWS: &str =
     "CREATE TABLE IF NOT EXISTS bench_rows (name varbinary(255) PRIMARY KEY, until datetime(6) NOT NULL)";

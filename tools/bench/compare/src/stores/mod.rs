@@ -25,22 +25,7 @@ mod sql_pool;
 #[cfg(feature = "zk")]
 pub(crate) mod zookeeper;
 
-use crate::many_keys::Rivals;
-use crate::network::UsualLock;
-
-pub(crate) fn usual_lock(store: &str) -> Result<UsualLock, String> {
-    match store {
-        #[cfg(feature = "sql")]
-        "postgres" => Ok(postgres::USUAL_LOCK),
-        #[cfg(feature = "sql")]
-        "mariadb" => Ok(mariadb::USUAL_LOCK),
-        #[cfg(feature = "redis")]
-        "redis" => Ok(redis::USUAL_LOCK),
-        #[cfg(feature = "mongo")]
-        "mongodb" => Ok(mongodb::USUAL_LOCK),
-        _ => Err(format!("{store:?} has no usual lock, or this program was built without its feature")),
-    }
-}
+use crate::harness::Rivals;
 
 pub(crate) fn rivals(store: &str) -> Result<Rivals, String> {
     match store {
@@ -52,6 +37,12 @@ pub(crate) fn rivals(store: &str) -> Result<Rivals, String> {
         "redis" => Ok(redis::RIVALS),
         #[cfg(feature = "mongo")]
         "mongodb" => Ok(mongodb::RIVALS),
+        #[cfg(feature = "etcd")]
+        "etcd" => Ok(etcd::RIVALS),
+        #[cfg(feature = "zk")]
+        "zookeeper" => Ok(zookeeper::RIVALS),
+        #[cfg(feature = "dynamo")]
+        "dynamodb" => Ok(dynamodb::RIVALS),
         _ => Err(format!("{store:?} has no locks to compare with, or this program was built without its feature")),
     }
 }

@@ -1,8 +1,7 @@
 //! On MongoDB, the benchmark compares dlock with distributed-lock. Both wait until a majority has each write in its journal.
 
 use crate::closures::subject;
-use crate::many_keys::Rivals;
-use crate::network::UsualLock;
+use crate::harness::{Rival, Rivals};
 use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
 use distributed_lock_core::{DistributedLock, LockHandle};
@@ -22,13 +21,10 @@ pub(crate) fn add_subjects(setup: &mut Setup) {
     setup.request_counter = Some(Arc::new(Commands(url)));
 }
 
-pub(crate) const RIVALS: Rivals = Rivals { store: USUAL_LOCK.store, locks: &[(USUAL_LOCK.name, USUAL_LOCK.subject)] };
+pub(crate) const RIVALS: Rivals =
+    Rivals { store: "MongoDB", one_key: &[USUAL_LOCK], many_keys: &[USUAL_LOCK], in_overview: 1 };
 
-pub(crate) const USUAL_LOCK: UsualLock = UsualLock {
-    store: "MongoDB",
-    name: "distributed-lock",
-    subject: |url| Box::new(distributed_lock(plain_url(url).to_owned())),
-};
+const USUAL_LOCK: Rival = Rival::rust("distributed-lock", |url| Box::new(distributed_lock(plain_url(url).to_owned())));
 
 /// Without `directConnection`, the client would find the server's own address, and bypass a relay.
 async fn connect(url: &str) -> Result<Client> {

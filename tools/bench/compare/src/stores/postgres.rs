@@ -2,8 +2,7 @@
 
 use super::sql_pool::{self, Pool};
 use crate::closures::subject;
-use crate::many_keys::Rivals;
-use crate::network::UsualLock;
+use crate::harness::{Rival, Rivals};
 use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
 use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
@@ -85,11 +84,8 @@ fn sqlx_lock(setup: &mut Setup) {
     setup.add("sqlx PgAdvisoryLock", Role::Peer, note, peer);
 }
 
-pub(crate) const USUAL_LOCK: UsualLock = UsualLock {
-    store: "PostgreSQL",
-    name: "advisory lock",
-    subject: |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())),
-};
+const USUAL_LOCK: Rival =
+    Rival::rust("advisory lock", |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())));
 
 /// The client has no pool, which would add a ping to each use and a second connection.
 fn lock_on_one_connection(url: String) -> impl Subject {
@@ -115,13 +111,11 @@ fn lock_on_one_connection(url: String) -> impl Subject {
     })
 }
 
-pub(crate) const RIVALS: Rivals = Rivals {
-    store: USUAL_LOCK.store,
-    locks: &[
-        ("bare row lock", |url| Box::new(bare_row_lock(plain_url(url).to_owned()))),
-        (USUAL_LOCK.name, |url| Box::new(lock_in_a_pool(plain_url(url).to_owned()))),
-    ],
-};
+const POOLED_LOCK: Rival = Rival::rust(USUAL_LOCK.name, |url| Box::new(lock_in_a_pool(plain_url(url).to_owned())));
+const ROW_LOCK: Rival = Rival::rust("bare row lock", |url| Box::new(bare_row_lock(plain_url(url).to_owned())));
+
+pub(crate) const RIVALS: Rivals =
+    Rivals { store: "PostgreSQL", one_key: &[USUAL_LOCK], many_keys: &[POOLED_LOCK, ROW_LOCK], in_overview: 1 };
 
 const ROWS: &str = "CREATE TABLE IF NOT EXISTS bench_rows (key text PRIMARY KEY, until timestamptz NOT NULL)";
 const INSERT: &str = "INSERT INTO bench_rows VALUES ($1, now() + interval '30 s') ON CONFLICT DO NOTHING";

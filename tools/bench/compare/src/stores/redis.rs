@@ -1,8 +1,7 @@
 //! On Redis, the benchmark compares dlock with the raw client, rslock and distributed-lock.
 
 use crate::closures::subject;
-use crate::many_keys::Rivals;
-use crate::network::UsualLock;
+use crate::harness::{Rival, Rivals};
 use crate::setup::{Setup, plain_url};
 use async_trait::async_trait;
 use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
@@ -113,10 +112,12 @@ async fn connect_and_create_baton(client: &Client, key: &str) -> Result<Multiple
     Ok(connection)
 }
 
-pub(crate) const RIVALS: Rivals = Rivals { store: USUAL_LOCK.store, locks: &[(USUAL_LOCK.name, USUAL_LOCK.subject)] };
+const REDISSON: Rival = Rival::java("Redisson", "redisson");
 
-pub(crate) const USUAL_LOCK: UsualLock =
-    UsualLock { store: "Redis", name: "rslock", subject: |url| Box::new(rslock(plain_url(url).to_owned())) };
+pub(crate) const RIVALS: Rivals =
+    Rivals { store: "Redis", one_key: &[REDISSON, RSLOCK], many_keys: &[REDISSON, RSLOCK], in_overview: 1 };
+
+const RSLOCK: Rival = Rival::rust("rslock", |url| Box::new(rslock(plain_url(url).to_owned())));
 
 fn rslock(url: String) -> impl Subject {
     subject(move || {

@@ -1,6 +1,7 @@
 //! On ZooKeeper, the benchmark compares dlock with the raw client and with zookeeper-client's own lock.
 
 use crate::closures::subject;
+use crate::harness::{Rival, Rivals};
 use crate::setup::Setup;
 use async_trait::async_trait;
 use dlock_bench::{RequestCounter, Result, Role, RunningCount};
@@ -8,6 +9,10 @@ use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, LockOptions, LockPrefix};
+
+const LOCKS: &[Rival] = &[Rival::java("Curator", "curator")];
+
+pub(crate) const RIVALS: Rivals = Rivals { store: "ZooKeeper", one_key: LOCKS, many_keys: LOCKS, in_overview: 1 };
 
 pub(crate) fn add_subjects(setup: &mut Setup) -> Result<()> {
     // `zk://host:port/chroot`

@@ -15,9 +15,9 @@ import org.redisson.api.RedissonClient;
 import org.redisson.config.Config;
 
 /**
- * Lets dlock-bench measure the locks of Java clients. Usage: {@code Peer NAME URL}.
+ * Lets dlock-bench measure the locks of Java clients. Usage: {@code Peer NAME [URL]}.
  *
- * <p>The protocol is described in support/bench/src/protocol.rs.
+ * <p>The protocol is described in support/bench/src/protocol.rs. Without a URL, see {@link Load}.
  */
 public final class Peer {
     interface Release {
@@ -28,10 +28,25 @@ public final class Peer {
         Release acquire(String key) throws Exception;
     }
 
+    /** The clients to close at the end of a load. */
+    static final List<AutoCloseable> OPENED = new ArrayList<>();
+
+    static Acquire connect(String name, String url) throws Exception {
+        return switch (name) {
+            case "redisson" -> redisson(url);
+            case "curator" -> curator(url);
+            case "amazon" -> Amazon.connect(url);
+            default -> throw new IllegalArgumentException("there is no lock " + name);
+        };
+    }
+
     static Acquire redisson(String url) {
         Config config = new Config();
-        config.useSingleServer().setAddress(url);
+        // By default, each client has 32 threads and 24 idle connections, which would slow down many clients on a few cores.
+        config.setNettyThreads(Runtime.getRuntime().availableProcessors());
+        config.useSingleServer().setAddress(url).setConnectionMinimumIdleSize(2);
         RedissonClient client = Redisson.create(config);
+        OPENED.add(client::shutdown);
         return key -> {
             RLock lock = client.getLock(key);
             lock.lock();
@@ -42,6 +57,7 @@ public final class Peer {
     static Acquire curator(String url) throws Exception {
         String address = url.split("://")[1].split("/")[0];
         CuratorFramework client = CuratorFrameworkFactory.newClient(address, new ExponentialBackoffRetry(100, 3));
+        OPENED.add(client);
         client.start();
         client.blockUntilConnected();
         return key -> {
@@ -99,7 +115,11 @@ public final class Peer {
     }
 
     public static void main(String[] arguments) throws Exception {
-        Acquire acquire = arguments[0].equals("redisson") ? redisson(arguments[1]) : curator(arguments[1]);
+        if (arguments.length == 1) {
+            Load.serve(arguments[0]);
+            System.exit(0);
+        }
+        Acquire acquire = connect(arguments[0], arguments[1]);
         ObjectMapper json = new ObjectMapper();
         System.out.println("{}");
         System.out.flush();

@@ -1,0 +1,203 @@
+//! [`Overload`]: calls with a time limit arrive at a fixed rate, whether or not the earlier ones have finished.
+
+use super::throttle::Throttle;
+use super::{heap, warnings};
+use crate::harness::{Target, new_key};
+use dlock_bench::Result;
+use dlock_fixtures::with_parameters;
+use dlocks::Locks;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+const LIMIT: Duration = Duration::from_secs(1);
+const HOLD: Duration = Duration::from_millis(50);
+/// At the default capacity, the highest load needs ten permits. So the server decides the rate.
+const PERMITS: u32 = 50;
+/// The locks that the client holds throughout.
+const HELD: u32 = 10;
+/// The highest load outlasts this TTL, so a lock survives only if its renewals get through.
+const TTL: &str = "ttl=10s";
+/// The load before and after the overload, as a multiple of the capacity.
+const CALM: f64 = 0.5;
+/// Each load, and its measured seconds.
+const STEPS: [(f64, f64); 5] = [(CALM, 2.0), (1.0, 4.0), (2.0, 4.0), (3.0, 4.0), (5.0, 14.0)];
+/// The seconds of each load before its measured part.
+const SETTLING: f64 = 2.0;
+/// Calls that begin this many seconds after the overload should succeed.
+const RECOVERY: f64 = 5.0;
+const AFTERWARDS: f64 = 8.0;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Overload {
+    #[command(flatten)]
+    target: Target,
+    /// The calls per second that the slowed server can serve
+    #[arg(long, default_value_t = 40.0)]
+    capacity: f64,
+}
+
+impl Overload {
+    pub(crate) async fn measure(&self) -> Result<()> {
+        heap::start_counting();
+        warnings::start_counting()?;
+        let mut rows = Vec::new();
+        for (load, shared_key) in [("own keys", None), ("permits", Some(new_key()))] {
+            rows.push(self.run(load, shared_key).await?);
+            self.target.write(&rows)?;
+        }
+        Ok(())
+    }
+
+    async fn run(&self, load: &str, shared_key: Option<String>) -> Result<Value> {
+        let store = self.target.title()?;
+        let throttle = Throttle::start(self.target.port).await?;
+        let locks = dlocks::connect(&with_parameters(&self.target.url_at(throttle.port)?, TTL)).await?;
+        let mut calls = Calls { locks: locks.clone(), shared_key, running: JoinSet::new(), tally: Tally::default() };
+        let bytes_per_call = self.bytes_per_call(&mut calls, &throttle).await?;
+        let mut held = Vec::new();
+        for _ in 0..HELD {
+            held.push(locks.lock(new_key()).acquire().await?);
+        }
+        let lost = || held.iter().filter(|guard| !guard.is_valid()).count();
+        let bytes_per_second = bytes_per_call * self.capacity;
+        throttle.limit(bytes_per_second);
+        warnings::take();
+        let heap_before = heap::live_bytes();
+        let mut steps = Vec::new();
+        for (factor, seconds) in STEPS {
+            calls.send(factor * self.capacity, SETTLING).await?;
+            throttle.take_bytes();
+            let rate = calls.send(factor * self.capacity, seconds).await?;
+            let busy = throttle.take_bytes() / seconds / bytes_per_second;
+            println!(
+                "{store}, {load}: load {factor}, {rate:.1} completed/s, server {:.0}% busy, {} locks lost",
+                busy * 100.0,
+                lost()
+            );
+            steps.push(json!({ "factor": factor, "rate": rate, "busy": busy }));
+        }
+        calls.send(CALM * self.capacity, RECOVERY).await?;
+        calls.tally.recovered_at = Some(Instant::now());
+        calls.send(CALM * self.capacity, AFTERWARDS).await?;
+        calls.finish().await?;
+        let row = json!({
+            "store": store,
+            "load": load,
+            "capacity": self.capacity,
+            "bytes_per_call": bytes_per_call,
+            "steps": steps,
+            "held": HELD,
+            "lost": lost(),
+            "late_calls": calls.tally.late_calls,
+            "late_failures": calls.tally.late_failures,
+            "failures": calls.tally.failures,
+            "warnings": warnings::take(),
+            "heap_before": heap_before,
+            "heap_peak": calls.tally.heap_peak,
+            "heap_after": heap::live_bytes(),
+        });
+        throttle.limit(f64::INFINITY);
+        drop(held);
+        if let Err(error) = locks.close().await {
+            eprintln!("{store}, {load}: the client did not close cleanly: {error}");
+        }
+        Ok(row)
+    }
+
+    /// Measures what a call sends to a healthy server. The first calls don't count, because they open connections.
+    async fn bytes_per_call(&self, calls: &mut Calls, throttle: &Throttle) -> Result<f64> {
+        for _ in 0..2 {
+            calls.tally = Tally::default();
+            throttle.take_bytes();
+            calls.send(CALM * self.capacity, SETTLING).await?;
+            calls.finish().await?;
+        }
+        if !calls.tally.failures.is_empty() {
+            return Err(format!("calls failed before the server was slowed: {:?}", calls.tally.failures).into());
+        }
+        Ok(throttle.take_bytes() / f64::from(calls.tally.completed))
+    }
+}
+
+/// The start of a call, and its result.
+type Call = (Instant, Result<(), Failure>);
+
+struct Failure {
+    step: &'static str,
+    error: dlocks::Error,
+}
+
+struct Calls {
+    locks: Locks,
+    /// The key with permits. Without it, each call has a new key.
+    shared_key: Option<String>,
+    running: JoinSet<Call>,
+    tally: Tally,
+}
+
+#[derive(Default)]
+struct Tally {
+    /// The calls that have acquired and released their lock without an error.
+    completed: u32,
+    /// For each step and kind of error, the count and the first message.
+    failures: BTreeMap<String, (u32, String)>,
+    /// Calls that begin after this time are late calls.
+    recovered_at: Option<Instant>,
+    late_calls: u32,
+    late_failures: u32,
+    heap_peak: isize,
+}
+
+impl Calls {
+    /// Starts calls at this rate. Returns the rate at which calls completed meanwhile.
+    async fn send(&mut self, rate: f64, seconds: f64) -> Result<f64> {
+        let begun = Instant::now();
+        let before = self.tally.completed;
+        for number in 1..=(rate * seconds).round() as u32 {
+            let lock = match &self.shared_key {
+                Some(key) => self.locks.lock(key.as_str()).permits(PERMITS),
+                None => self.locks.lock(new_key()),
+            };
+            self.running.spawn(async move { (Instant::now(), call(lock).await) });
+            sleep_until(begun + Duration::from_secs_f64(f64::from(number) / rate)).await;
+            self.tally.heap_peak = self.tally.heap_peak.max(heap::live_bytes());
+            while let Some(call) = self.running.try_join_next() {
+                self.tally.add(call?);
+            }
+        }
+        Ok(f64::from(self.tally.completed - before) / begun.elapsed().as_secs_f64())
+    }
+
+    async fn finish(&mut self) -> Result<()> {
+        let hangs = |_| "a call with a time limit did not return for a minute";
+        while let Some(call) = timeout(Duration::from_secs(60), self.running.join_next()).await.map_err(hangs)? {
+            self.tally.add(call?);
+        }
+        Ok(())
+    }
+}
+
+async fn call(lock: dlocks::Lock) -> Result<(), Failure> {
+    let guard = lock.wait_at_most(LIMIT).acquire().await.map_err(|error| Failure { step: "acquire", error })?;
+    sleep(HOLD).await;
+    guard.release().await.map_err(|error| Failure { step: "release", error })
+}
+
+impl Tally {
+    fn add(&mut self, (begun, result): Call) {
+        if self.recovered_at.is_some_and(|at| begun >= at) {
+            self.late_calls += 1;
+            self.late_failures += u32::from(result.is_err());
+        }
+        match result {
+            Ok(()) => self.completed += 1,
+            Err(Failure { step, error }) => {
+                let of_kind = self.failures.entry(format!("{step}: {:?}", error.kind()));
+                of_kind.or_insert_with(|| (0, error.to_string())).0 += 1;
+            }
+        }
+    }
+}
