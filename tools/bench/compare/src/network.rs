@@ -153,16 +153,16 @@ impl Network {
         Ok(runner.warm_up(&self.target, time).await.map_err(|error| format!("{}: {error:?}", lock.name))?)
     }
 
-    /// These runs only count requests, so they share the time, and need neither rounds nor a warm Java.
+    /// These runs only count requests, so they need neither rounds nor a warm Java. The runs of one lock share the time.
     async fn standbys(&self, rivals: &Rivals) -> Vec<Option<Row>> {
         let loads = self.loads(Part::Standbys);
-        let mut runs = Vec::new();
-        for load in &loads {
-            for lock in self.locks(rivals, Part::Standbys, load) {
-                runs.push(async move { self.run(lock, &mut self.runner(lock), load).await });
-            }
+        let Some(first) = loads.first() else { return Vec::new() };
+        let mut rows = Vec::new();
+        for lock in self.locks(rivals, Part::Standbys, first) {
+            let runs = loads.iter().map(|load| async move { self.run(lock, &mut self.runner(lock), load).await });
+            rows.extend(join_all(runs).await);
         }
-        join_all(runs).await
+        rows
     }
 
     async fn run(&self, lock: Rival, runner: &mut Runner, load: &Load) -> Option<Row> {

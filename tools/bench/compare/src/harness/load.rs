@@ -61,7 +61,7 @@ impl Load {
     pub(crate) fn standbys(clients: u32) -> Self {
         Self {
             name: format!("one holder, {} standbys", clients - 1),
-            warm_up: Duration::from_secs(15),
+            warm_up: Duration::from_secs(10),
             measured: Duration::from_secs(30),
             turns: 0,
             ..Self::one_key(clients, Duration::from_secs(3_600))

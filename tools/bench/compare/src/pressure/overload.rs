@@ -59,7 +59,8 @@ impl Overload {
         let bytes_per_call = self.bytes_per_call(&mut calls, &throttle).await?;
         let mut held = Vec::new();
         for _ in 0..HELD {
-            held.push(locks.lock(new_key()).acquire().await?);
+            // In the group of the short calls, the client would warn that these holds are unusually long.
+            held.push(locks.lock(new_key()).group("held").acquire().await?);
         }
         let lost = || held.iter().filter(|guard| !guard.is_valid()).count();
         let bytes_per_second = bytes_per_call * self.capacity;
