@@ -18,6 +18,9 @@ pub(crate) struct Faults {
     /// Only do a control run: ignore lost locks and stale tokens, and expect violations
     #[arg(long)]
     no_checks: bool,
+    /// Also break the holders and waiters of one lock
+    #[arg(long)]
+    breaks: bool,
     /// How many stores to test at once (higher values finish sooner, but slow down each store)
     #[arg(long, default_value_t = 1)]
     at_once: usize,
@@ -48,6 +51,7 @@ pub(crate) fn faults(options: &Faults) -> TaskResult {
         command.envs(etcd.iter().map(|etcd| ("DLOCK_TEST_ETCD", etcd))).arg("run").args(stores);
         command.args(options.seed.map(|seed| format!("--seed={seed}")));
         command.args([format!("--at-once={}", options.at_once), format!("--minutes={minutes}")]);
+        command.args(options.breaks.then_some("--breaks"));
         run(command.args(is_control.then_some("--no-checks")))
     };
     chaos(stores, options.minutes, options.no_checks)?;

@@ -28,8 +28,9 @@ pub(super) fn print(results: &[JobResult], stores: &[&Store], missing: &[&str], 
     let (failed, others): (Vec<_>, Vec<_>) = results.iter().partition(|result| result.last().failure.is_some());
     let repeated = others.into_iter().filter(|result| result.first.failure.is_some());
     section("Late at the first try, and passed alone", repeated.map(describe).collect());
-    let cases =
-        results.iter().flat_map(|one| one.first.log.repeated.iter().map(|case| format!("{}: {case}", one.name)));
+    // The suite's own unit tests starve their cases on purpose.
+    let suites = results.iter().filter(|one| one.name != "dlock-conformance/unit");
+    let cases = suites.flat_map(|one| one.first.log.repeated.iter().map(|case| format!("{}: {case}", one.name)));
     section("Repeated by the suite", cases.collect());
     section("FAILED", failed.iter().copied().map(describe).collect());
 
