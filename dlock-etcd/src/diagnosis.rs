@@ -10,6 +10,9 @@ use etcd_client::GetOptions;
 const QUOTA: i64 = 2 << 30;
 /// With a history of more revisions than this, the server evidently does not compact it.
 const LONG_HISTORY: i64 = 100_000;
+/// Each read of a lock's queue passes its deleted entries, until a compaction removes them.
+const BUSY_KEYS: &str = "a lock slows down with each hold since the last compaction, so for more than five holds a second, \
+                         use --auto-compaction-retention=30s";
 
 pub(crate) async fn diagnose(requests: &Requests) -> Result<Diagnosis> {
     // Older servers tell their status without a look at the auth token.
@@ -54,9 +57,11 @@ pub(crate) async fn diagnose(requests: &Requests) -> Result<Diagnosis> {
 
     // Each lock adds two revisions. A read of a compacted revision fails.
     let revision = status.header().map_or(0, |header| header.revision());
-    let advice = "start etcd with --auto-compaction-retention=5m";
+    let advice = format!("start etcd with --auto-compaction-retention=5m; {BUSY_KEYS}");
     match client.get(key, Some(GetOptions::new().with_revision(1).with_count_only())).await {
-        Err(error) if is_out_of_range(&error) => diagnosis.ok("compaction", "the history has been compacted"),
+        Err(error) if is_out_of_range(&error) => {
+            diagnosis.ok("compaction", format!("the history has been compacted; {BUSY_KEYS}"))
+        }
         Ok(_) if revision > LONG_HISTORY => {
             diagnosis.warn(
                 "compaction",

@@ -208,3 +208,10 @@ async fn tries_for_free_permits_do_not_defeat_each_other() {
     assert_eq!((holders, server.keys("dlock/").len()), (30, 30));
     assert!(server.messages(Some("Txn")) <= 30 * 2 + 10 * 4, "{} transactions", server.messages(Some("Txn")));
 }
+
+#[tokio::test]
+async fn diagnosis_names_the_compaction_for_busy_locks() {
+    let server = EtcdServer::start();
+    let diagnosis = format!("{:?}", store(&server).await.diagnose().await.unwrap());
+    assert!(diagnosis.contains("--auto-compaction-retention=30s"), "{diagnosis}");
+}
