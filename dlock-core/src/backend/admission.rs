@@ -26,8 +26,6 @@ const SILENCE_SHARE: u32 = 5;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Lane {
     Usual,
-    /// Has the turns of `Usual`, but goes first. Until then, its lock or permit keeps the other calls out.
-    Release,
     /// Parks or adopts a lock, or fetches one that a waiter was granted. Its time runs out while it waits, so it must not wait for a burst of
     /// other requests.
     Expiring,
@@ -38,17 +36,6 @@ pub(crate) enum Lane {
 }
 
 const LANES: usize = 4;
-
-impl Lane {
-    fn index(self) -> usize {
-        match self {
-            Self::Usual | Self::Release => 0,
-            Self::Expiring => 1,
-            Self::Notes => 2,
-            Self::NotesOfHolder => 3,
-        }
-    }
-}
 
 #[derive(Debug)]
 pub(crate) struct Admission {
@@ -66,15 +53,12 @@ struct State {
     shortest_ttl: Duration,
 }
 
-/// The requests without a turn, each with the time of its arrival.
-type Waiting = BTreeMap<u64, (Moment, oneshot::Sender<()>)>;
-
 /// The living requests of a lane, by their numbers. Its room is the window less the requests that are in the way.
 #[derive(Debug)]
 struct Line {
     last_number: u64,
-    waiting: Waiting,
-    releases: Waiting,
+    /// Each with the time of its arrival.
+    waiting: BTreeMap<u64, (Moment, oneshot::Sender<()>)>,
     /// The requests that were sent after the newest answered one, in order, each with the end of its `op_timeout`.
     in_the_way: VecDeque<(u64, Moment)>,
     window: usize,
@@ -89,16 +73,11 @@ impl Line {
         Self {
             last_number: 0,
             waiting: BTreeMap::new(),
-            releases: BTreeMap::new(),
             in_the_way: VecDeque::new(),
             window: NARROWEST,
             gave_up_after: None,
             unloaded: Duration::ZERO,
         }
-    }
-
-    fn waiting_in(&mut self, lane: Lane) -> &mut Waiting {
-        if matches!(lane, Lane::Release) { &mut self.releases } else { &mut self.waiting }
     }
 
     fn has_room(&self) -> bool {
@@ -108,9 +87,6 @@ impl Line {
     /// While callers give up, the oldest one is about to give up too, and its request would be wasted. So the newest goes first, unless
     /// the oldest has proved to be more patient.
     fn take_next(&mut self, now: Moment) -> Option<(u64, oneshot::Sender<()>)> {
-        if let Some((number, (_, turn))) = self.releases.pop_first() {
-            return Some((number, turn));
-        }
         let (_, (arrived, _)) = self.waiting.first_key_value()?;
         let may_give_up = self.gave_up_after.is_some_and(|limit| now.since(*arrived) < limit + limit / 4);
         let (number, (_, turn)) = if may_give_up { self.waiting.pop_last()? } else { self.waiting.pop_first()? };
@@ -194,7 +170,7 @@ impl Admission {
     pub(crate) async fn admit(&self, lane: Lane) -> Slot<'_> {
         let arrived = self.clock.now();
         let (mut slot, turn) = self.arrive(lane, arrived);
-        let unanswered = &self.unanswered[lane.index()];
+        let unanswered = &self.unanswered[lane as usize];
         if let Some(turn) = turn {
             slot.has_waited = true;
             // Boxed to keep the futures of all requests small.
@@ -214,7 +190,7 @@ impl Admission {
     pub(crate) fn count(&self, lane: Lane) -> Slot<'_> {
         let arrived = self.clock.now();
         let (mut slot, _) = self.arrive(lane, arrived);
-        slot.permit = self.unanswered[lane.index()].try_acquire().ok();
+        slot.permit = self.unanswered[lane as usize].try_acquire().ok();
         slot.go_ahead(arrived);
         slot
     }
@@ -223,7 +199,7 @@ impl Admission {
     fn arrive(&self, lane: Lane, now: Moment) -> (Slot<'_>, Option<oneshot::Receiver<()>>) {
         let mut state = locked(&self.state);
         let answer_by = now + self.op_timeout;
-        let line = &mut state.lanes[lane.index()];
+        let line = &mut state.lanes[lane as usize];
         let admitted = line.fill(now, self.op_timeout);
         line.last_number += 1;
         let number = line.last_number;
@@ -232,7 +208,7 @@ impl Admission {
             None
         } else {
             let (sender, turn) = oneshot::channel();
-            line.waiting_in(lane).insert(number, (now, sender));
+            line.waiting.insert(number, (now, sender));
             Some(turn)
         };
         drop(state);
@@ -278,8 +254,8 @@ impl Slot<'_> {
         let mut state = locked(&admission.state);
         self.sent = now;
         self.answer_by = (arrived.max(state.last_answer) + admission.op_timeout).max(now + admission.patience());
-        let line = &mut state.lanes[self.lane.index()];
-        if line.waiting_in(self.lane).remove(&self.number).is_some() {
+        let line = &mut state.lanes[self.lane as usize];
+        if line.waiting.remove(&self.number).is_some() {
             line.in_the_way.push_back((self.number, self.answer_by));
         }
     }
@@ -294,8 +270,8 @@ impl Drop for Slot<'_> {
         let now = self.admission.clock.now();
         let mut state = locked(&self.admission.state);
         let State { lanes, last_answer, shortest_ttl } = &mut *state;
-        let line = &mut lanes[self.lane.index()];
-        if let Some((arrived, _turn)) = line.waiting_in(self.lane).remove(&self.number) {
+        let line = &mut lanes[self.lane as usize];
+        if let Some((arrived, _turn)) = line.waiting.remove(&self.number) {
             line.gave_up_after = Some(now.since(arrived));
             return;
         }
@@ -354,17 +330,5 @@ mod tests {
         let _kept = take_room(&admission);
         admission.clock.advance(OP_TIMEOUT * 2);
         assert_eq!(take_room(&admission).len(), NARROWEST);
-    }
-
-    #[test]
-    fn release_gets_the_next_turn() {
-        let admission = Admission::new(Clock::manual(), Duration::from_secs(5));
-        let mut in_flight: Vec<_> =
-            (0..NARROWEST).map(|_| admission.admit(Lane::Usual).now_or_never().unwrap()).collect();
-        let mut waiting = [Lane::Usual, Lane::Release, Lane::Usual].map(|lane| admission.admit(lane).boxed());
-        assert!(waiting.iter_mut().all(|request| request.now_or_never().is_none()));
-        in_flight.remove(0).answered();
-        let admitted = waiting.each_mut().map(FutureExt::now_or_never);
-        assert_eq!(admitted.each_ref().map(Option::is_some), [false, true, false]);
     }
 }

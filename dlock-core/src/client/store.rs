@@ -292,10 +292,7 @@ impl Store {
             Some(LostCause::Revoked | LostCause::SessionEnded) if !lease.deadline().is_joint() => {
                 Ok(Release::AlreadyLost)
             }
-            _ => {
-                self.in_lane(Lane::Release, |until| self.retry(Stake::Hold, until).run(move || lease.release(until)))
-                    .await
-            }
+            _ => self.in_turn(|until| self.retry(Stake::Hold, until).run(move || lease.release(until))).await,
         };
         if let Some(error) = released.as_ref().err().filter(|error| error.may_pass_for_a_holder()) {
             self.release_later(key, lease, error.clone());
@@ -315,7 +312,7 @@ impl Store {
             let lease = unreleased.lease.clone();
             // A late renewal may have extended the lease in the store (rule V3).
             let last = store.clock.now() + lease.ttl() + store.settings.op_timeout;
-            let release = || store.in_lane(Lane::Release, |answer_by| lease.release(answer_by));
+            let release = || store.in_turn(|answer_by| lease.release(answer_by));
             unreleased.settle(store.retry(Stake::Background, last).resume(error, release).await);
         });
     }
