@@ -244,9 +244,17 @@ async fn replicas_share_the_jobs_that_are_due_together() {
             jobs.push(locks.job(format!("job/{number}")).schedule(SECOND * 3).spawn(work).unwrap());
         }
     }
-    let mut shares = [0; 4];
-    for _ in 0..200 {
-        shares[tokio::time::timeout(SECOND * 60, reports.recv()).await.unwrap().unwrap()] += 1;
+    // If the machine stalls at a scheduled time, all timers are overdue, and one replica gets all jobs. So one fair time is enough.
+    let mut unfair = Vec::new();
+    while unfair.len() < 10 {
+        let mut shares = [0; 4];
+        for _ in 0..100 {
+            shares[tokio::time::timeout(SECOND * 60, reports.recv()).await.unwrap().unwrap()] += 1;
+        }
+        if shares.iter().all(|share| (5..=50).contains(share)) {
+            return;
+        }
+        unfair.push(shares);
     }
-    assert!(shares.iter().all(|share| *share <= 100), "{shares:?}");
+    panic!("{unfair:?}");
 }
