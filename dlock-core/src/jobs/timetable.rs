@@ -117,7 +117,11 @@ impl<'a> Timetable<'a> {
 
     /// The attempts since the last retry, newest first.
     pub(super) fn attempts(&self, target: Target<'_>) -> Vec<&'a Run> {
-        let after = self.facts.orders.new_attempts(target.id()).map_or(0, |retry| retry.after);
+        self.attempts_after(self.facts.orders.new_attempts(target.id()).map_or(0, |retry| retry.after), target)
+    }
+
+    /// The attempts after the run with this number.
+    fn attempts_after(&self, after: u64, target: Target<'_>) -> Vec<&'a Run> {
         self.facts.ledger.runs().iter().filter(|run| run.number > after && self.rules.is_attempt(run, target)).collect()
     }
 
@@ -254,7 +258,11 @@ impl<'a> Timetable<'a> {
         if let Some(run) = self.begun_run(target).or_else(|| self.success(target)) {
             return Some(run);
         }
-        let attempts = self.attempts(target);
+        let attempts = match self.facts.orders.new_attempts(target.id()) {
+            Some(retry) if retry.at < target.span().end => self.attempts_after(retry.after, target),
+            // A later retry does not turn a time that was given up into a missed one.
+            _ => self.attempts_after(0, target),
+        };
         let allowance = self.rules.allowance;
         if allowance.is_used_up_by(allowance.used(&attempts)) { attempts.first().copied() } else { None }
     }
