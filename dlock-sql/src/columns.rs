@@ -2,6 +2,7 @@
 
 use crate::statements::Arg;
 use dlock_core::record::Record;
+use serde_json::{Value, json};
 
 #[derive(Debug, Default)]
 pub(crate) struct Columns {
@@ -43,6 +44,19 @@ impl Columns {
     /// Replaces control characters with spaces, because PostgreSQL rejects NUL characters in text.
     pub(crate) fn label(label: &str) -> impl Iterator<Item = char> {
         label.chars().map(|c| if c.is_control() { ' ' } else { c })
+    }
+
+    /// One row of a statement that writes many.
+    pub(crate) fn row(&self, key: &str, expected: Option<i64>, next: i64, record: &str) -> Value {
+        json!({
+            "name": key,
+            "expected": expected,
+            "next": next,
+            "record": record,
+            "holders": self.holders,
+            "expires": self.expires,
+            "last_token": self.last_token,
+        })
     }
 
     /// The arguments with which each write of one row begins.

@@ -10,6 +10,7 @@ mod diagnosis;
 mod dialect;
 mod environment;
 mod error;
+mod fate;
 pub mod fence;
 mod gate;
 mod idle;

@@ -3,6 +3,7 @@
 use crate::columns::Columns;
 use crate::dialect::Dialect;
 use crate::error::{Problem, classify, driver_error, is_locked, is_refused, no_row};
+use crate::fate::{Fate, Versions, fates};
 use crate::lock_table::LockTable;
 use crate::reply::{Reply, reading, snapshot};
 use crate::statements::Arg;
@@ -128,18 +129,21 @@ async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) 
             some.into_iter().for_each(|index| outcomes[index] = written(index));
             continue;
         }
-        // The reply only counts the rows. A row that another client has written since then no longer shows whether it was among them.
         let keys: Vec<_> = some.iter().map(|index| changes[*index].key.clone()).collect();
         let present = read(table, &keys, answer_by).await.map_err(in_doubt)?;
         let present: Vec<_> = some.into_iter().zip(present.into_iter().map(Result::ok)).collect();
-        let is_own = |index: usize, row: &Option<Snapshot<i64>>| {
-            row.as_ref().is_some_and(|row| row.version == Some(versions[index]))
+        let versions_of = |(index, row): &(usize, Option<Snapshot<i64>>)| Versions {
+            expected: changes[*index].expected,
+            next: versions[*index],
+            present: row.as_ref().and_then(|row| row.version),
         };
-        let has_found_all = present.iter().filter(|(index, row)| is_own(*index, row)).count() as u64 == reply.affected;
-        for (index, row) in present {
-            let is_certain = |row: &Snapshot<i64>| has_found_all || row.version == changes[index].expected;
-            outcomes[index] =
-                if is_own(index, &row) { written(index) } else { SwapOutcome::Conflict(row.filter(is_certain)) };
+        let rows: Vec<_> = present.iter().map(versions_of).collect();
+        for ((index, row), fate) in present.into_iter().zip(fates(&rows, reply.affected)) {
+            outcomes[index] = match fate {
+                Fate::Written => written(index),
+                Fate::Outdated | Fate::Skipped => SwapOutcome::Conflict(row),
+                Fate::Unknown => SwapOutcome::Conflict(None),
+            };
         }
     }
     Ok(outcomes)
@@ -170,14 +174,5 @@ fn name(key: &LockKey) -> Value {
 }
 
 fn row(change: &Change<i64>, next: i64) -> Value {
-    let columns = Columns::of(&change.next);
-    json!({
-        "name": change.key.as_str(),
-        "expected": change.expected,
-        "next": next,
-        "record": change.next.encode(),
-        "holders": columns.holders,
-        "expires": columns.expires,
-        "last_token": columns.last_token,
-    })
+    Columns::of(&change.next).row(change.key.as_str(), change.expected, next, &change.next.encode())
 }

@@ -70,7 +70,9 @@ impl<DB: Dialect> Connections<DB> {
         let preamble = if preamble == Preamble::None { String::new() } else { DB::preamble(&terms) };
         let request = |query: Query| AssertSqlSafe(format!("{preamble}{}", query.0));
         let send = async {
-            if let Some(prepared) = prepared.filter(|_| self.prepares.load(Ordering::Relaxed)) {
+            if let Some(prepared) = prepared
+                && self.prepares.load(Ordering::Relaxed)
+            {
                 match DB::send(&mut borrowed.connection, request(prepared.query(&mut borrowed.prepared))).await {
                     Err(error) if has_state(&error, &OTHER_SESSION) => self.do_without_sessions(SEEMS_POOLED, &error),
                     Err(error) if lacks_language(&error) => {

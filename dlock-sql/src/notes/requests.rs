@@ -3,6 +3,7 @@
 use crate::columns::Columns;
 use crate::dialect::Dialect;
 use crate::error::{driver_error, is_locked, no_row};
+use crate::fate::{Fate, Versions, fates};
 use crate::lock_table::LockTable;
 use crate::many::{note_refusal, parts};
 use crate::reply::Row;
@@ -46,16 +47,7 @@ impl Read {
 
 impl Write {
     fn json(&self) -> Value {
-        let Columns { holders, expires, last_token, .. } = Columns::default();
-        json!({
-            "name": self.row.key,
-            "expected": self.expected,
-            "next": self.next,
-            "record": self.text,
-            "holders": holders,
-            "expires": expires,
-            "last_token": last_token,
-        })
+        Columns::default().row(&self.row.key, self.expected, self.next, &self.text)
     }
 
     pub(super) async fn alone<DB: Dialect>(&self, table: &LockTable<DB>) -> Result<bool> {
@@ -85,17 +77,6 @@ async fn read_together<DB: Dialect>(table: &LockTable<DB>, reads: Vec<&Read>) ->
     reads.into_iter().map(|read| find(read).ok_or_else(no_row)).collect()
 }
 
-/// What a shared statement has done with one write.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Written,
-    Outdated,
-    /// The statement has skipped a locked row, or has failed because of another row.
-    Skipped,
-    /// Another client has written the row, perhaps after this statement (rule E10).
-    Unknown,
-}
-
 async fn write_together<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) -> Result<Vec<Fate>> {
     let answer_by = writes.iter().map(|write| write.row.answer_by).max().unwrap_or(Moment::MAX);
     let statement = if writes[0].expected.is_some() { &table.sql.update_many } else { &table.sql.insert_many };
@@ -114,23 +95,15 @@ async fn write_together<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) ->
     if affected >= writes.len() as u64 {
         return Ok(vec![Fate::Written; writes.len()]);
     }
-    // The reply only counts the rows.
     let reads = writes.iter().map(|write| &write.row).collect();
     let present = read_together(table, reads).await.map_err(|error| error.with_effect(Effect::Unknown))?;
-    let versions = || present.iter().map(|stored| stored.as_ref().map(|(version, _)| *version)).zip(writes);
-    let has_found_all = versions().filter(|(version, write)| *version == Some(write.next)).count() as u64 == affected;
-    let fates = versions().map(|(version, write)| {
-        if version == Some(write.next) {
-            Fate::Written
-        } else if version == write.expected {
-            Fate::Skipped
-        } else if has_found_all {
-            Fate::Outdated
-        } else {
-            Fate::Unknown
-        }
-    });
-    Ok(fates.collect())
+    let versions_of = |(write, stored): (&Write, Stored)| Versions {
+        expected: write.expected,
+        next: write.next,
+        present: stored.map(|(version, _)| version),
+    };
+    let rows: Vec<_> = writes.iter().zip(present).map(versions_of).collect();
+    Ok(fates(&rows, affected))
 }
 
 async fn read_part<DB: Dialect>(table: &LockTable<DB>, reads: &[Read]) -> Vec<Result<Stored>> {
