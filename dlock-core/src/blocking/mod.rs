@@ -48,9 +48,15 @@ fn block_on<T: Send + 'static>(
     future: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     runtime.check()?;
-    let (send, result) = std::sync::mpsc::sync_channel(1);
-    runtime.spawn(async move { drop(send.send(AssertUnwindSafe(future).catch_unwind().await)) });
-    result.recv().map_err(|_| runtime_is_gone())?.unwrap_or_else(|panic| resume_unwind(panic))
+    let (send, mut result) = tokio::sync::oneshot::channel();
+    // A blocking channel for each `T` would take long to compile. So this one only closes when the task ends.
+    let (running, ended) = std::sync::mpsc::channel::<()>();
+    runtime.spawn(async move {
+        drop(send.send(AssertUnwindSafe(future).catch_unwind().await));
+        drop(running);
+    });
+    let _ = ended.recv();
+    result.try_recv().map_err(|_| runtime_is_gone())?.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 /// The items of a stream, which runs on the client's runtime.

@@ -83,6 +83,8 @@ impl ClientRuntime {
 
     /// If the runtime has shut down, this drops the future at once.
     pub(crate) fn spawn<F: Future<Output: Send> + Send + 'static>(&self, future: F) -> JoinHandle<F::Output> {
+        // tokio compiles about a hundred functions for each type of future.
+        let future: crate::BoxFuture<F::Output> = Box::pin(future);
         self.0.handle.spawn(future)
     }
 
