@@ -3,18 +3,12 @@
 //! Renewals and keep-alives are never held back. But a store may answer in order, so they wait for the requests in front of them. The
 //! client keeps these few enough for the store to answer them in a small part of a lease (rule K5).
 
+use super::line::{Line, Place, Turn, WIDEST};
 use crate::{Clock, Moment, locked};
-use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
-
-/// The maximum number of requests of a lane that wait for the store's first answer.
-const MAX_UNANSWERED: usize = 512;
-
-/// This many requests of a lane may always be in front of a renewal. Quick answers widen the window.
-const NARROWEST: usize = 16;
 
 /// An answer is quick if it takes no more than this share of the shortest TTL that the client has used.
 const TTL_SHARE: u32 = 10;
@@ -33,6 +27,17 @@ pub(crate) enum Lane {
     Notes,
     /// Records the beginning or the end of a run, while its lease runs out.
     NotesOfHolder,
+    /// The front of the usual lane.
+    Release,
+}
+
+impl Lane {
+    fn index(self) -> usize {
+        match self {
+            Self::Release => Self::Usual as usize,
+            own => own as usize,
+        }
+    }
 }
 
 const LANES: usize = 4;
@@ -41,7 +46,7 @@ const LANES: usize = 4;
 pub(crate) struct Admission {
     clock: Clock,
     op_timeout: Duration,
-    /// For each lane, [`MAX_UNANSWERED`] permits.
+    /// For each lane, [`WIDEST`] permits.
     unanswered: [Semaphore; LANES],
     state: Mutex<State>,
 }
@@ -53,72 +58,7 @@ struct State {
     shortest_ttl: Duration,
 }
 
-/// The living requests of a lane, by their numbers. Its room is the window less the requests that are in the way.
-#[derive(Debug)]
-struct Line {
-    last_number: u64,
-    /// Each with the time of its arrival.
-    waiting: BTreeMap<u64, (Moment, oneshot::Sender<()>)>,
-    /// The requests that were sent after the newest answered one, in order, each with the end of its `op_timeout`.
-    in_the_way: VecDeque<(u64, Moment)>,
-    window: usize,
-    /// How long the last caller that gave up had waited for its turn. `None` if the line has been empty since.
-    gave_up_after: Option<Duration>,
-    /// How long the store took for the last request that had the lane to itself.
-    unloaded: Duration,
-}
-
-impl Line {
-    fn new() -> Self {
-        Self {
-            last_number: 0,
-            waiting: BTreeMap::new(),
-            in_the_way: VecDeque::new(),
-            window: NARROWEST,
-            gave_up_after: None,
-            unloaded: Duration::ZERO,
-        }
-    }
-
-    fn has_room(&self) -> bool {
-        self.in_the_way.len() < self.window
-    }
-
-    /// While callers give up, the oldest one is about to give up too, and its request would be wasted. So the newest goes first, unless
-    /// the oldest has proved to be more patient.
-    fn take_next(&mut self, now: Moment) -> Option<(u64, oneshot::Sender<()>)> {
-        let (_, (arrived, _)) = self.waiting.first_key_value()?;
-        let may_give_up = self.gave_up_after.is_some_and(|limit| now.since(*arrived) < limit + limit / 4);
-        let (number, (_, turn)) = if may_give_up { self.waiting.pop_last()? } else { self.waiting.pop_first()? };
-        Some((number, turn))
-    }
-
-    /// Whether the client's own requests delay an answer so much that it could come too late for its caller.
-    fn is_too_slow_for_callers(&self, took: Duration) -> bool {
-        self.gave_up_after.is_some_and(|limit| took > (limit / 3).max(self.unloaded * 2))
-    }
-
-    /// Gives the room to the requests that wait. The caller wakes them after it has unlocked the state.
-    fn fill(&mut self, now: Moment, op_timeout: Duration) -> Vec<oneshot::Sender<()>> {
-        // The program may never poll such an old request again.
-        while self.in_the_way.front().is_some_and(|(_, end)| *end < now) {
-            self.in_the_way.pop_front();
-        }
-        let mut admitted = Vec::new();
-        while self.has_room()
-            && let Some((number, turn)) = self.take_next(now)
-        {
-            self.in_the_way.push_back((number, now + op_timeout));
-            admitted.push(turn);
-        }
-        if self.waiting.is_empty() {
-            self.gave_up_after = None;
-        }
-        admitted
-    }
-}
-
-fn wake(admitted: Vec<oneshot::Sender<()>>) {
+fn wake(admitted: Vec<Turn>) {
     for turn in admitted {
         // A request that has just been dropped gives its room back itself.
         let _ = turn.send(());
@@ -129,12 +69,9 @@ fn wake(admitted: Vec<oneshot::Sender<()>>) {
 pub(crate) struct Slot<'a> {
     admission: &'a Admission,
     lane: Lane,
-    number: u64,
+    place: Place,
     /// The request's time limit. A wait for a turn counts towards it only since the store's last answer.
     pub(crate) answer_by: Moment,
-    sent: Moment,
-    has_waited: bool,
-    is_answered: bool,
     permit: Option<SemaphorePermit<'a>>,
 }
 
@@ -142,7 +79,7 @@ impl Admission {
     pub(crate) fn new(clock: Clock, op_timeout: Duration) -> Self {
         let lanes = std::array::from_fn(|_| Line::new());
         let state = Mutex::new(State { lanes, last_answer: Moment::MIN, shortest_ttl: Duration::MAX });
-        Self { clock, op_timeout, unanswered: std::array::from_fn(|_| Semaphore::new(MAX_UNANSWERED)), state }
+        Self { clock, op_timeout, unanswered: std::array::from_fn(|_| Semaphore::new(WIDEST)), state }
     }
 
     /// Call this with the TTL of each request for a lease.
@@ -159,6 +96,12 @@ impl Admission {
         state.last_answer = now.max(state.last_answer);
     }
 
+    /// Call this if a caller that has waited since `arrived` gives up while its request for a lock is in flight.
+    pub(crate) fn give_up(&self, arrived: Moment) {
+        let now = self.clock.now();
+        locked(&self.state).lanes[Lane::Usual.index()].give_up(arrived, now);
+    }
+
     /// Whether any request has succeeded.
     pub(crate) fn has_answer(&self) -> bool {
         locked(&self.state).last_answer > Moment::MIN
@@ -170,16 +113,16 @@ impl Admission {
     pub(crate) async fn admit(&self, lane: Lane) -> Slot<'_> {
         let arrived = self.clock.now();
         let (mut slot, turn) = self.arrive(lane, arrived);
-        let unanswered = &self.unanswered[lane as usize];
+        let unanswered = &self.unanswered[lane.index()];
         if let Some(turn) = turn {
-            slot.has_waited = true;
+            slot.place.has_waited = true;
             // Boxed to keep the futures of all requests small.
             Box::pin(self.wait(turn, 1)).await;
         }
         slot.permit = unanswered.try_acquire().ok();
         if slot.permit.is_none() {
             slot.permit = Box::pin(self.wait(unanswered.acquire(), SILENCE_SHARE - 2)).await.and_then(Result::ok);
-        } else if !slot.has_waited {
+        } else if !slot.place.has_waited {
             return slot;
         }
         slot.go_ahead(arrived);
@@ -190,7 +133,7 @@ impl Admission {
     pub(crate) fn count(&self, lane: Lane) -> Slot<'_> {
         let arrived = self.clock.now();
         let (mut slot, _) = self.arrive(lane, arrived);
-        slot.permit = self.unanswered[lane as usize].try_acquire().ok();
+        slot.permit = self.unanswered[lane.index()].try_acquire().ok();
         slot.go_ahead(arrived);
         slot
     }
@@ -198,32 +141,12 @@ impl Admission {
     /// If the lane has no room, also returns the signal for the request's turn.
     fn arrive(&self, lane: Lane, now: Moment) -> (Slot<'_>, Option<oneshot::Receiver<()>>) {
         let mut state = locked(&self.state);
-        let answer_by = now + self.op_timeout;
-        let line = &mut state.lanes[lane as usize];
+        let line = &mut state.lanes[lane.index()];
         let admitted = line.fill(now, self.op_timeout);
-        line.last_number += 1;
-        let number = line.last_number;
-        let turn = if line.has_room() {
-            line.in_the_way.push_back((number, answer_by));
-            None
-        } else {
-            let (sender, turn) = oneshot::channel();
-            line.waiting.insert(number, (now, sender));
-            Some(turn)
-        };
+        let (place, turn) = line.arrive(matches!(lane, Lane::Release), now);
         drop(state);
         wake(admitted);
-        let slot = Slot {
-            admission: self,
-            lane,
-            number,
-            answer_by,
-            sent: now,
-            has_waited: false,
-            is_answered: false,
-            permit: None,
-        };
-        (slot, turn)
+        (Slot { admission: self, lane, place, answer_by: now + self.op_timeout, permit: None }, turn)
     }
 
     fn patience(&self) -> Duration {
@@ -252,16 +175,12 @@ impl Slot<'_> {
         let admission = self.admission;
         let now = admission.clock.now();
         let mut state = locked(&admission.state);
-        self.sent = now;
         self.answer_by = (arrived.max(state.last_answer) + admission.op_timeout).max(now + admission.patience());
-        let line = &mut state.lanes[self.lane as usize];
-        if line.waiting.remove(&self.number).is_some() {
-            line.in_the_way.push_back((self.number, self.answer_by));
-        }
+        state.lanes[self.lane.index()].send(&mut self.place, now);
     }
 
     pub(crate) fn answered(mut self) {
-        self.is_answered = true;
+        self.place.is_answered = true;
     }
 }
 
@@ -270,33 +189,11 @@ impl Drop for Slot<'_> {
         let now = self.admission.clock.now();
         let mut state = locked(&self.admission.state);
         let State { lanes, last_answer, shortest_ttl } = &mut *state;
-        let line = &mut lanes[self.lane as usize];
-        if let Some((arrived, _turn)) = line.waiting.remove(&self.number) {
-            line.gave_up_after = Some(now.since(arrived));
-            return;
-        }
-        if self.is_answered {
+        let line = &mut lanes[self.lane.index()];
+        if self.place.is_answered {
             *last_answer = now.max(*last_answer);
         }
-        match line.in_the_way.iter().position(|(number, _)| *number == self.number) {
-            // An earlier request may still be unanswered, but the store is past it.
-            Some(index) if self.is_answered => drop(line.in_the_way.drain(..=index)),
-            Some(index) => drop(line.in_the_way.remove(index)),
-            None => {}
-        }
-        let took = now.since(self.sent);
-        let is_slow =
-            took > self.admission.patience().min(*shortest_ttl / TTL_SHARE) || line.is_too_slow_for_callers(took);
-        let was_alone = line.in_the_way.is_empty() && !self.has_waited;
-        if was_alone && self.is_answered {
-            line.unloaded = took;
-        }
-        // A window that is not used goes back to its narrowest, because the store may be slower at the next burst.
-        if is_slow || was_alone {
-            line.window = NARROWEST.max(line.window - 1);
-        } else if self.has_waited && self.is_answered {
-            line.window = MAX_UNANSWERED.min(line.window + 1);
-        }
+        line.leave(self.place, self.admission.patience().min(*shortest_ttl / TTL_SHARE), now);
         let admitted = line.fill(now, self.admission.op_timeout);
         drop(state);
         wake(admitted);
@@ -306,6 +203,7 @@ impl Drop for Slot<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::line::NARROWEST;
     use futures_util::FutureExt;
 
     const OP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,6 +17,7 @@ pub(crate) mod capabilities;
 pub(crate) mod fork;
 pub mod input;
 pub(crate) mod lease;
+mod line;
 pub(crate) mod listing;
 pub(crate) mod notes;
 pub(crate) mod notifier;

@@ -29,12 +29,17 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
     /// Returns `None` after the request has been cancelled.
     pub(super) async fn run(&self) -> Option<Granted> {
         let Self { store, request, .. } = *self;
+        let arrived = store.clock.now();
         let mut slot = Some(tokio::select! {
             biased;
             slot = store.admit(request) => slot,
             () = request.cancel().fired() => return None,
         });
-        let lease = self.wait_in_store(&mut slot).await;
+        let lease = tokio::select! {
+            biased;
+            lease = self.wait_in_store(&mut slot) => lease,
+            never = self.report_giving_up(arrived) => match never {},
+        };
         if request.has_waited() {
             self.metrics.contended();
         }
@@ -42,6 +47,15 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
         store.answered(slot);
         self.extend_for_margin(&*lease).await;
         Some(Granted::new(lease, request))
+    }
+
+    /// If the tasks leave before the store's first answer, the client may have too many requests in flight (rule K5).
+    async fn report_giving_up(&self, arrived: Moment) -> Infallible {
+        self.request.cancel().fired().await;
+        if !self.request.has_waited() {
+            self.store.admission.give_up(arrived);
+        }
+        std::future::pending().await
     }
 
     async fn wait_in_store(&self, slot: &mut Option<Slot<'_>>) -> Option<Arc<dyn Lease>> {

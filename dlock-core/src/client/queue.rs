@@ -4,7 +4,7 @@ use super::acquisition::Acquisition;
 use super::claim::Claim;
 use super::hold::{Hold, LeaseId};
 use super::hold_times::Kind;
-use super::machine::{Action, Grant, Machine, Progress, Renewal, Rules, TaskId, Wanted};
+use super::machine::{Action, ExtraId, Grant, Machine, Progress, Renewal, Rules, Wanted};
 use super::metrics::ClientMetrics;
 use super::runtime::runtime_is_gone;
 use super::store::{Granted, Store};
@@ -175,7 +175,7 @@ impl Queue {
         let store = &self.store;
         match action {
             Action::Request(wanted) => self.spawn_request(self.run_request(wanted)),
-            Action::RequestExtra(task, wanted) => self.spawn_extra(task, wanted),
+            Action::RequestExtra(id, wanted) => self.spawn_extra(id, wanted),
             Action::Cancel(cancel) => cancel.fire(),
             // If the task has gone, dropping its claim passes the lease to the next task.
             Action::Offer(reply, hold, granted) => drop(reply.send(Ok(Claim::new(self, hold, granted)))),
@@ -282,7 +282,7 @@ impl Queue {
     }
 
     /// If the request must wait or fails, its task falls back on the queue's own request, which reports the reason.
-    fn spawn_extra(self: &Arc<Self>, task: TaskId, wanted: Wanted) {
+    fn spawn_extra(self: &Arc<Self>, id: ExtraId, wanted: Wanted) {
         let mut pending = PendingEnd { queue: Some(self.clone()), _in_flight: self.store.calls.tracker.token() };
         self.store.runtime().spawn(async move {
             let Some(queue) = pending.queue.clone() else { return };
@@ -300,7 +300,7 @@ impl Queue {
             pending.queue.take();
             let follows_wait = request.has_waited();
             let grant = acquired.ok().flatten().map(|granted| Grant { follows_wait, ..grant(granted, label) });
-            queue.handle(|machine, now| machine.extra_ended(task, grant, now));
+            queue.handle(|machine, now| machine.extra_ended(id, grant, now));
         });
     }
 

@@ -292,7 +292,10 @@ impl Store {
             Some(LostCause::Revoked | LostCause::SessionEnded) if !lease.deadline().is_joint() => {
                 Ok(Release::AlreadyLost)
             }
-            _ => self.in_turn(|until| self.retry(Stake::Hold, until).run(move || lease.release(until))).await,
+            _ => {
+                self.in_lane(Lane::Release, |until| self.retry(Stake::Hold, until).run(move || lease.release(until)))
+                    .await
+            }
         };
         if let Some(error) = released.as_ref().err().filter(|error| error.may_pass_for_a_holder()) {
             self.release_later(key, lease, error.clone());

@@ -9,6 +9,9 @@ use std::time::Duration;
 /// Identifies a waiting task. Ids grow in the order of arrival.
 pub(crate) type TaskId = u64;
 
+/// Identifies an extra request for a permit.
+pub(crate) type ExtraId = u64;
+
 /// The settings of a queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Rules {
@@ -56,8 +59,8 @@ pub(crate) enum Progress {
 pub(crate) enum Action<T, L> {
     /// Request a lease from the store. Report its [`Progress`] and its end.
     Request(Wanted),
-    /// Request a permit for this task, but don't wait in the store's queue. Report its end (rule T7).
-    RequestExtra(TaskId, Wanted),
+    /// Request a further permit, but don't wait in the store's queue. Report its end (rule T7).
+    RequestExtra(ExtraId, Wanted),
     /// Fire the signal of a request that no task needs.
     Cancel(Cancel),
     /// Give a task its hold.

@@ -14,7 +14,7 @@ mod leases;
 #[cfg(test)]
 mod simulation;
 
-pub(crate) use action::{Action, Grant, Progress, Rules, TaskId, Wanted};
+pub(crate) use action::{Action, ExtraId, Grant, Progress, Rules, TaskId, Wanted};
 pub(crate) use evidence::{FIRST_ANSWER, timed_out};
 pub(crate) use leases::Renewal;
 
@@ -40,8 +40,9 @@ pub(crate) struct Machine<T, L> {
     /// The task whose timeout cancelled the request. It gets its error when the store has removed the queue entry.
     leaving: Option<(TaskId, T, Error)>,
     request: Option<PendingRequest>,
-    /// The waiters that have a request of their own, because permits seem to be free.
-    extras: BTreeMap<TaskId, Extra>,
+    /// The further requests for permits that seem to be free, oldest first.
+    extras: Vec<Extra>,
+    last_extra: ExtraId,
     /// When the waiters will need a request, unless they get the present lease before.
     request_at: Moment,
     /// Whether a lease was granted since the queue was last empty.
@@ -83,7 +84,8 @@ impl<T, L: Clone> Machine<T, L> {
             overdue: BTreeSet::new(),
             leaving: None,
             request: None,
-            extras: BTreeMap::new(),
+            extras: Vec::new(),
+            last_extra: 0,
             request_at: Moment::MAX,
             was_waiting: false,
             evidence: Evidence::default(),
@@ -276,15 +278,15 @@ impl<T, L: Clone> Machine<T, L> {
         if self.request.as_ref().is_some_and(|request| !self.is_wanted(request)) {
             self.cancel_request(now);
         }
-        self.pass_extras_on();
+        self.cancel_unwanted_extras();
         self.request_at = Moment::MAX;
-        let Some((task, first)) = self.waiters.first_key_value() else {
+        let Some(first) = self.waiters.values().next() else {
             self.was_waiting = false;
             self.overdue.clear();
             self.evidence = Evidence::default();
             return;
         };
-        if self.request.is_some() || self.extras.contains_key(task) {
+        if self.request.is_some() || !self.extras.is_empty() {
             return;
         }
         match self.leases.defers_request(&self.rules, now) {

@@ -51,7 +51,7 @@ struct StoreLease {
 enum InFlight {
     Renewal { client: usize, id: LeaseId, lease: usize, sent: Moment },
     Release(usize),
-    Extra { client: usize, task: TaskId },
+    Extra { client: usize, id: super::ExtraId },
 }
 
 struct World {
@@ -107,7 +107,7 @@ impl World {
                 Action::Request(wanted) => {
                     assert!(self.clients[client].request.replace(wanted).is_none(), "two requests at once");
                 }
-                Action::RequestExtra(task, _) => self.in_flight.push(InFlight::Extra { client, task }),
+                Action::RequestExtra(id, _) => self.in_flight.push(InFlight::Extra { client, id }),
                 Action::Cancel(cancel) => cancel.fire(),
                 Action::Offer(task, hold, _) => self.answer(task, Stage::Offered(hold)),
                 Action::Refuse(task, _) => self.answer(task, Stage::Done),
@@ -259,10 +259,10 @@ impl World {
 
     fn deliver(&mut self, index: usize, may_fail: bool) {
         match self.in_flight.remove(index) {
-            InFlight::Extra { client, task } => {
+            InFlight::Extra { client, id } => {
                 let mode = self.clients[client].machine.rules.mode;
                 let grant = (self.queue.is_empty() && self.has_room_for(mode)).then(|| self.grant(mode, 1));
-                self.handle(client, |machine, now| machine.extra_ended(task, grant, now));
+                self.handle(client, |machine, now| machine.extra_ended(id, grant, now));
             }
             InFlight::Release(lease) => self.leases[lease].expires = Moment::MIN,
             InFlight::Renewal { client, id, lease, sent } => {
@@ -299,7 +299,7 @@ impl World {
                     assert!(self.clients[client].machine.next_tick() > self.now, "the timer spins");
                 }
                 let Client { machine, request, .. } = &self.clients[client];
-                let has_extra = machine.waiters.keys().next().is_some_and(|first| machine.extras.contains_key(first));
+                let has_extra = !machine.extras.is_empty();
                 let is_served =
                     request.is_some() || has_extra || machine.leases.defers_request(&machine.rules, self.now).is_some();
                 assert!(is_served || machine.waiters.is_empty(), "tasks wait, but the store does not know it");

@@ -1,5 +1,7 @@
 //! Tests that a client's bursts leave room for its renewals, and delay no report of an outage (rule K5).
 
+mod overload;
+
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore, Parked};
 use dlock_core::memory::Memory;
@@ -10,7 +12,7 @@ use dlock_core::{
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -29,6 +31,8 @@ struct Server {
     notes_at_once: Semaphore,
     longest_wait: Mutex<Duration>,
     is_silent: AtomicBool,
+    /// If this is set, the server has no limit, and each request takes this long.
+    distance: OnceLock<Duration>,
 }
 
 impl Server {
@@ -36,6 +40,10 @@ impl Server {
         if self.is_silent.load(Ordering::SeqCst) {
             self.clock.sleep_until(answer_by).await;
             return Err(Error::new(ErrorKind::Unavailable, "the server is silent").with_effect(Effect::Unknown));
+        }
+        if let Some(distance) = self.distance.get() {
+            self.clock.sleep(*distance).await;
+            return Ok(());
         }
         let sent = self.clock.now();
         let _turn = self.order.lock().await;
@@ -211,9 +219,9 @@ impl Lease for Served<Arc<dyn Lease>> {
 /// Runs a test on a manual clock, which advances whenever no task can go on.
 async fn run<F: Future<Output = ()> + Send + 'static>(test: impl FnOnce(Locks, Arc<Server>) -> F) {
     let clock = Clock::manual();
-    let (order, longest_wait, is_silent) = Default::default();
+    let (order, longest_wait, is_silent, distance) = Default::default();
     let notes_at_once = Semaphore::new(16);
-    let server = Arc::new(Server { clock: clock.clone(), order, notes_at_once, longest_wait, is_silent });
+    let server = Arc::new(Server { clock: clock.clone(), order, notes_at_once, longest_wait, is_silent, distance });
     let backend = Served { server: server.clone(), inner: Memory::with_clock(clock.clone()) };
     let locks = Locks::builder(Arc::new(backend)).ttl(HOUR).build().unwrap();
     let test = tokio::spawn(test(locks, server));
@@ -399,35 +407,6 @@ async fn close_takes_no_longer_in_an_outage_if_the_client_holds_many_locks() {
             assert_eq!(locks.close().await.unwrap_err().kind(), ErrorKind::Unavailable);
             // The client waits for the releases, and then for their repetitions.
             assert_eq!(locks.clock().now().since(began), 2 * OP_TIMEOUT, "{count} locks");
-        })
-        .await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn overload_leaves_most_of_the_capacity_to_calls_that_succeed() {
-    const SECOND: Duration = Duration::from_secs(1);
-    /// Calls per second. Each needs two requests.
-    const CAPACITY: u32 = 25;
-    for (has_permits, limit) in [(false, SECOND / 2), (false, SECOND), (true, SECOND)] {
-        run(|locks, _| async move {
-            let held = locks.lock("held").ttl(10 * TTL).acquire().await.unwrap();
-            let successes = async |rate: u32, seconds: u32| {
-                let began = locks.clock().now();
-                let mut calls = JoinSet::new();
-                for number in 0..rate * seconds {
-                    locks.clock().sleep_until(began + SECOND * number / rate).await;
-                    let lock = if has_permits { locks.lock("k").permits(20) } else { locks.lock(format!("k{number}")) };
-                    calls.spawn(lock.wait_at_most(limit).run(async |_| {}));
-                }
-                calls.join_all().await.iter().map(|ran| u32::from(ran.is_ok())).sum::<u32>()
-            };
-            let served = successes(5 * CAPACITY, 20).await;
-            println!("permits: {has_permits}, limit: {limit:?}, served: {served} of {}", 20 * CAPACITY);
-            assert!(served >= 20 * CAPACITY * 8 / 10);
-            locks.clock().sleep(5 * SECOND).await;
-            assert_eq!(successes(20, 2).await, 40);
-            held.check().unwrap();
         })
         .await;
     }
