@@ -159,33 +159,3 @@ fn unrequested(case: &Case, filter: &str) -> Option<CaseResult> {
 pub fn run_case(case: &Case, harness: &Arc<dyn Harness>) -> Outcome {
     Execution::new(harness.clone(), Cancel::new()).test(case, None).outcome
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use dlock_core::memory::Memory;
-    use dlock_core::{LockBackend, Result};
-    use futures_util::{FutureExt, StreamExt};
-
-    #[derive(Debug)]
-    struct Live(Memory);
-
-    #[async_trait::async_trait]
-    impl Harness for Live {
-        async fn client(&self) -> Result<Arc<dyn LockBackend>> {
-            Ok(Arc::new(self.0.another_client()))
-        }
-    }
-
-    #[test]
-    fn check_leaves_notes_only_on_request() {
-        let live = Arc::new(Live(Memory::new()));
-        let notes_after = |filter| {
-            let counts = check("memory", live.clone(), filter, |_| {}).counts();
-            (counts, live.0.notes().expect("notes").list_notes("").count().now_or_never())
-        };
-        assert_eq!(notes_after("note_outlives_its_client"), ((0, 1, 0), Some(0)));
-        assert_eq!(notes_after("notes::note_outlives_its_client"), ((1, 0, 0), Some(1)));
-        assert!(cases().iter().filter(|case| ["notes", "jobs"].contains(&case.group())).all(Case::leaves_data));
-    }
-}

@@ -148,10 +148,23 @@ impl Drop for Turn {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::case::Flag;
+
+    /// Empty cases with the names of the real ones, whose code would take a minute to compile. Every tenth runs alone.
+    fn cases() -> Vec<Case> {
+        let names = include_str!("cases.md").lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+        let case = |(number, name)| Case {
+            name,
+            requirements: &[],
+            flags: if number % 10 == 0 { &[Flag::Alone] } else { &[] },
+            run: |_| Box::pin(async {}),
+        };
+        names.enumerate().map(case).collect()
+    }
 
     #[test]
     fn each_busy_case_exists() {
-        let cases = crate::cases();
+        let cases = cases();
         let unknown: Vec<_> = BUSY.iter().filter(|name| !cases.iter().any(|case| is_named(case, name))).collect();
         assert!(unknown.is_empty(), "{unknown:?}");
     }
@@ -160,7 +173,7 @@ mod tests {
     fn only_cases_of_one_pace_run_together() {
         let running = Mutex::new(Vec::new());
         std::thread::scope(|scope| {
-            for case in crate::cases() {
+            for case in cases() {
                 let running = &running;
                 scope.spawn(move || {
                     let _turn = Turn::wait(&case);
