@@ -8,11 +8,11 @@ use async_nats::{
     ServerAddr, ServerError, Subscriber,
 };
 use dlock_core::backend::random_id;
-use dlock_core::record::WaiterNotifier;
+use dlock_core::record::{WaiterNotifier, is_urgent};
 use dlock_core::{Clock, Effect, Moment, Result, locked};
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -29,6 +29,8 @@ pub(crate) struct Connection {
     /// Whether the client is no longer needed. The driver then stops trying to reconnect.
     is_closed: Arc<AtomicBool>,
     choice: Arc<Mutex<Choice>>,
+    /// The number of received bytes at which the client last replaced a silent connection.
+    replaced_at: AtomicU64,
     /// Fires when a request is slow or has failed, so that the server may be sick.
     pub(crate) doubts: Arc<Notify>,
 }
@@ -148,6 +150,7 @@ impl Connection {
             problems,
             is_closed,
             choice,
+            replaced_at: AtomicU64::new(u64::MAX),
             doubts: Arc::default(),
         })
     }
@@ -164,6 +167,21 @@ impl Connection {
         locked(&self.choice).next = Some(server);
         // This fails only if the connection is closed.
         let _ = self.client.force_reconnect().await;
+    }
+
+    fn received_bytes(&self) -> u64 {
+        self.client.statistics().in_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Connects again if nothing has arrived while a renewal waited in vain. The driver's pings can be too rare for a lock with a TTL of
+    /// its own (rule K1).
+    async fn replace_if_silent(&self, sent: Moment, received: u64) {
+        let is_long = self.clock.now().since(sent) >= self.op_timeout / PATIENCE_SHARE;
+        let is_silent = is_long && self.received_bytes() == received;
+        if is_silent && self.replaced_at.swap(received, Ordering::Relaxed) != received {
+            // This fails only if the connection is closed.
+            let _ = self.client.force_reconnect().await;
+        }
     }
 
     async fn keep_doubting(&self) -> Infallible {
@@ -231,6 +249,8 @@ impl Connection {
         let mut problems = self.problems.clone();
         let Problems { disconnects, errors, .. } = *problems.borrow_and_update();
         let request = Request::new().headers(headers).payload(payload.into()).timeout(None);
+        let sent = self.clock.now();
+        let received = self.received_bytes();
         let reply = self.client.send_request(subject.to_owned(), request);
         // A server removes its own domain from a subject before it checks the permissions.
         let in_domain = subject.strip_prefix("$JS.").and_then(|rest| rest.split_once(".API."));
@@ -265,7 +285,12 @@ impl Connection {
                 RequestErrorKind::InvalidSubject | RequestErrorKind::MaxPayloadExceeded => Err(not_sent(error)),
                 RequestErrorKind::TimedOut | RequestErrorKind::Other => Err(closed(error)),
             },
-            None => Err(no_answer()),
+            None => {
+                if is_urgent() {
+                    self.replace_if_silent(sent, received).await;
+                }
+                Err(no_answer())
+            }
         }
     }
 

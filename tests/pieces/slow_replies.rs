@@ -1,9 +1,10 @@
-//! A holder keeps its lock while each reply of the store takes most of `op_timeout` (rule K1).
+//! A holder keeps its lock while each reply of the store takes most of `op_timeout`, and when its connections fall silent (rule K1).
 
 use dlock_fixtures::{Disturbance, Relay, Store, with_parameters};
 use futures_util::future::join_all;
 use std::time::Duration;
 
+const STORES: [&str; 8] = ["redis", "etcd", "zk", "dynamo", "postgres", "mariadb", "nats", "consul"];
 const SLOW_FOR: Duration = Duration::from_secs(100);
 
 #[derive(Clone, Copy, Debug)]
@@ -37,9 +38,28 @@ async fn loss(url: &str, port: u16, input: Input) -> Option<String> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full: takes two minutes"]
 async fn slow_replies_cost_no_lock() {
-    let stores = ["redis", "etcd", "zk", "dynamo", "postgres", "mariadb", "nats", "consul"];
-    let servers = stores.map(|name| Store::named(name).unwrap().start());
+    let servers = STORES.map(|name| Store::named(name).unwrap().start());
     let holds = servers.iter().flat_map(|(server, url)| INPUTS.map(|input| loss(url, server.port(), input)));
+    let losses: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
+    assert!(losses.is_empty(), "{losses:#?}");
+}
+
+/// The URL does not show the lock's TTL, so the driver's own checks of a connection may be too rare.
+async fn loss_after_silence(url: &str, port: u16) -> Option<String> {
+    let relay = Relay::to(port);
+    let holder = dlocks::connect(&relay.url(url)).await.unwrap();
+    let ttl = holder.capabilities().ttl.min.max(Duration::from_secs(5));
+    let guard = holder.lock("k").ttl(ttl).acquire().await.unwrap();
+    relay.forget_connections();
+    let cause = tokio::time::timeout(2 * ttl, guard.lost()).await.ok()?;
+    Some(format!("{url}: {cause}"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes half a minute"]
+async fn dead_connection_costs_no_lock_with_a_short_ttl_of_its_own() {
+    let servers = STORES.map(|name| Store::named(name).unwrap().start());
+    let holds = servers.iter().map(|(server, url)| loss_after_silence(url, server.port()));
     let losses: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
     assert!(losses.is_empty(), "{losses:#?}");
 }
