@@ -248,10 +248,6 @@ fn run_all() -> ExitCode {
         if kind != ObjectServerKind::S3 && std::env::var_os("DLOCK_CONFORMANCE_QUICK").is_none() {
             suite.env("DLOCK_CONFORMANCE_QUICK", "1");
         }
-        // The services differ only in their requests and errors, which the quick cases check.
-        if kind != ObjectServerKind::S3 {
-            suite.env_remove("DLOCK_CONFORMANCE_SLOW");
-        }
         if kind == ObjectServerKind::Minio {
             suite.args(["--skip", "record_store::swap_needs_the_current_version"]);
             suite.args(["--skip", "notes::swap_that_expects_a_note_creates_none"]);

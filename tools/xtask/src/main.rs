@@ -62,7 +62,7 @@ enum Task {
         #[arg(long)]
         full: bool,
     },
-    /// Run only the slowest checks of `verify`: clippy and rustdoc
+    /// Run only the slowest check of `verify`: clippy
     Lint,
     /// Add the library to scratch services that have their own database driver and TLS
     Services(services::Services),

@@ -24,7 +24,7 @@ const WINDOWS: &str = "x86_64-pc-windows-gnu";
 const NO_PROVIDER: &str =
     "sql-no-provider,redis-tls-no-provider,etcd-no-provider,zk-tls-no-provider,dynamo-no-provider";
 
-/// Runs the checks. If `full` is `true`, also runs those that compile the dependencies again. One of them starts Redis and PostgreSQL.
+/// Runs the checks. If `full` is `true`, also runs those that take minutes. One of them starts Redis and PostgreSQL.
 pub(crate) fn verify(full: bool) -> TaskResult {
     provide_all(&["protoc"])?;
     run(&mut cargo(&["fmt", "--all", "--check"]))?;
@@ -39,6 +39,7 @@ pub(crate) fn verify(full: bool) -> TaskResult {
     if !full {
         return Ok(());
     }
+    check_rustdoc()?;
     run(Command::new("rustup").args(["target", "add", MACOS, WINDOWS]).current_dir(root()))?;
     check_features()?;
     check_windows()?;
@@ -48,20 +49,26 @@ pub(crate) fn verify(full: bool) -> TaskResult {
     services(&Services { resolve_only: false })
 }
 
-/// Runs clippy and rustdoc on the workspace. They build in a folder of their own, so that they block no other cargo command.
+/// Runs clippy on the workspace. It builds in a folder of its own, so that it blocks no other cargo command.
 pub(crate) fn lint() -> TaskResult {
     let folder = target_folder()?.join("lints");
     let mut clippy =
         cargo(&["clippy", "--quiet", "--workspace", "--all-targets", "--all-features", "--", "-D", "warnings"]);
-    run(clippy.env("CARGO_TARGET_DIR", &folder))?;
+    run(clippy.env("CARGO_TARGET_DIR", &folder))
+}
+
+/// Runs rustdoc on the workspace, and checks its pages.
+fn check_rustdoc() -> TaskResult {
+    let folder = target_folder()?.join("lints");
     // rustdoc links to another crate only if that crate's folder exists. Cargo documents the crates in any order, and removes each folder
     // until its crate is done. So all folders exist beforehand, and one rustdoc runs at a time.
     for package in published()? {
         let pages = folder.join("doc").join(package.name.replace('-', "_"));
         std::fs::create_dir_all(&pages).map_err(at(&pages))?;
     }
-    // With the examples, the dependencies have the same features as for clippy, so cargo does not check them again.
-    let mut doc = cargo(&["doc", "--quiet", "--workspace", "--no-deps", "--all-features", "--lib", "--examples"]);
+    // With an example, the dependencies have the same features as for clippy, so cargo does not check them again.
+    let mut doc =
+        cargo(&["doc", "--quiet", "--workspace", "--no-deps", "--all-features", "--lib", "--example=quickstart"]);
     run(doc.arg("--jobs=1").env("CARGO_TARGET_DIR", &folder).env("RUSTDOCFLAGS", "-D warnings"))?;
     pages::check_rustdoc_in(&folder.join("doc"))
 }

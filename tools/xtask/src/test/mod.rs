@@ -51,22 +51,24 @@ const EXAMPLE_FOR_EACH_STORE: &str = "config_swap";
 /// How many tests of a program run at the same time. This can exceed the number of CPUs, because most tests spend their time waiting.
 const TEST_THREADS: &str = "4";
 /// The programs that run the whole conformance suite at the short level.
-const WHOLE_SUITE: [&str; 6] = [
+const WHOLE_SUITE: [&str; 5] = [
     "dlock-conformance/memory",
-    "dlock-dynamo/conformance",
     "dlock-etcd/conformance",
     "dlock-redis/conformance",
     "dlock-sql/postgres",
     "dlock-zk/conformance",
 ];
-/// The program that runs the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`].
-const QUICK_SUITE: &str = "dlock-local/conformance";
+/// The programs that run the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`].
+const QUICK_SUITE: [&str; 2] = ["dlock-dynamo/conformance", "dlock-local/conformance"];
+/// The programs whose servers or drivers need the most CPU time. They run no slow case at the short level.
+const COSTLY: [&str; 4] =
+    ["dlock-cosmos/conformance", "dlock-firestore/conformance", "dlock-kube/conformance", "dlock-object/conformance"];
 /// The programs that test no further store, and so leave out [`WHOLE_GROUPS`] at the short level.
 const NO_FURTHER_STORE: [&str; 2] = ["dlock-cli/two_stores", "dlock-sql/pgbouncer"];
 /// The groups whose quick cases the other stores run at the short level. The remaining groups mostly test code that the stores share.
 const QUICK_GROUPS: &str =
     "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,any,batches,outages";
-/// The groups that every store runs at the short level, with their slow cases.
+/// The groups that every store runs at the short level, and most stores with their slow cases.
 const WHOLE_GROUPS: &str =
     "waiting,expiry,inspect,lost_replies,late_requests,refusals,sessions::close_ends_the_session_and_its_entries";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
@@ -265,7 +267,8 @@ fn test_command(built: &Built, options: &Test) -> Command {
     command.arg(if options.full { "--include-ignored".to_owned() } else { format!("--skip={CROWD}") });
     let (is_quick, groups, slow) = match built.name.as_str() {
         name if options.full || WHOLE_SUITE.contains(&name) => ("0", String::new(), ""),
-        QUICK_SUITE => ("1", String::new(), WHOLE_GROUPS),
+        name if COSTLY.contains(&name) => ("1", format!("{QUICK_GROUPS},{WHOLE_GROUPS}"), ""),
+        name if QUICK_SUITE.contains(&name) => ("1", String::new(), WHOLE_GROUPS),
         name if NO_FURTHER_STORE.contains(&name) => ("1", QUICK_GROUPS.to_owned(), ""),
         _ => ("1", format!("{QUICK_GROUPS},{WHOLE_GROUPS}"), WHOLE_GROUPS),
     };
@@ -310,6 +313,8 @@ fn environment(options: &Test) -> TaskResult<Vec<(&'static str, std::ffi::OsStri
         ("RUST_TEST_THREADS", TEST_THREADS.into()),
         // A backtrace for each error value would slow the tests down.
         ("RUST_LIB_BACKTRACE", "0".into()),
+        // The servers in Go collect their garbage less often.
+        ("GOGC", "400".into()),
         ("DLOCK_TEST_REQUIRE", "1".into()),
         ("DLOCK_TEST_FULL", if options.full { "1" } else { "0" }.into()),
         ("DLOCK_TEST_FIRESTORE_SERVER", target_folder()?.join("debug/firestore-server").into()),
