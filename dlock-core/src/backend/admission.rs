@@ -179,6 +179,10 @@ impl Slot<'_> {
         state.lanes[self.lane.index()].send(&mut self.place, now);
     }
 
+    pub(crate) fn has_waited(&self) -> bool {
+        self.place.has_waited
+    }
+
     pub(crate) fn answered(mut self) {
         self.place.is_answered = true;
     }

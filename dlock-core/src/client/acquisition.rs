@@ -35,6 +35,9 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             slot = store.admit(request) => slot,
             () = request.cancel().fired() => return None,
         });
+        if slot.as_ref().is_some_and(Slot::has_waited) {
+            (self.report)(Progress::Admitted);
+        }
         let lease = tokio::select! {
             biased;
             lease = self.wait_in_store(&mut slot) => lease,

@@ -288,13 +288,14 @@ impl Queue {
             let Some(queue) = pending.queue.clone() else { return };
             let Wanted { label, cancel, was_waiting, .. } = wanted;
             let request = queue.new_request(label.clone()).with_cancel(cancel);
-            let report = |progress| {
-                if !matches!(progress, Progress::Outrun) {
+            let report = |progress| match progress {
+                Progress::Admitted => queue.handle(|machine, _| machine.extra_is_admitted(id)),
+                Progress::Running | Progress::Outrun => {}
+                Progress::Queued(_) => {
                     request.cancel().fire();
-                }
-                if matches!(progress, Progress::Queued(_)) {
                     queue.handle(Machine::extra_is_blocked);
                 }
+                Progress::Failing(_) | Progress::Outage(_) | Progress::Failed(_) => request.cancel().fire(),
             };
             let acquired = AssertUnwindSafe(queue.ask_store(&request, was_waiting, report)).catch_unwind().await;
             pending.queue.take();

@@ -43,6 +43,8 @@ pub(crate) struct Grant<L> {
 pub(crate) enum Progress {
     /// The client's runtime runs the request.
     Running,
+    /// The request has waited for its turn, and is about to be sent (rule K5).
+    Admitted,
     /// The store answers, but the writes of other clients keep the request from joining the queue.
     Outrun,
     /// Others are ahead of the request. The value is the state of the lock, if it is known.

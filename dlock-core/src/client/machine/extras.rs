@@ -21,6 +21,13 @@ pub(super) struct Extra {
 }
 
 impl<T, L: Clone> Machine<T, L> {
+    /// An extra request is about to be sent. So it may also serve the tasks that came while it waited for its turn (rule T2).
+    pub(crate) fn extra_is_admitted(&mut self, id: ExtraId) {
+        if let Some(extra) = self.extras.iter_mut().find(|extra| extra.id == id) {
+            extra.serves_below = self.next_task;
+        }
+    }
+
     /// Others are in the way of an extra request.
     pub(crate) fn extra_is_blocked(&mut self, now: Moment) {
         self.evidence.blocked_until(now);

@@ -152,6 +152,7 @@ impl<T, L: Clone> Machine<T, L> {
                 request.is_running = true;
                 return;
             }
+            Progress::Admitted => return,
             Progress::Outrun => self.evidence.outrun(),
             Progress::Queued(info) => self.evidence.queued(info),
             Progress::Failing(error) => self.evidence.failed(error, now),

@@ -35,7 +35,8 @@ impl Calls {
 
 #[tokio::test(start_paused = true)]
 async fn overload_leaves_most_of_the_capacity_to_calls_that_succeed() {
-    let inputs = [(None, SECOND / 2), (None, SECOND), (Some(20), SECOND), (Some(50), SECOND), (Some(200), SECOND)];
+    let inputs =
+        [(None, SECOND / 2), (None, SECOND), (Some(30), SECOND * 7 / 10), (Some(70), SECOND), (Some(200), SECOND)];
     for calls in inputs.map(|(permits, limit)| Calls { permits, limit }) {
         for factor in [2, 5] {
             run(|locks, _| async move {
