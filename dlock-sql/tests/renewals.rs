@@ -6,6 +6,7 @@ mod common;
 use common::{Server, connect, connect_backend, lock_row};
 use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockGuard, LockKey, LostCause, Request, Ttl};
 use dlock_fixtures::{PostgresServer, Relay};
+use futures_util::StreamExt;
 use futures_util::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use std::sync::Arc;
@@ -103,9 +104,8 @@ async fn a_renewal_overtakes_the_statements_that_wait_for_a_connection() {
         let url = format!("{}?create=true&op_timeout=1m&pooler=true", relay.url(&server.url()));
         let backend = connect_backend(&url).await.unwrap();
         let lease = acquire(&backend, "k").await;
-        let read = async |backend: Arc<dyn LockBackend>| {
-            backend.notes().unwrap().read_note(&LockKey::new("job").unwrap()).await.unwrap()
-        };
+        // Other reads would share a few statements.
+        let read = async |backend: Arc<dyn LockBackend>| assert!(backend.list("unused").next().await.is_none());
         let mut reads: JoinSet<_> = (0..READS).map(|_| read(backend.clone())).collect();
         reads.join_next().await.unwrap().unwrap();
         lease.renew(backend.clock().now() + TTL).await.unwrap();

@@ -18,7 +18,8 @@ fn each_script_succeeds_and_starts_its_programs() {
         for name in &programs {
             program(&store, name, &format!("echo {name} >>$J"));
         }
-        expect(&store, &format!("set -e; export TMPDIR=$PWD\n{script}"), 0, "");
+        let quick = script.replace("sleep 60", "sleep 1");
+        expect(&store, &format!("set -e; export TMPDIR=$PWD\n{quick}"), 0, "");
 
         // These two show a command that is skipped.
         let is_skipped = script.contains("--try") || script.contains("|| exit 0");
