@@ -13,6 +13,7 @@ use support::{client, eventually};
 const LIMIT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes ten seconds of CPU time"]
 async fn ten_thousand_locks_cost_two_requests_per_interval() {
     let server = ConsulServer::start();
     let locks = client(&server).await;

@@ -457,7 +457,9 @@ async fn no_message_shows_a_secret_from_a_url() {
     let registry = Registry::new().with(driver());
     let mut random = StdRng::seed_from_u64(42);
     let mut leaks = Vec::new();
-    for _ in 0..100_000 {
+    let is_full = std::env::var_os("DLOCK_TEST_FULL").is_some_and(|full| full == "1");
+    let urls = if is_full { 100_000 } else { 15_000 };
+    for _ in 0..urls {
         let (place, characters) = places.choose(&mut random).unwrap();
         let text = place.replace("{scheme}", schemes.choose(&mut random).unwrap());
         let text = text.replace("{}", &secret(&mut random, characters));

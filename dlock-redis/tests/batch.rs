@@ -97,6 +97,7 @@ async fn a_lost_lease_does_not_affect_renewals_in_the_same_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes ten seconds of CPU time"]
 async fn ten_thousand_leases_need_few_requests_while_a_tenth_is_broken() {
     let server = RedisServer::start();
     let mut raw = raw(&server);

@@ -98,6 +98,7 @@ async fn locks_survive_a_failover_of_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes ten seconds of CPU time"]
 async fn locks_survive_a_failover_of_mariadb() {
     // In MariaDB, the user root can write even to a read-only server.
     for user in ["locks", "root"] {

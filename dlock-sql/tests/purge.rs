@@ -138,6 +138,7 @@ async fn locks_work_for_a_user_who_may_not_purge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes ten seconds of CPU time"]
 async fn keys_that_were_used_once_leave_no_locks_and_no_fences() {
     let server = Server::postgres();
     let url = format!("{}?create=true&op_timeout=1m", server.url());

@@ -259,6 +259,7 @@ async fn cancelled_acquisitions_leave_nothing_behind_in_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes ten seconds of CPU time"]
 async fn cancelled_acquisitions_leave_nothing_behind_in_mariadb() {
     cancelled_acquisitions_leave_nothing_behind(Server::mariadb()).await;
 }

@@ -51,24 +51,21 @@ const EXAMPLE_FOR_EACH_STORE: &str = "config_swap";
 /// How many tests of a program run at the same time. This can exceed the number of CPUs, because most tests spend their time waiting.
 const TEST_THREADS: &str = "4";
 /// The programs that run the whole conformance suite at the short level.
-const WHOLE_SUITE: [&str; 5] = [
-    "dlock-conformance/memory",
-    "dlock-etcd/conformance",
-    "dlock-redis/conformance",
-    "dlock-sql/postgres",
-    "dlock-zk/conformance",
-];
+const WHOLE_SUITE: [&str; 4] =
+    ["dlock-conformance/memory", "dlock-etcd/conformance", "dlock-redis/conformance", "dlock-zk/conformance"];
 /// The programs that run the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`].
-const QUICK_SUITE: [&str; 2] = ["dlock-dynamo/conformance", "dlock-local/conformance"];
-/// The programs whose servers or drivers need the most CPU time. They run no slow case at the short level.
+const QUICK_SUITE: [&str; 3] = ["dlock-dynamo/conformance", "dlock-local/conformance", "dlock-sql/postgres"];
+/// The programs whose servers or drivers need the most CPU time. At the short level, they run the quick cases of [`RECORD_GROUPS`].
 const COSTLY: [&str; 4] =
     ["dlock-cosmos/conformance", "dlock-firestore/conformance", "dlock-kube/conformance", "dlock-object/conformance"];
+/// The groups that test a record store's own code.
+const RECORD_GROUPS: &str = "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,notes,outages,lost_replies,late_requests,refusals";
 /// The programs that test no further store, and so leave out [`WHOLE_GROUPS`] at the short level.
 const NO_FURTHER_STORE: [&str; 2] = ["dlock-cli/two_stores", "dlock-sql/pgbouncer"];
 /// The groups whose quick cases the other stores run at the short level. The remaining groups mostly test code that the stores share.
 const QUICK_GROUPS: &str =
     "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,any,batches,outages";
-/// The groups that every store runs at the short level, and most stores with their slow cases.
+/// The groups that most stores run at the short level, with their slow cases.
 const WHOLE_GROUPS: &str =
     "waiting,expiry,inspect,lost_replies,late_requests,refusals,sessions::close_ends_the_session_and_its_entries";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
@@ -267,7 +264,7 @@ fn test_command(built: &Built, options: &Test) -> Command {
     command.arg(if options.full { "--include-ignored".to_owned() } else { format!("--skip={CROWD}") });
     let (is_quick, groups, slow) = match built.name.as_str() {
         name if options.full || WHOLE_SUITE.contains(&name) => ("0", String::new(), ""),
-        name if COSTLY.contains(&name) => ("1", format!("{QUICK_GROUPS},{WHOLE_GROUPS}"), ""),
+        name if COSTLY.contains(&name) => ("1", RECORD_GROUPS.to_owned(), ""),
         name if QUICK_SUITE.contains(&name) => ("1", String::new(), WHOLE_GROUPS),
         name if NO_FURTHER_STORE.contains(&name) => ("1", QUICK_GROUPS.to_owned(), ""),
         _ => ("1", format!("{QUICK_GROUPS},{WHOLE_GROUPS}"), WHOLE_GROUPS),
