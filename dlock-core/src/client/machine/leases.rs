@@ -186,7 +186,12 @@ impl<L: Clone> Leases<L> {
         let Some(lease) = self.all.get_mut(&id) else { return };
         let left = (lease.grant.deadline.at() - rules.margin).since(now);
         match outcome {
-            Renewal::Extended => lease.renew_at = aligned(now, left / 3),
+            Renewal::Extended => {
+                // The lease has lost the time of its reply. The next renewal may need two such replies, for a read and a write (rule C3).
+                let reply = lease.grant.ttl.saturating_sub(lease.grant.deadline.at().since(now));
+                let spare = left.saturating_sub(reply.saturating_mul(9) / 4);
+                lease.renew_at = aligned(now, spare.clamp(left / 6, left / 3));
+            }
             Renewal::Failed => lease.renew_at = aligned(now, (left / 8).clamp(PAUSE.0, PAUSE.1)),
             Renewal::Gone => lease.grant.deadline.mark_gone(now),
         }
