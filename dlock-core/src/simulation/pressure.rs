@@ -8,7 +8,7 @@ use super::model::Rule;
 use super::network::Condition;
 use super::world::{Process, World};
 use crate::backend::admission::Lane;
-use crate::{Lock, Locks, Moment, Result};
+use crate::{ErrorKind, Lock, Locks, Moment, Result};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use std::sync::Arc;
@@ -165,6 +165,13 @@ impl Call {
         let guard = self.limited(&[lock], slack, lock.acquire()).await?;
         self.acquired(lock, &guard);
         self.clock().sleep(Duration::from_millis(200)).await;
-        guard.release().await
+        let holder = guard.holder();
+        let released = guard.release().await;
+        // A new client would also lose a lock that the operator breaks.
+        let was_broken = self.world.model().broken.contains(&holder);
+        match released {
+            Err(error) if was_broken && error.kind() == ErrorKind::LeaseLost => Ok(()),
+            released => released,
+        }
     }
 }

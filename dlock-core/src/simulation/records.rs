@@ -8,7 +8,7 @@ use crate::backend::NoteStore;
 use crate::memory::Memory;
 use crate::record::gate::{Gates, Take};
 use crate::record::{
-    Change, ClockReading, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
+    Change, ClockReading, Entry, Purge, Purger, Record, RecordStore, Snapshot, StoreTime, SwapOutcome, WaiterNotifier,
 };
 use crate::{Capabilities, Clock, Effect, Error, HolderId, LockKey, Mode, Moment, Result, Ttl, locked};
 use async_trait::async_trait;
@@ -139,7 +139,13 @@ impl Table {
     fn check_order(&mut self, key: &LockKey, next: &Record) {
         let Some((_, before)) = self.rows.get(key) else { return };
         let place = |id: &HolderId| before.entries().position(|(entry, _)| entry.id == *id);
-        let Some(first_waiter) = next.queue.iter().filter_map(|waiter| place(&waiter.entry.id)).min() else { return };
+        // After a lost reply, one write can remove a request's expired entry, and add it again at the end (rule E14).
+        let has_joined_again = |entry: &Entry| {
+            let mut expired = before.queue.iter().filter(|earlier| earlier.alive_until <= self.now);
+            expired.any(|earlier| earlier.entry.id == entry.id && earlier.entry.since != entry.since)
+        };
+        let stayed = next.queue.iter().filter(|waiter| !has_joined_again(&waiter.entry));
+        let Some(first_waiter) = stayed.filter_map(|waiter| place(&waiter.entry.id)).min() else { return };
         let was_exclusive = before.holders.iter().any(|holder| holder.entry.mode == Mode::Exclusive);
         let overtaker = next.holders.iter().find(|holder| match place(&holder.entry.id) {
             Some(place) => place > first_waiter,
