@@ -315,7 +315,7 @@ impl Store {
             let lease = unreleased.lease.clone();
             // A late renewal may have extended the lease in the store (rule V3).
             let last = store.clock.now() + lease.ttl() + store.settings.op_timeout;
-            let release = || store.in_turn(|answer_by| lease.release(answer_by));
+            let release = || store.in_lane(Lane::Release, |answer_by| lease.release(answer_by));
             unreleased.settle(store.retry(Stake::Background, last).resume(error, release).await);
         });
     }
