@@ -139,10 +139,11 @@ impl Table {
     fn check_order(&mut self, key: &LockKey, next: &Record) {
         let Some((_, before)) = self.rows.get(key) else { return };
         let place = |id: &HolderId| before.entries().position(|(entry, _)| entry.id == *id);
-        // After a lost reply, one write can remove a request's expired entry, and add it again at the end (rule E14).
+        // After a lost reply, one write can remove a request's expired lease or place, and add the request to the end of the queue.
         let has_joined_again = |entry: &Entry| {
-            let mut expired = before.queue.iter().filter(|earlier| earlier.alive_until <= self.now);
-            expired.any(|earlier| earlier.entry.id == entry.id && earlier.entry.since != entry.since)
+            before
+                .entries()
+                .any(|(earlier, end)| earlier.id == entry.id && earlier.since != entry.since && end <= self.now)
         };
         let stayed = next.queue.iter().filter(|waiter| !has_joined_again(&waiter.entry));
         let Some(first_waiter) = stayed.filter_map(|waiter| place(&waiter.entry.id)).min() else { return };
