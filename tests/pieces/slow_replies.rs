@@ -1,10 +1,11 @@
 //! A holder keeps its lock while each reply of the store takes most of `op_timeout`, and when its connections fall silent (rule K1).
 
 use dlock_fixtures::{Disturbance, Relay, Store, with_parameters};
+use dlocks::StoreMove;
 use futures_util::future::join_all;
 use std::time::Duration;
 
-const STORES: [&str; 8] = ["redis", "etcd", "zk", "dynamo", "postgres", "mariadb", "nats", "consul"];
+const STORES: [&str; 9] = ["redis", "etcd", "zk", "dynamo", "postgres", "mariadb", "nats", "consul", "mongo"];
 const SLOW_FOR: Duration = Duration::from_secs(100);
 
 #[derive(Clone, Copy, Debug)]
@@ -42,6 +43,19 @@ async fn slow_replies_cost_no_lock() {
     let holds = servers.iter().flat_map(|(server, url)| INPUTS.map(|input| loss(url, server.port(), input)));
     let losses: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
     assert!(losses.is_empty(), "{losses:#?}");
+}
+
+/// Redis reports each slow attempt as failed, and extends its lease later.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes two minutes"]
+async fn slow_replies_cost_no_lock_during_a_move() {
+    let check = async |name: &str| {
+        let [(slow, old), (_server, new)] = ["redis", name].map(|name| Store::named(name).unwrap().start());
+        let plan = StoreMove::prepare(&dlocks::registry(), &old.parse().unwrap(), &new.parse().unwrap()).await.unwrap();
+        let new = with_parameters(&new, &format!("token_offset={}", plan.token_offset()));
+        assert_eq!(loss(&format!("move:{old}|{new}"), slow.port(), INPUTS[0]).await, None);
+    };
+    join_all(["postgres", "etcd"].map(check)).await;
 }
 
 /// The URL does not show the lock's TTL, so the driver's own checks of a connection may be too rare.

@@ -1,7 +1,7 @@
 //! A [`Lease`] is the store's grant of a lock. Its [`Deadline`] says how long the holder may treat it as valid.
 
 use super::parked::{Parked, cannot_park};
-use crate::{Error, FencingToken, HolderId, Moment, Request, Result};
+use crate::{BoxFuture, Clock, Effect, Error, FencingToken, HolderId, Moment, Request, Result};
 use async_trait::async_trait;
 use futures_util::future::select_all;
 use serde::Serialize;
@@ -178,6 +178,17 @@ pub fn valid_until(sent: Moment, ttl: Duration) -> Moment {
 /// only at this limit, so it ends before the third attempt.
 pub(crate) fn slowest_reply(ttl: Duration, op_timeout: Duration) -> Duration {
     op_timeout.min(ttl / 5 * 2)
+}
+
+/// Waits for a renewal until `answer_by`. It then goes on in the background, because a slow reply still counts (rule K1).
+pub(crate) async fn renew_by(clock: &Clock, answer_by: Moment, mut renewal: BoxFuture<Result<()>>) -> Result<()> {
+    if let Some(renewed) = clock.timeout_at(answer_by, &mut renewal).await {
+        return renewed;
+    }
+    if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+        runtime.spawn(renewal);
+    }
+    Err(Error::no_answer(Effect::Unknown))
 }
 
 /// The maximum drift between two clocks within one TTL: 1% of the TTL, but at least 2 ms.

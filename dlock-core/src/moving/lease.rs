@@ -28,7 +28,7 @@ impl DoubleLease {
     pub(super) fn new(pair: Arc<Pair>, request: &Request, old: Half, new: Half, is_switched: bool) -> Self {
         let has_session = !old.has_own_ttl() || !new.has_own_ttl();
         let keeper = has_session.then(|| Keeper::start(vec![old.clone(), new.clone()], request));
-        // Without a keeper, only a renewal of both leases moves the deadline.
+        // Without a keeper, only `renew` moves the deadline.
         let limit = if has_session { Moment::MAX } else { earlier_deadline(&old, &new) };
         let deadline = Deadline::joint(limit, old.lease.deadline(), new.lease.deadline());
         let has_begun_to_park = AtomicBool::new(false);
@@ -37,6 +37,10 @@ impl DoubleLease {
 
     fn leading(&self) -> &dyn Lease {
         if self.is_switched { &*self.new.lease } else { &*self.old.lease }
+    }
+
+    fn follow_halves(&self) {
+        self.deadline.extend(self.pair.clock.now(), earlier_deadline(&self.old, &self.new));
     }
 
     /// Parks the lease in the one store that all clients use: the old one before the switch, and the new one after it (rule M4).
@@ -99,6 +103,8 @@ impl Lease for DoubleLease {
     }
 
     async fn renew(&self, answer_by: Moment) -> Result<()> {
+        // A slow reply to an earlier attempt has extended only its own half (rule K1).
+        self.follow_halves();
         let is_over = || self.pair.clock.now() >= self.deadline.at();
         if is_over() {
             return Err(self.deadline.error());
@@ -107,7 +113,7 @@ impl Lease for DoubleLease {
         // The keeper may have released one half because the other is lost.
         let is_released = |error: &Error| error.lost_cause() == Some(LostCause::Released);
         both_changed(old, new).map_err(|error| if is_released(&error) { self.deadline.error() } else { error })?;
-        self.deadline.extend(self.pair.clock.now(), earlier_deadline(&self.old, &self.new));
+        self.follow_halves();
         if is_over() { Err(self.deadline.error()) } else { Ok(()) }
     }
 

@@ -7,11 +7,9 @@ use super::update::{Update, crowded, removal};
 use super::updater::RecordUpdater;
 use super::{ExpiryView, Holder, Record, RecordStore, queue_ttl};
 use crate::backend::Parked;
-use crate::backend::lease::slowest_reply;
+use crate::backend::lease::{renew_by, slowest_reply};
 use crate::types::mutex::locked;
-use crate::{
-    Deadline, Effect, Error, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result,
-};
+use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result};
 use async_trait::async_trait;
 use std::fmt;
 use std::pin::pin;
@@ -141,15 +139,7 @@ impl<S: RecordStore> Lease for RecordLease<S> {
     }
 
     async fn renew(&self, answer_by: Moment) -> Result<()> {
-        let mut renewal = Box::pin(self.renewal(answer_by));
-        if let Some(renewed) = self.updater.clock.timeout_at(answer_by, &mut renewal).await {
-            return renewed;
-        }
-        // A slow reply still counts, while the caller begins another attempt (rule K1).
-        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(renewal);
-        }
-        Err(Error::no_answer(Effect::Unknown))
+        renew_by(&self.updater.clock, answer_by, Box::pin(self.renewal(answer_by))).await
     }
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {

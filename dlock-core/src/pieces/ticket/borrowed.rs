@@ -1,6 +1,7 @@
 //! [`Borrowed`]: a lease on the lock of a ticket, which stays parked (rule P6).
 
 use super::Ticket;
+use crate::backend::lease::{renew_by, slowest_reply};
 use crate::backend::{Parked, valid_until};
 use crate::client::store::Store;
 use crate::{
@@ -12,6 +13,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[derive(Clone)]
 pub(super) struct Borrowed {
     store: Arc<Store>,
     ticket: Ticket,
@@ -87,10 +89,16 @@ impl Lease for Borrowed {
     }
 
     async fn renew(&self, answer_by: Moment) -> Result<()> {
-        match self.keep(answer_by).await? {
-            Some(until) if self.deadline.extend(self.store.clock.now(), until) => Ok(()),
-            _ => Err(self.deadline.error()),
-        }
+        let Store { clock, settings, .. } = &*self.store;
+        let last = answer_by.max(clock.now() + slowest_reply(self.ttl, settings.op_timeout));
+        let lease = self.clone();
+        let renewal = async move {
+            match lease.keep(last).await? {
+                Some(until) if lease.deadline.extend(lease.store.clock.now(), until) => Ok(()),
+                _ => Err(lease.deadline.error()),
+            }
+        };
+        renew_by(clock, answer_by, Box::pin(renewal)).await
     }
 
     /// Only looks whether the ticket has lasted.

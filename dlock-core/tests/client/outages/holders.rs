@@ -226,3 +226,34 @@ async fn slow_renewal_counts_from_its_sending() {
     store.timed(guard.renewed(guard.valid_until())).await;
     assert_seconds(guard.remaining(), 10.8..=10.85);
 }
+
+#[tokio::test(start_paused = true)]
+async fn renewal_after_a_slow_one_has_time_for_two_requests() {
+    let reply = Duration::from_millis(3_800);
+    let store = Faulty::new();
+    let locks = store.new_client();
+    let guard = locks.lock("a").ttl(15 * SECOND).acquire().await.unwrap();
+    store.delay_replies(reply);
+    store.timed(guard.renewed(guard.valid_until())).await;
+    let deadline = guard.valid_until();
+    store.timed(guard.renewed(deadline)).await;
+    let left = deadline.since(locks.clock().now());
+    assert!(left > reply, "{left:?} are too short to read the store's clock as well (rule C3)");
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_replies_stop_no_step_of_a_ticket() {
+    let store = Faulty::new();
+    let locks = store.builder().ttl(15 * SECOND).build().unwrap();
+    let ticket = locks.lock("a").acquire().await.unwrap().into_ticket(MINUTE).await.unwrap();
+    let [guard, _step] = locks.borrow_ticket(&ticket, None).await.unwrap();
+    store.delay_replies(Duration::from_millis(3_800));
+    store.pass(2 * MINUTE).await;
+    guard.check().unwrap();
+    assert!(is_held(&store).await);
+
+    // The step still hears that it must stop.
+    let other = store.healthy_client();
+    let _release = tokio::spawn(async move { other.release_ticket(&ticket, None).await });
+    assert_seconds(store.timed(guard.lost()).await.1, 0.0..=15.0);
+}
