@@ -2,7 +2,8 @@
 
 use super::{EACH, TTL, acquire_many, run};
 use crate::support::SECOND;
-use dlock_core::{ErrorKind, Locks, Result};
+use dlock_core::{Error, ErrorKind, JobOutcome, Locks, Result};
+use futures_util::TryStreamExt;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -55,6 +56,67 @@ async fn overload_leaves_most_of_the_capacity_to_calls_that_succeed() {
             .await;
         }
     }
+}
+
+/// Runs `work` in the middle of an overload that lasts for `seconds`, and returns the results of the overload's calls.
+async fn during_overload(locks: &Locks, seconds: u32, work: impl Future<Output = ()>) -> Vec<Result<()>> {
+    let end = locks.clock().now() + seconds * SECOND;
+    let calls = Calls { permits: None, limit: SECOND };
+    let (results, ()) = tokio::join!(calls.send(locks, 5 * CAPACITY, seconds), async {
+        locks.clock().sleep(3 * SECOND).await;
+        work.await;
+        assert!(locks.clock().now() < end, "the work had to wait for the end of the overload");
+    });
+    results
+}
+
+#[tokio::test(start_paused = true)]
+async fn ticket_and_its_step_outlast_an_overload() {
+    run(|locks, _| async move {
+        during_overload(&locks, 60, async {
+            let guard = locks.lock("ticket").acquire().await.unwrap();
+            let ticket = guard.into_ticket(10 * SECOND).await.unwrap();
+            let guards = locks.borrow_ticket(&ticket, None).await.unwrap();
+            // The step must renew its ticket within 30 s (rule P6).
+            locks.clock().sleep(35 * SECOND).await;
+            for guard in guards {
+                guard.release().await.unwrap();
+            }
+            locks.adopt(&ticket).await.unwrap().release().await.unwrap();
+        })
+        .await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_runs_once_during_an_overload() {
+    run(|locks, _| async move {
+        during_overload(&locks, 25, async {
+            let job = locks.job("nightly").once_for("1");
+            let work = async |_| Ok::<_, Error>(());
+            assert!(matches!(job.run(work).await.unwrap(), JobOutcome::Ran(())));
+            assert!(!matches!(job.run(work).await.unwrap(), JobOutcome::Ran(())));
+        })
+        .await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_during_an_overload_leaves_nothing_behind() {
+    run(|locks, _| async move {
+        let _guards = acquire_many(&locks, 50).await;
+        let results = during_overload(&locks, 7, async {
+            locks.close().await.unwrap();
+            let left: Vec<_> = locks.backend().list("").try_collect().await.unwrap();
+            assert!(left.is_empty(), "{left:?}");
+        })
+        .await;
+        let closed = results.into_iter().filter_map(Result::err).filter(|error| error.kind() == ErrorKind::Closed);
+        assert!(closed.count() >= 4 * 5 * CAPACITY as usize, "the calls of the last four seconds came after `close`");
+    })
+    .await;
 }
 
 #[tokio::test(start_paused = true)]
