@@ -155,7 +155,7 @@ impl Api {
                 self.clock.sleep(pause.min(answer_by.since(self.clock.now()) / 20 * 19)).await;
                 return Ok(reply);
             }
-            tracing::warn!("the store throttles requests; sending the request again");
+            dlock_core::record::warn_of_throttling();
             self.clock.sleep(pause).await;
         }
     }

@@ -98,7 +98,7 @@ pub use deprecated::{HasNew, HasOpen, StoreReading};
 pub use document::{Entry, Holder, Record, Waiter};
 pub use expiry::{ExpiryTracker, ExpiryView};
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};
-pub use polling::{Polling, retry_throttled};
+pub use polling::{Polling, retry_throttled, warn_of_throttling};
 pub use purge::{Purge, Purger};
 pub use store::{Change, RecordStore, Snapshot, SwapOutcome};
 pub use store_clock::{ClockReading, StoreClock, StoreNow, StoreTime};

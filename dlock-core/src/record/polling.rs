@@ -5,6 +5,7 @@ use crate::{
     Capabilities, Clock, Error, ErrorKind, InspectFields, Lifetime, Moment, Result, StoreUrl, TokenSurvives, Ttl,
     TtlRange, Wake, backoff,
 };
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// How often waiters read their record, and how accurate the store's clock is.
@@ -161,14 +162,26 @@ pub async fn retry_throttled<T, F: Future<Output = T>>(
         if !is_throttled(&reply) || next_try >= last_try {
             return reply;
         }
-        tracing::warn!("the store throttles requests; sending the request again");
+        warn_of_throttling();
         clock.sleep_until(next_try).await;
+    }
+}
+
+/// Warns that a throttled request is sent again, but at most once a minute in this process.
+#[doc(hidden)]
+pub fn warn_of_throttling() {
+    static QUIET_UNTIL: AtomicU64 = AtomicU64::new(0);
+    let now = Clock::system().now();
+    let next = |quiet_until| (now.as_nanos() >= quiet_until).then(|| (now + Duration::from_secs(60)).as_nanos());
+    if QUIET_UNTIL.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+        tracing::warn!("the store throttles requests; sending the request again");
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::simulation::warnings;
 
     const DEFAULTS: Polling = Polling {
         interval: Duration::from_millis(500),
@@ -200,7 +213,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn throttled_request_is_repeated_while_there_is_time() {
+    async fn throttled_request_is_repeated_while_there_is_time_and_warns_once() {
+        warnings::take();
         let clock = Clock::system();
         for (time, replies, tries) in
             [(Duration::from_secs(600), [true, true, false], 3), (Duration::ZERO, [true; 3], 1)]
@@ -211,5 +225,6 @@ mod tests {
             let is_throttled = retry_throttled(&clock, answer_by, |is_throttled| *is_throttled, send).await;
             assert_eq!((is_throttled, replies.len() - left.len()), (replies[tries - 1], tries));
         }
+        assert_eq!(warnings::take().len(), 1);
     }
 }
