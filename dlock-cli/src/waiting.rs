@@ -4,7 +4,7 @@ use crate::cli::{StoreArgs, WaitArgs};
 use crate::environment::Holding;
 use crate::exit::{Failure, UNAVAILABLE};
 use crate::{environment, messages, store, text};
-use dlocks::{AllGuard, ErrorKind, HolderId, HolderInfo, Lock, LockGuard, LockInfo, Locks};
+use dlocks::{AllGuard, Error, ErrorKind, HolderId, HolderInfo, Lock, LockGuard, LockInfo, Locks, Mode};
 use futures_util::future::try_join_all;
 use std::time::{Duration, SystemTime};
 
@@ -64,7 +64,9 @@ impl<'a> Wanted<'a> {
             });
         }
         match self.reporting_the_wait(self.wait()).await {
-            Err(error) if error.kind() == ErrorKind::TimedOut => self.why_timed_out().await.map(Acquired::HeldByOthers),
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                self.why_timed_out(&error).await.map(Acquired::HeldByOthers)
+            }
             guards => Ok(Acquired::Guards(guards?)),
         }
     }
@@ -84,7 +86,7 @@ impl<'a> Wanted<'a> {
     }
 
     /// The message after a wait. Fails if the wait has timed out because the store is down.
-    pub(crate) async fn why_timed_out(&self) -> Result<String, Failure> {
+    pub(crate) async fn why_timed_out(&self, error: &Error) -> Result<String, Failure> {
         let is_over = self.store.context.wait_until.is_some_and(|until| until <= self.locks.clock().now());
         let within = match self.limit.wait {
             Some(limit) if is_over => format!(" within {}", text::duration(limit)),
@@ -94,7 +96,13 @@ impl<'a> Wanted<'a> {
             let message = format!("could not get {}{within}, and the store did not answer at the end", self.name());
             return Err(Failure::new(UNAVAILABLE, message));
         };
-        Ok(self.held_by_others(&within, &seen?))
+        let seen = seen?;
+        if error.lock_info().is_none() && seen.iter().all(may_have_room) {
+            // The writes of other clients may have been in the way, and not their holds.
+            let held = self.holders(&seen).map_or_else(String::new, |holders| format!("; {holders}"));
+            return Ok(format!("could not get {}{within}: {}{held}", self.name(), error.message()));
+        }
+        Ok(self.held_by_others(&within, &seen))
     }
 
     /// Gives a lock the rest of the command's time to wait.
@@ -176,9 +184,35 @@ impl<'a> Wanted<'a> {
     }
 }
 
+fn may_have_room(info: &LockInfo) -> bool {
+    info.holders.iter().all(|holder| match holder.mode {
+        Some(Mode::Shared) => true,
+        Some(Mode::Permit { limit }) => info.holders.len() < limit.get() as usize,
+        _ => false,
+    })
+}
+
 /// Such a lock never becomes free, so even a quiet command must say so.
 fn warn_if_foreign(info: &LockInfo) {
     if let Some(warning) = text::foreign_data(info) {
         messages::queue(&format!("warning: {warning}"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_holders_that_fill_a_lock_explain_a_wait() {
+        let locks = dlocks::connect("memory:room").await.unwrap();
+        let has_room = async |key| may_have_room(&locks.inspect(key).await.unwrap());
+        assert!(has_room("plain").await);
+        let _plain = locks.lock("plain").acquire().await.unwrap();
+        assert!(!has_room("plain").await);
+        let _first = locks.lock("two").permits(2).acquire().await.unwrap();
+        assert!(has_room("two").await);
+        let _second = locks.lock("two").permits(2).acquire().await.unwrap();
+        assert!(!has_room("two").await);
     }
 }

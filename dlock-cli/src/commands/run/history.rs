@@ -51,7 +51,7 @@ pub(super) async fn begin(
             return Ok(Break(0));
         }
         Ok(_) => wanted.why_refused().await,
-        Err(error) if error.kind() == ErrorKind::TimedOut => wanted.why_timed_out().await?,
+        Err(error) if error.kind() == ErrorKind::TimedOut => wanted.why_timed_out(&error).await?,
         // A caller with an id relies on its work being done.
         Err(error) if error.kind() == ErrorKind::Paused && !has_id => Failure::from(error).message,
         Err(error) => return Err(error.into()),
