@@ -32,7 +32,7 @@ pub(crate) async fn swap(
     let command = doc! { "update": &collection.name, "updates": statements, "ordered": false };
     let conflicts = [DUPLICATE_KEY, FAILED_CONVERSION];
     let reply = collection.deployment.write_each(&collection.database, command, &conflicts, answer_by).await;
-    let reply = reply.map_err(|failure| collection.needs("the rights find, insert and update", failure))?;
+    let reply = reply.map_err(|failure| collection.needs("the permissions find, insert and update", failure))?;
     for failed in failed_statements(&reply.body) {
         *index_of(failed).and_then(|index| versions.get_mut(index)).ok_or_else(strange_reply)? = None;
     }

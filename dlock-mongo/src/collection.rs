@@ -85,7 +85,7 @@ impl Collection {
     /// Like [`get`](Self::get), but writes nothing.
     pub(crate) async fn query(&self, key: &LockKey, answer_by: Moment) -> Result<(Option<Stored>, ClockReading)> {
         let reply = self.deployment.read(&self.database, self.command_to_find(key), answer_by).await;
-        let reply = reply.map_err(|failure| self.needs("the right find", failure))?;
+        let reply = reply.map_err(|failure| self.needs("the permission find", failure))?;
         let Some(result) = self.result_of(&reply)? else {
             let hello = self.deployment.hello(answer_by).await?;
             return Ok((None, hello.reading(&hello.body, "localTime")?));
@@ -97,7 +97,7 @@ impl Collection {
     /// Checks that the user may read the collection, and that it has no collation.
     pub(crate) async fn check(&self, key: &LockKey, answer_by: Moment) -> Result<()> {
         let reply = self.deployment.ask(&self.database, self.command_to_find(key), answer_by).await;
-        self.result_of(&reply.map_err(|failure| self.needs("the right find", failure))?).map(drop)
+        self.result_of(&reply.map_err(|failure| self.needs("the permission find", failure))?).map(drop)
     }
 
     fn command_to_find(&self, key: &LockKey) -> Document {
@@ -139,7 +139,7 @@ impl Collection {
             Ok(Some((stored, reading))) if stored.version == version => Swapped::Written(version, reading),
             Ok(present) => Swapped::Conflict(present),
             Err(Failure { code: Some(DUPLICATE_KEY), .. }) if expected.is_none() => Swapped::Conflict(None),
-            Err(failure) => return Err(self.needs("the rights find, insert and update", failure)),
+            Err(failure) => return Err(self.needs("the permissions find, insert and update", failure)),
         };
         match swapped {
             Swapped::Written(..) => self.marks.record_change(key),
@@ -200,7 +200,7 @@ impl Collection {
         let deletions: Vec<_> = documents.iter().map(deletion).collect();
         let command = doc! { "delete": &self.name, "deletes": deletions, "ordered": false };
         let reply = self.deployment.write(&self.database, command, self.deployment.answer_by()).await;
-        let reply = reply.map_err(|failure| self.needs("the right remove", failure))?;
+        let reply = reply.map_err(|failure| self.needs("the permission remove", failure))?;
         Ok(reply.body.get_i32("n").map_err(|_| strange_reply())?.unsigned_abs().into())
     }
 
@@ -244,7 +244,7 @@ impl Collection {
             "singleBatch": true,
         };
         let reply = self.deployment.read(&self.database, command, self.deployment.answer_by()).await;
-        let reply = reply.map_err(|failure| self.needs("the right find", failure))?;
+        let reply = reply.map_err(|failure| self.needs("the permission find", failure))?;
         let mut page = Vec::new();
         let mut last = None;
         for document in reply.documents()? {
@@ -275,7 +275,7 @@ impl Collection {
             return failure.error;
         }
         let message = format!(
-            "the client needs {rights} on the collection {}; log in as a user with the role readWrite on {}, or read if it only looks",
+            "the client needs {rights} on the collection {}; log in as a user with the role readWrite on {}, or read for read-only access",
             self.namespace(),
             self.database
         );

@@ -28,7 +28,7 @@ pub(crate) async fn diagnose(store: &StoreInner) -> Result<Diagnosis> {
     crate::index::diagnose(&mut diagnosis, store).await?;
     match ask(doc! { "connectionStatus": 1, "showPrivileges": true }).await {
         Ok(status) => rights(&mut diagnosis, store, &status.body),
-        Err(_) => diagnosis.unknown("rights", "the server does not show the user's rights"),
+        Err(_) => diagnosis.unknown("rights", "the server does not show the user's permissions"),
     }
     Ok(diagnosis)
 }
@@ -73,7 +73,7 @@ async fn chaining(diagnosis: &mut Diagnosis, store: &StoreInner, hello: &Documen
         Some(true) => diagnosis.warn("chaining", format!("the replica set allows chained replication, so {risk}")),
         None => diagnosis.unknown(
             "chaining",
-            format!("dlock needs the right replSetGetConfig to see whether replication may be chained, as by default; if so, {risk}"),
+            format!("dlock needs the permission replSetGetConfig to see whether replication may be chained, as by default; if so, {risk}"),
         ),
     }
 }
@@ -84,7 +84,7 @@ async fn eviction(diagnosis: &mut Diagnosis, store: &StoreInner) -> Result<()> {
         Ok((Some(warning), _) | (_, Some(warning))) => diagnosis.warn("eviction", warning),
         Err(error) if error.kind() == ErrorKind::Unauthorized => diagnosis.unknown(
             "eviction",
-            "without the rights listIndexes and listCollections, dlock can't look for a TTL index",
+            "without the permissions listIndexes and listCollections, dlock can't look for a TTL index",
         ),
         Err(error) => return Err(error),
     }
@@ -131,7 +131,7 @@ fn rights(diagnosis: &mut Diagnosis, store: &StoreInner, status: &Document) {
     let lacks: Vec<_> =
         lacks.into_iter().filter_map(|(lack, result)| Some(format!("{}, so {result}", lack?))).collect();
     if lacks.is_empty() {
-        diagnosis.ok("rights", "the user has all rights that dlock needs");
+        diagnosis.ok("rights", "the user has all permissions that dlock needs");
     } else {
         diagnosis.warn("rights", format!("{}; grant the role readWrite on {}", lacks.join("; "), store.locks.database));
     }

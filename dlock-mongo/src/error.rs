@@ -115,7 +115,9 @@ const WRONG_LOGIN: &str = "the server refused the credentials; check the user, t
 pub(crate) fn refused(code: i32, reason: &str) -> Error {
     let (kind, effect, message) = match code {
         // The reason quotes the whole command.
-        NOT_AUTHORIZED => return Error::new(ErrorKind::Unauthorized, "the user lacks a right; run `dlock doctor`"),
+        NOT_AUTHORIZED => {
+            return Error::new(ErrorKind::Unauthorized, "the user lacks a permission; run `dlock doctor`");
+        }
         18 => (ErrorKind::Unauthorized, Effect::NotApplied, WRONG_LOGIN),
         8_000 => {
             (ErrorKind::Unauthorized, Effect::NotApplied, "Atlas refused the request; check the user and its roles")

@@ -108,7 +108,7 @@ pub(crate) async fn add(locks: &Collection) -> Result<String> {
     };
     match add.await {
         Err(error) if error.kind() == ErrorKind::Unauthorized && is_large => {
-            Ok(format!("for fast listings, run `dlock init` with the rights listIndexes and createIndex\n{works}"))
+            Ok(format!("for fast listings, run `dlock init` with the permissions listIndexes and createIndex\n{works}"))
         }
         Err(error) if error.kind() == ErrorKind::Unauthorized => Ok(works),
         done => done,
@@ -172,7 +172,7 @@ pub(crate) async fn diagnose(diagnosis: &mut Diagnosis, store: &StoreInner) -> R
             diagnosis.warn("index", message);
         }
         Err(error) if error.kind() == ErrorKind::Unauthorized => {
-            diagnosis.unknown("index", "without the right listIndexes, dlock can't look for its index");
+            diagnosis.unknown("index", "without the permission listIndexes, dlock can't look for its index");
         }
         Err(error) => return Err(error),
     }

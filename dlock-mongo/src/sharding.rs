@@ -25,7 +25,7 @@ pub(crate) async fn check_shard_key(collection: &Collection, answer_by: Moment) 
 async fn check_indexes(collection: &Collection, answer_by: Moment) -> Result<()> {
     let indexes = indexes(collection, answer_by).await;
     let indexes = indexes.map_err(|failure| match failure.code {
-        Some(NOT_AUTHORIZED) => collection.needs("the right listIndexes, to check the shard key,", failure),
+        Some(NOT_AUTHORIZED) => collection.needs("the permission listIndexes, to check the shard key,", failure),
         _ => failure.error,
     })?;
     let mut whole = indexes.iter().filter(|index| !index.contains_key("partialFilterExpression"));

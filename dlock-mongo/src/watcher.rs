@@ -111,7 +111,7 @@ impl Shared {
             }
             let result = self.follow(cursor).await;
             self.close(cursor.take()).await;
-            match result.map_err(|failure| self.locks.needs("the right changeStream", failure)) {
+            match result.map_err(|failure| self.locks.needs("the permission changeStream", failure)) {
                 Ok(()) => {}
                 Err(error) if matches!(error.kind(), ErrorKind::Unauthorized | ErrorKind::Unsupported) => {
                     tracing::warn!(error = %error.chain(), "waiters poll, because MongoDB gives no change stream");

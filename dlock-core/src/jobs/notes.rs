@@ -121,7 +121,7 @@ impl JobNotes {
                 return Ok(answer);
             }
         }
-        Err(Error::new(ErrorKind::Unavailable, "other clients kept changing the job's note"))
+        Err(Error::new(ErrorKind::Unavailable, "other clients kept changing the job's history"))
     }
 
     /// Repeats [`try_change`](Self::try_change) for up to `op_timeout`.

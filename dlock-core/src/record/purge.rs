@@ -162,7 +162,7 @@ impl Purger {
                 Ok(deleted) => tracing::debug!(store = store.name(), deleted, "purged the records of unused locks"),
                 Err(error) => {
                     let advice = match error.kind() {
-                        ErrorKind::Unauthorized => "purge_after needs the rights to list and to delete them",
+                        ErrorKind::Unauthorized => "purge_after needs the permissions to list and to delete them",
                         _ => "trying again later",
                     };
                     tracing::warn!(store = store.name(), error = %error.chain(), "the records of unused locks stay; {advice}");

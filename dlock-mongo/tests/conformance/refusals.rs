@@ -56,7 +56,7 @@ pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
     let reader = connect(&reader_url).await.unwrap();
     add_idle_locks(&root).await;
     let done = registry().init(&reader_url.parse().unwrap()).await.unwrap().unwrap();
-    assert!(done.contains("with the rights listIndexes and createIndex"), "{done}");
+    assert!(done.contains("with the permissions listIndexes and createIndex"), "{done}");
     assert_error(use_lock(&reader, "one").await, Unauthorized, "insert and update on the collection test.dlock_locks");
     // The server quotes the beginning of each text in its refusal, and cuts one of these keys within a character.
     for start in ["", "a", "ab"] {
@@ -78,7 +78,7 @@ pub(crate) async fn missing_rights_and_wrong_passwords_are_named() {
     let roles = [doc! { "role": "readWrite", "db": "test" }];
     run(&root, "admin", doc! { "createUser": "app", "pwd": "a/b@c:%", "roles": roles.to_vec() }).await;
     let app = connect(&format!("{url}&authSource=admin&user=app&password_file={}", file.display())).await.unwrap();
-    assert_finding(&app, "rights", Sound, "all rights").await;
+    assert_finding(&app, "rights", Sound, "all permissions").await;
     let guard = app.lock("one").acquire().await.unwrap();
     let waiter = tokio::spawn(least.lock("one").acquire());
     until("the waiter is queued", async || reader.inspect("one").await.unwrap().waiters.is_some()).await;
