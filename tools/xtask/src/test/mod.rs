@@ -53,7 +53,7 @@ const TEST_THREADS: &str = "4";
 /// The programs that run the whole conformance suite at the short level.
 const WHOLE_SUITE: [&str; 4] =
     ["dlock-conformance/memory", "dlock-etcd/conformance", "dlock-redis/conformance", "dlock-zk/conformance"];
-/// The programs that run the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`].
+/// The programs that run the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`] and `pressure`.
 const QUICK_SUITE: [&str; 3] = ["dlock-dynamo/conformance", "dlock-local/conformance", "dlock-sql/postgres"];
 /// The programs whose servers or drivers need the most CPU time. At the short level, they run the quick cases of [`RECORD_GROUPS`].
 const COSTLY: [&str; 4] =
@@ -262,10 +262,11 @@ fn test_command(built: &Built, options: &Test) -> Command {
     let mut command = Command::new(&built.path);
     command.current_dir(&built.folder).env("CARGO_MANIFEST_DIR", &built.folder);
     command.arg(if options.full { "--include-ignored".to_owned() } else { format!("--skip={CROWD}") });
+    let with_pressure = format!("{WHOLE_GROUPS},pressure");
     let (is_quick, groups, slow) = match built.name.as_str() {
         name if options.full || WHOLE_SUITE.contains(&name) => ("0", String::new(), ""),
         name if COSTLY.contains(&name) => ("1", RECORD_GROUPS.to_owned(), ""),
-        name if QUICK_SUITE.contains(&name) => ("1", String::new(), WHOLE_GROUPS),
+        name if QUICK_SUITE.contains(&name) => ("1", String::new(), &*with_pressure),
         name if NO_FURTHER_STORE.contains(&name) => ("1", QUICK_GROUPS.to_owned(), ""),
         _ => ("1", format!("{QUICK_GROUPS},{WHOLE_GROUPS}"), WHOLE_GROUPS),
     };
