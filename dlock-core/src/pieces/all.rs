@@ -4,9 +4,10 @@ use super::all_guard::release;
 use super::into_lock::{IntoLock, add_settings, check_client};
 use super::scope_wait::wait_inside;
 use crate::api::acquire::{MAX_EXPIRED, expired_too_often};
+use crate::client::machine::FIRST_ANSWER;
 use crate::client::retry::Stake;
 use crate::client::watchdog::while_polled;
-use crate::{AllGuard, AllHeld, Error, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
+use crate::{AllGuard, AllHeld, Effect, Error, HolderId, Lock, LockGuard, Locks, Mode, Moment, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesOrdered;
 use std::collections::BTreeMap;
@@ -118,7 +119,9 @@ impl AllLocks {
         async move {
             let limit = this.parts.iter().filter_map(|lock| lock.0.wait_at_most).min();
             let time_up = limit.map(|limit| this.locks.clock().now() + limit);
-            this.attempt(limit, |attempt| attempt.wait(time_up)).await
+            // A limit of zero means one attempt, which has all of `op_timeout`.
+            let tried_by = if limit == Some(Duration::ZERO) { Moment::MAX } else { time_up.unwrap_or(Moment::MAX) };
+            this.attempt(limit, |attempt| attempt.wait(time_up, tried_by)).await
         }
     }
 
@@ -270,7 +273,7 @@ struct Attempt {
 }
 
 impl Attempt {
-    async fn wait(mut self, time_up: Option<Moment>) -> Result<AllGuard> {
+    async fn wait(mut self, time_up: Option<Moment>, tried_by: Moment) -> Result<AllGuard> {
         let mut losses = 0;
         // The first lock is requested alone. Calls for the same locks then meet there, and don't take a part each.
         let mut together = 0;
@@ -286,7 +289,7 @@ impl Attempt {
                 }
             }
             let sent = self.wanted[0].0.client.store.clock.now();
-            match self.try_next(together).await {
+            match self.try_next(together, tried_by).await {
                 Err(error) if !self.waits_after(&error, sent, time_up) => return self.fail(error).await,
                 Ok(true) if together > 0 => together = together.saturating_mul(GROWTH),
                 _ => {
@@ -307,10 +310,13 @@ impl Attempt {
     fn waits_after(&self, error: &Error, sent: Moment, time_up: Option<Moment>) -> bool {
         let store = &self.wanted[0].0.client.store;
         let now = store.clock.now();
-        if error.may_pass() {
-            error.is_unanswered(now.since(sent), store.settings.op_timeout) && time_up.is_none_or(|end| now < end)
-        } else {
-            store.retry(Stake::Wait, Moment::MAX).outlasts(error)
+        if !error.may_pass() {
+            return store.retry(Stake::Wait, Moment::MAX).outlasts(error);
+        }
+        match time_up {
+            Some(end) if now >= end => false,
+            Some(_) if store.settings.wait_through_outages => true,
+            _ => error.is_unanswered(now.since(sent), store.settings.op_timeout),
         }
     }
 
@@ -322,7 +328,7 @@ impl Attempt {
 
     async fn try_once(mut self) -> Result<Option<AllGuard>> {
         for together in [1, usize::MAX] {
-            match self.try_next(together).await {
+            match self.try_next(together, Moment::MAX).await {
                 Ok(true) => {}
                 Ok(false) => {
                     self.keep_first(0).await;
@@ -349,7 +355,9 @@ impl Attempt {
     }
 
     /// Tries the next `count` locks together. Keeps those before the first one that others hold, and returns whether it has kept all.
-    async fn try_next(&mut self, count: usize) -> Result<bool> {
+    ///
+    /// After `tried_by`, it goes on only while answers keep coming.
+    async fn try_next(&mut self, count: usize, tried_by: Moment) -> Result<bool> {
         let next = self.guards.len()..self.wanted.len().min(self.guards.len().saturating_add(count));
         let is_bulk = next.len() > GROWTH;
         let try_one = |index| {
@@ -357,10 +365,16 @@ impl Attempt {
             lock.0.is_bulk = is_bulk;
             lock.try_acquire()
         };
-        let tried: Vec<_> = next.map(try_one).collect::<FuturesOrdered<_>>().collect().await;
+        let mut tries: FuturesOrdered<_> = next.clone().map(try_one).collect();
         let mut outcome = Ok(true);
         let mut beyond = Vec::new();
-        for one in tried {
+        for lock in &self.wanted[next] {
+            let store = &lock.0.client.store;
+            let answer_by = tried_by.max(store.clock.now() + FIRST_ANSWER);
+            let Some(one) = store.clock.timeout_at(answer_by, tries.next()).await.flatten() else {
+                let key = lock.0.queue_settings()?.key;
+                return outcome.and(Err(store.in_context(Error::no_answer(Effect::Unknown), "acquire", &key)));
+            };
             match one {
                 Ok(Some(guard)) if matches!(outcome, Ok(true)) => self.guards.push(guard),
                 Ok(Some(guard)) => beyond.push(guard),

@@ -103,7 +103,7 @@ impl AnyLock {
     /// Cancel-safe: a dropped future leaves no lock behind.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Self::acquire), except `TimedOut`.
+    /// The same errors as [`acquire`](Self::acquire), except `TimedOut`. If the request for one lock fails, the later ones are not tried.
     pub fn try_acquire(&self) -> impl Future<Output = Result<Option<LockGuard>>> + Send + use<> {
         let this = self.clone();
         async move {

@@ -3,7 +3,7 @@
 use super::store::Faulty;
 use super::{FOR_EVER, REFUSALS, assert_seconds};
 use crate::support::{Hooked, SECOND, Step};
-use dlock_core::ErrorKind::{InvalidConfig, Unauthorized};
+use dlock_core::ErrorKind::{InvalidConfig, Unauthorized, Unavailable};
 use dlock_core::memory::Memory;
 use dlock_core::record::RecordStore;
 use dlock_core::{Error, Locks};
@@ -126,4 +126,27 @@ async fn one_refusal_does_not_let_an_adopter_skip_the_steps() {
     store.pass(5 * SECOND).await;
     assert!(!adopting.is_finished());
     assert_eq!(owner.inspect("a/dlock-steps").await.unwrap().waiters.unwrap().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_waits_through_the_outage_of_a_later_key() {
+    let store = Faulty::new();
+    let locks = store.builder().wait_through_outages(true).build().unwrap();
+    store.fail_keys("b", Unavailable, 10 * SECOND);
+    let (guard, time) = store.timed(locks.all(["a", "b", "c"]).wait_at_most(60 * SECOND).acquire()).await;
+    assert!(guard.unwrap().is_valid());
+    assert_seconds(time, 10.0..=13.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_keeps_its_limit_if_a_later_key_gets_no_answer() {
+    let store = Faulty::new();
+    let locks = store.new_client();
+    store.lose_replies(1..2);
+    let (guard, time) = store.timed(locks.all(["a", "b", "c"]).wait_at_most(SECOND / 2).acquire()).await;
+    let error = guard.unwrap_err();
+    assert_eq!((error.kind(), error.key().unwrap().as_str()), (Unavailable, "b"), "{error}");
+    assert_seconds(time, 0.5..=0.6);
+    store.pass(6 * SECOND).await;
+    assert!(store.healthy_client().all(["a", "b", "c"]).try_acquire().await.unwrap().is_some());
 }
