@@ -90,7 +90,8 @@ impl<S: SessionStore> SessionPool<S> {
         let opened = self.clock.timeout_at(answer_by, self.get_or_open(ttl, number)).await;
         let ready = async {
             let session = opened.unwrap_or_else(|| {
-                Err(Error::new(ErrorKind::Unavailable, "the store did not open a session in time"))
+                // Only this connection may be dead (rule K7).
+                Err(Error::new(ErrorKind::Unavailable, "the store did not open a session in time").of_read())
             })?;
             session.ensure_time_left(answer_by).await?;
             Ok(session)

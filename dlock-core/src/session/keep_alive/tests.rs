@@ -467,3 +467,19 @@ async fn waiter_whose_session_ended_queues_again_under_a_new_id() {
     let Attempt::Acquired(next) = waiter.await.unwrap().unwrap() else { panic!("the request was not cancelled") };
     assert_eq!((next.holder(), next.deadline().cause()), (waiting.holder(), None));
 }
+
+#[tokio::test]
+async fn silence_while_a_session_opens_is_an_unanswered_request() {
+    let store = FakeStore::new();
+    let clock = Clock::manual();
+    let request = request("a");
+    let limit = request.op_timeout();
+    let backend = SessionBackend::new(store.clone(), clock.clone(), 2 * limit);
+    store.change(|state| state.is_silent = true);
+    let (acquired, ()) = tokio::join!(backend.acquire(&request), async {
+        store.wait_until(|state| state.count("open") == 1).await;
+        clock.advance(limit);
+    });
+    let error = acquired.unwrap_err();
+    assert!(error.is_unanswered(limit, limit) && error.effect() == Effect::NotApplied, "{error:?}");
+}
