@@ -320,9 +320,9 @@ impl<T, L: Clone> Machine<T, L> {
     fn tokens(&self) -> u32 {
         let waiters = self.waiters.len() as u64;
         let tokens = match self.rules.mode {
-            _ if self.rules.local_window.is_zero() => 1,
             // No later task may join a shared lease.
             Mode::Shared => waiters.min(TOKENS.1),
+            Mode::Exclusive if self.rules.local_window.is_zero() => 1,
             // More tasks may arrive, so ask for more than the last lease needed.
             Mode::Exclusive if waiters > 1 || self.leases.len() > 0 => {
                 (self.leases.used_tokens() * 4).max(waiters).clamp(TOKENS.0, TOKENS.1)

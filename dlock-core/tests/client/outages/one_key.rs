@@ -182,3 +182,11 @@ async fn slow_store_is_not_reported_as_other_holders() {
         assert_eq!((first.is_ok(), second.unwrap_err().kind()), (true, ErrorKind::Unavailable));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn readers_get_a_free_lock_together_without_a_local_window() {
+    let store = remote(ROUND_TRIP);
+    let lock = store.builder().local_window(Duration::ZERO).build().unwrap().lock("a").shared();
+    let (_guards, time) = together(&store, (0..100).map(|_| lock.acquire())).await;
+    assert!(time <= 4 * ROUND_TRIP, "{time:?}");
+}
