@@ -29,6 +29,8 @@ const SETTLING: f64 = 2.0;
 /// Calls that begin this many seconds after the overload should succeed.
 const RECOVERY: f64 = 5.0;
 const AFTERWARDS: f64 = 8.0;
+/// An HTTP client closes an idle connection within this time.
+const REST: Duration = Duration::from_secs(100);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Overload {
@@ -84,6 +86,7 @@ impl Overload {
         calls.tally.recovered_at = Some(Instant::now());
         calls.send(CALM * self.capacity, AFTERWARDS).await?;
         calls.finish().await?;
+        sleep(REST).await;
         let row = json!({
             "store": store,
             "load": load,
