@@ -52,10 +52,11 @@ async fn purge_spares_notes_and_records_that_were_written_since() {
         let store = store(&servers[0]).await;
         let backend = NatsBackend::with_store(store.clone());
         let name = LockKey::new("idle").unwrap();
-        assert!(backend.notes().unwrap().swap_note(&name, None, "done").await.unwrap());
+        // A cluster may not serve a new bucket at once. Only a client repeats its request, so it goes first.
         let locks = Locks::new(NatsBackend::with_store(store.clone())).unwrap();
         let token = locks.lock("idle").run(async |held| held.token()).await.unwrap();
         locks.lock("taken").run(async |_| ()).await.unwrap();
+        assert!(backend.notes().unwrap().swap_note(&name, None, "done").await.unwrap());
         let unused =
             async |seconds| store.scan_unused("", Duration::from_secs(seconds)).try_collect::<Vec<_>>().await.unwrap();
         assert!(unused(3_600).await.is_empty());
