@@ -46,7 +46,7 @@ enum State {
 }
 
 const BUILDING: &str =
-    "the server is still building the index for listings, which read every document until it has finished";
+    "the server is still building the index for listings; until it has finished, listings read every document";
 
 async fn state(locks: &Collection) -> Result<State> {
     let answer_by = locks.deployment.answer_by();

@@ -10,7 +10,7 @@ use crate::swap::Swap;
 use crate::take::{self, TakeArgs};
 use async_trait::async_trait;
 use dlock_core::record::gate::{Entered, Gate, Gates, LONGEST_HOLD, MAX_TAKES, Take, Then, Visit};
-use dlock_core::record::{Change, SwapOutcome};
+use dlock_core::record::{Change, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, LockKey, Moment, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -52,6 +52,18 @@ impl<DB: Dialect> SqlGates<DB> {
             }
             _ => Err(self.table.explain(error, Caller::Store)),
         }
+    }
+
+    /// Fails if the gate is closed only because its owner waits for a locked row. The caller would otherwise report a busy lock (rule G5).
+    async fn check_row(&self, entered: Entered<i64>, take: &Take, visit: &Visit) -> Result<Option<Entered<i64>>> {
+        let LockTable { connections, sql, .. } = &*self.table;
+        if is_closed_without_a_holder(&entered) {
+            let args = TakeArgs::new(take, visit);
+            if let Err(error) = connections.run(&sql.gate.await_row, &args.args(), visit.answer_by).await {
+                return self.failed(error);
+            }
+        }
+        Ok(Some(entered))
     }
 
     /// Sends the statement in a task of its own. If the caller has gone by the reply, the gate opens at once.
@@ -100,7 +112,7 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
                 // A record that dlock can't read is not idle, so the statement has not changed it.
                 let found = snapshot(reply.rows.last().ok_or_else(no_row)?, sent)?;
                 let gate = passed.id.map(|_| Box::new(passed) as Box<dyn Gate<i64>>);
-                return Ok(Some(Entered::new(gate, found)));
+                return self.check_row(Entered::new(gate, found), take, visit).await;
             }
             Err(error) => error,
         };
@@ -109,7 +121,14 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
     }
 
     async fn take_where_open(&self, takes: &[(Take, Visit)]) -> Result<Vec<Result<Option<Entered<i64>>>>> {
-        let [(take, visit)] = takes else { return take::many(&self.table, takes).await };
+        let [(take, visit)] = takes else {
+            let mut replies = take::many(&self.table, takes).await?;
+            // A wait for one row would delay the other keys, so such a request goes on in its record.
+            for entered in replies.iter_mut().flatten() {
+                entered.take_if(|entered| is_closed_without_a_holder(entered));
+            }
+            return Ok(replies);
+        };
         let entered = take::one(&self.table, take, visit).await.unwrap_or_else(|error| {
             // A trigger or a constraint may have refused only this key.
             if is_refused(&error) && classify(&error).0 == Problem::Other {
@@ -121,12 +140,22 @@ impl<DB: Dialect> Gates<i64> for SqlGates<DB> {
             }
             self.failed(error)
         });
-        Ok(vec![entered])
+        Ok(vec![match entered {
+            Ok(Some(entered)) => self.check_row(entered, take, visit).await,
+            other => other,
+        }])
     }
 
     fn max_takes(&self) -> usize {
         if self.table.updates_many.load(Ordering::Relaxed) { MAX_TAKES } else { 1 }
     }
+}
+
+/// A busy lock also has no holder between two holds, but its last token, which is a time, is then recent (rule F1).
+fn is_closed_without_a_holder(entered: &Entered<i64>) -> bool {
+    let Snapshot { record, version: Some(_), reading: Some(now), .. } = &entered.snapshot else { return false };
+    let since_grant = Duration::from_micros(now.unix_micros.saturating_sub(record.last_token));
+    entered.is_closed && since_grant > LONGEST_HOLD * 2 && record.holders.iter().all(|holder| holder.expires < now.at)
 }
 
 /// The session of an answered request. Other statements may borrow its connection until the gate opens.

@@ -68,7 +68,8 @@ impl State {
     }
 }
 
-const BUILDING: &str = "another session is building the index for listings, which read every row until it has finished";
+const BUILDING: &str =
+    "another session is building the index for listings; until it has finished, listings read every row";
 
 pub(crate) struct Index<'a, DB: SqlDatabase> {
     table: &'a LockTable<DB>,

@@ -80,6 +80,8 @@ pub struct GateStatements {
     /// Like `take` for up to `MAX_TAKES` keys, with one row for each. It skips rows that other transactions have locked, and inserts in the order
     /// of the keys, so two such statements can't wait for each other. Argument: a JSON array with one object per take.
     pub take_many: String,
+    /// Waits until no other transaction has locked the row. It has the arguments of `look`.
+    pub await_row: String,
     /// Like [`Statements::update`], but changes the column `changed` only once per minute (rule G2).
     pub update: String,
     /// Like `update`, and opens the gate if it has written the row.

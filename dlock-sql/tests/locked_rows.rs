@@ -73,6 +73,23 @@ async fn locked_row_fails_only_its_own_key_in_mariadb() {
     locked_row_fails_only_its_own_key(&server, &server.url()).await;
 }
 
+/// While one client waits for the row, the others find its gate closed.
+#[tokio::test(flavor = "multi_thread")]
+async fn locked_row_is_no_busy_lock_for_several_clients() {
+    for server in Server::both() {
+        let url = format!("{}?create=true&op_timeout=30s", server.url());
+        let clients = join_all([(); 3].map(async |()| connect(&url).await.unwrap())).await;
+        use_lock(&clients[0], "stuck").await.unwrap();
+        let _transaction = uncommitted(&server, "DELETE FROM dlock_locks WHERE dlock_locks.key = 'stuck'").await;
+        // Just after a grant, the lock counts as busy.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let waits = clients.iter().map(|locks| locks.lock("stuck").wait_at_most(Duration::from_secs(2)).acquire());
+        for error in join_all(waits).await.into_iter().map(Result::unwrap_err) {
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "nobody has held the lock: {error}");
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_table_keeps_no_statement_of_a_client_that_has_gone() {
     let check = async |server: Server| {

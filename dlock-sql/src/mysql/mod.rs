@@ -164,6 +164,7 @@ fn gate_statements(table: &str, full_name: &str, update: impl Fn(&str) -> String
         wait: pass,
         take: format!("SET @dlock_passed = IS_FREE_LOCK({gate}) <=> 1, @dlock_token = {MICROS}; {take}"),
         take_many: take_many(table, full_name),
+        await_row: format!("SELECT version FROM {table} WHERE `key` = $6 FOR UPDATE"),
         update,
         update_and_open_unflushed: update_and_open.clone(),
         update_and_open,

@@ -189,6 +189,7 @@ fn gate_statements(table: &str) -> GateStatements {
         wait: take(&wait, &pass),
         take: take("", &format!(" WHERE pg_try_advisory_xact_lock({gate})")),
         take_many: take_many(table, &gate_of("name")),
+        await_row: format!("SELECT version FROM {table} WHERE key = $6 FOR UPDATE"),
         update: update(table, SELDOM_CHANGED, "NULL::text"),
         update_and_open: update(table, SELDOM_CHANGED, &open(&gate)),
         // The next waiter stands still during this statement. The record becomes idle, so there is nobody to notify.
