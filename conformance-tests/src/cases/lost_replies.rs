@@ -387,7 +387,9 @@ async fn waiter_that_gives_up_on_a_bad_connection_leaves_nothing(context: CaseCo
 async fn queued_with_limit(context: &CaseContext, locks: &Locks, direct: &Client, part: &str) -> (Duration, Acquire) {
     let mut limit = Duration::from_millis(300);
     loop {
-        match queued_call(context, direct, part, &locks.lock(context.name(part)).wait_at_most(limit)).await {
+        // With the same margin, the call would take a late answer to the previous one for its own (rule T5).
+        let lock = locks.lock(context.name(part)).margin(limit / 300).wait_at_most(limit);
+        match queued_call(context, direct, part, &lock).await {
             Ok(waiting) => return (limit, waiting),
             Err(error) if limit >= PATIENCE => failed("a wait that is not in the queue yet", &error),
             Err(_) => limit *= 5,
