@@ -10,8 +10,7 @@ use std::time::{Duration, Instant};
 const RUN: Duration = Duration::from_secs(45);
 
 macro_rules! on_stores {
-    ($($(#[$condition:meta])* $store:ident),*) => {$(
-        $(#[$condition])*
+    ($($store:ident),*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         #[ignore = "full: takes two minutes"]
         async fn $store() {
@@ -20,12 +19,7 @@ macro_rules! on_stores {
     )*};
 }
 
-on_stores!(
-    postgres,
-    mariadb,
-    #[cfg(feature = "mongo")]
-    mongo
-);
+on_stores!(postgres, mariadb, mongo);
 
 async fn standbys_cost_their_own_replica_no_lock(name: &str) {
     /// Each test needs a whole core.
