@@ -212,7 +212,7 @@ impl Deployment {
                 Some(Err(error)) => Err(Failure::from(error)),
                 None => Err(no_answer().into()),
             };
-            this.observe(generation, result.as_ref().err());
+            this.observe(generation, sent, result.as_ref().err());
             result
         });
         match self.clock.timeout_at(answer_by, task).await {
@@ -228,7 +228,7 @@ impl Deployment {
 
     /// Replaces a client that has an old password, lacks an API version, or gets no replies. The driver would try its dead connections
     /// one by one, and waits for a handshake without a time limit.
-    fn observe(&self, generation: u64, failure: Option<&Failure>) {
+    fn observe(&self, generation: u64, sent: Moment, failure: Option<&Failure>) {
         let mut state = locked(&self.state);
         // The requests of an earlier client say nothing about the present one.
         if state.generation != generation {
@@ -238,7 +238,10 @@ impl Deployment {
             state.silent_since = None;
         }
         let (Some(Failure { code, error }), Source::Own(own)) = (failure, &state.source) else { return };
-        let is_silent = state.silent_since.is_some_and(|since| self.clock.now().since(since) >= self.op_timeout / 2);
+        // A server that has answered during this request is only slow, and a new client would first have to connect (rule K1).
+        let is_silent = state
+            .silent_since
+            .is_some_and(|since| since <= sent && self.clock.now().since(since) >= self.op_timeout / 2);
         let is_useless = match error.kind() {
             _ if own.lacks_api_version(*code) => true,
             ErrorKind::Unauthorized if code.is_none() => own.has_old_password(),

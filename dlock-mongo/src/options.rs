@@ -27,8 +27,9 @@ pub(crate) async fn client_options(
     options.max_pool_size = Some(POOL_SIZE);
     options.max_connecting = Some(MAX_CONNECTING);
     // These limits end before the request's, so that the error has a cause, and says that nothing was written.
-    options.connect_timeout = Some(op_timeout * 3 / 4);
     options.server_selection_timeout = Some(op_timeout * 3 / 4);
+    // The driver also drops a server whose heartbeat is this late, so a slow reply must fit in (rule K1).
+    options.connect_timeout = Some(op_timeout * 9 / 10);
     Ok(options)
 }
 
