@@ -29,6 +29,17 @@ use std::time::{Duration, SystemTime};
 /// wait. With only one token, these tasks would have to wait for all other clients a second time.
 pub(super) const MIN_TOKENS_WHEN_QUEUED: u32 = 64;
 
+/// What a request knows about its own entry in the record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// The store has confirmed no entry during this call.
+    Unconfirmed,
+    /// The entry is in the queue, and counts from this moment.
+    QueuedSince(Moment),
+    /// The record has granted a lease that must be extended before its use.
+    Granted,
+}
+
 /// A [`LockBackend`] for any [`RecordStore`], with exclusive locks, shared locks and permits. Clones share one cache of records.
 #[derive(Debug)]
 pub struct RecordBackend<S: RecordStore>(Arc<RecordUpdater<S>>);
@@ -52,19 +63,33 @@ impl<S: RecordStore> RecordBackend<S> {
 
     /// Sends a request to acquire the lock, or to refresh a queue entry. Returns `None` if it was cancelled, or if the writes of
     /// other clients have left no room for it. `grants` is how often the request has seen the lock go to others.
+    ///
+    /// A refresh that finds its entry among the holders changes nothing, and answers `Queued` with that record.
     async fn request(
         &self,
         request: &Request,
         kind: AcquireKind,
+        standing: Standing,
         gate: Option<&PassedGate<S>>,
         grants: usize,
     ) -> Result<Option<Updated<AcquireOutcome, S::Version>>> {
         let entry = Entry::of(request, self.0.store.origin());
-        let purpose = if request.is_bulk { Purpose::BulkAcquire(entry.ttl()) } else { Purpose::Acquire(entry.ttl()) };
+        let purpose = match standing {
+            // The whole queue waits for this write, so it must not pause like that of a waiter (rule E7).
+            Standing::Granted => Purpose::Renew(entry.ttl()),
+            _ if request.is_bulk => Purpose::BulkAcquire(entry.ttl()),
+            _ => Purpose::Acquire(entry.ttl()),
+        };
         let answer_by = self.0.clock.now() + request.op_timeout();
         let refresh_interval = queue_ttl(entry.ttl()) / 3;
         let updater = self.0.clone();
         let acquire = move |record: &mut super::Record, view: &ExpiryView| {
+            // The writes of other waiters could defeat this one until the unused lease has expired (rule E6).
+            if matches!(standing, Standing::QueuedSince(_))
+                && record.holder(&entry.id).is_some_and(|holder| !view.is_expired(&entry.id, holder.expires))
+            {
+                return AcquireOutcome::Queued;
+            }
             // `Try` does not create a queue entry, but still refreshes an existing one.
             let is_full =
                 kind == AcquireKind::Enqueue && record.queue.len() >= updater.max_queue(refresh_interval, grants);
@@ -224,7 +249,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
         let Updated { answer, snapshot, view, sent, .. } =
-            self.request(request, AcquireKind::Try, None, 0).await?.ok_or_else(crowded)?;
+            self.request(request, AcquireKind::Try, Standing::Unconfirmed, None, 0).await?.ok_or_else(crowded)?;
         Ok(match answer {
             AcquireOutcome::Granted(holder) => {
                 Attempt::Acquired(self.lease(request, &holder, sent, holder.entry.ttl(), None))
@@ -237,8 +262,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
         let mut kind = if request.was_queued() { AcquireKind::Refresh } else { AcquireKind::Enqueue };
         let held = || Attempt::Held(request.last_seen().unwrap_or_else(|| LockInfo::free(request.key().clone())));
         let entrance = Box::pin(self.0.enter(request)).await?;
-        // Whether the record has granted a lease that the next request must extend.
-        let mut is_granted = matches!(entrance, Entrance::Taken(..));
+        let mut standing = Standing::Unconfirmed;
         let mut gate = match entrance {
             Entrance::Taken(taken, mut gate) => match self.lease_after_wait(request, &taken, &mut gate) {
                 Some(lease) => return Ok(Attempt::Acquired(lease)),
@@ -246,6 +270,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                     // From now on, the record has an entry that must be removed after a failure.
                     request.report_queued(None);
                     kind = AcquireKind::Refresh;
+                    standing = Standing::Granted;
                     gate
                 }
             },
@@ -260,13 +285,14 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
             // The first request has had its turn in the client.
             let mut turn = None;
             if request.was_queued() {
+                let is_granted = standing == Standing::Granted;
                 tokio::select! {
                     biased;
                     slot = Box::pin(self.0.waiter_turns.wait(request, &subscription, is_granted)) => turn = Some(slot),
                     () = request.cancel().fired() => break,
                 }
             }
-            let updated = self.request(request, kind, gate.as_ref(), grants).await?;
+            let updated = self.request(request, kind, standing, gate.as_ref(), grants).await?;
             if updated.is_none() && request.cancel().is_fired() {
                 break;
             }
@@ -284,9 +310,23 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                 AcquireOutcome::NotFound => {
                     subscription = self.0.notifier.subscribe(request.restart_with_new_id());
                     kind = AcquireKind::Enqueue;
+                    standing = Standing::Unconfirmed;
                     continue;
                 }
-                AcquireOutcome::Queued => AcquireKind::Refresh,
+                AcquireOutcome::Queued => {
+                    if let Standing::QueuedSince(sent) = standing
+                        && let Some(holder) = updated.snapshot.record.holder(&request.holder())
+                    {
+                        let taken = Taken { holder: holder.clone(), sent, ttl: queue_ttl(request.ttl().get()) };
+                        if let Some(lease) = self.lease_after_wait(request, &taken, &mut gate) {
+                            return Ok(Attempt::Acquired(lease));
+                        }
+                        standing = Standing::Granted;
+                        continue;
+                    }
+                    standing = Standing::QueuedSince(updated.sent);
+                    AcquireKind::Refresh
+                }
                 // `Held` means that the queue is full, so try again after a pause. `ModeConflict` never reaches this point, because
                 // `Self::request` turns it into an error.
                 AcquireOutcome::Held | AcquireOutcome::ModeConflict(_) => AcquireKind::Enqueue,
@@ -316,9 +356,11 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                 () = request.cancel().fired() => None,
                 taken = granted => taken?,
             };
-            is_granted = taken.is_some();
-            if let Some(lease) = taken.and_then(|taken| self.lease_after_wait(request, &taken, &mut gate)) {
-                return Ok(Attempt::Acquired(lease));
+            if let Some(taken) = taken {
+                match self.lease_after_wait(request, &taken, &mut gate) {
+                    Some(lease) => return Ok(Attempt::Acquired(lease)),
+                    None => standing = Standing::Granted,
+                }
             }
         }
         if request.was_queued() {

@@ -48,6 +48,9 @@ type Attempted<T, V> = Option<(Outcome<V>, T)>;
 impl<'a, S: RecordStore> Update<'a, S> {
     pub(super) fn new(updater: &'a Arc<RecordUpdater<S>>, key: &LockKey, purpose: Purpose, answer_by: Moment) -> Self {
         let (writer, first_round) = updater.writers.of(key);
+        if purpose == Purpose::Remove || purpose.is_release() {
+            writer.set_gives_up(purpose == Purpose::Remove);
+        }
         let terms = Terms::new(purpose, first_round, answer_by);
         Self { updater, writer, purpose, terms, gate: None, acquisition: None, cancel: None, is_repeated: false }
     }

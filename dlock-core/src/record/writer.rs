@@ -54,7 +54,7 @@ pub(super) struct Writers<V> {
 
 struct Keys<V> {
     in_use: FastMap<LockKey, Weak<Writer<V>>>,
-    /// The states of the writers that have ended with a joint round. All its members end before the first of their next changes comes.
+    /// The states of the writers that have ended, although their next change may follow without a break: see `is_joint` and `gives_up`.
     resting: LruCache<LockKey, State<V>>,
 }
 
@@ -74,6 +74,8 @@ struct State<V> {
     writes_until_gap: u32,
     /// Whether the newest round has several members, whose next changes will come together.
     is_joint: bool,
+    /// Whether the client has left the queue since its last release. A loop of short waits has no hold that could be stretched (rule E12).
+    gives_up: bool,
     /// The record after a refused write.
     known: Option<Known<V>>,
     waiting: Vec<Member<V>>,
@@ -151,6 +153,7 @@ impl<V> State<V> {
             usual: Duration::ZERO,
             writes_until_gap: WRITES_IN_A_ROW,
             is_joint: false,
+            gives_up: false,
             known: None,
             waiting: Vec::new(),
         }
@@ -202,6 +205,10 @@ impl<V: Send + Sync> Writer<V> {
     /// Waits for a turn, for a request that shares no round.
     pub(super) async fn turn(self: &Arc<Self>, patience: Patience) -> Turn<V> {
         self.when_free(patience, |state, now| self.begin(state, now)).await
+    }
+
+    pub(super) fn set_gives_up(&self, gives_up: bool) {
+        locked(&self.state).gives_up = gives_up;
     }
 
     pub(super) fn add(&self, member: Member<V>) {
@@ -295,7 +302,7 @@ impl<V> Drop for Writer<V> {
         }
         keys.in_use.remove(&self.key);
         if let Ok(state) = self.state.get_mut()
-            && state.is_joint
+            && (state.is_joint || state.gives_up)
         {
             keys.resting.put(self.key.clone(), State { known: None, waiting: Vec::new(), ..*state });
             if keys.resting.len() > MAX_RESTING {

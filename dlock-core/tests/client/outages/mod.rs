@@ -5,6 +5,7 @@
 mod events;
 mod holders;
 mod one_key;
+mod rivals;
 mod service;
 mod store;
 mod table;
