@@ -3,6 +3,7 @@
 use super::log::{Log, MAIN};
 use super::weight::Weight;
 use crate::shell::{TaskResult, at, interrupted};
+use dlock_fixtures::program;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::fs::File;
 use std::os::unix::process::CommandExt;
@@ -83,8 +84,35 @@ struct Process(Child);
 impl Drop for Process {
     fn drop(&mut self) {
         let _ = kill_process_group(Pid::from_child(&self.0), Signal::KILL);
+        // A program that has only just started has no group yet.
+        let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Returns a command that runs in a new session, or at least in a new process group.
+///
+/// Linux usually divides the CPU time among sessions first. In a shared one, a program's crowd would starve the servers of the others.
+fn isolated(original: &Command) -> Command {
+    let mut command;
+    if let Some(setsid) = program("setsid") {
+        command = Command::new(setsid);
+        command.arg(original.get_program());
+    } else {
+        command = Command::new(original.get_program());
+        command.process_group(0);
+    }
+    command.args(original.get_args());
+    if let Some(folder) = original.get_current_dir() {
+        command.current_dir(folder);
+    }
+    for (name, value) in original.get_envs() {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    command
 }
 
 struct Running {
@@ -137,11 +165,11 @@ impl Runner {
         Ok(ended)
     }
 
-    fn start(&self, mut job: Job, extension: &str) -> TaskResult<Running> {
+    fn start(&self, job: Job, extension: &str) -> TaskResult<Running> {
         let file = self.logs.join(format!("{}.{extension}", job.name.replace('/', ".")));
         let output = File::create(&file).map_err(at(&file))?;
         let errors = output.try_clone().map_err(at(&file))?;
-        let child = job.command.stdin(Stdio::null()).stdout(output).stderr(errors).process_group(0).spawn();
+        let child = isolated(&job.command).stdin(Stdio::null()).stdout(output).stderr(errors).spawn();
         let child = child.map_err(|error| format!("{}: {error}", job.name))?;
         Ok(Running { job, process: Process(child), file, start: Instant::now() })
     }
@@ -281,6 +309,13 @@ mod tests {
         let failure = |script| run(script, true, LIMIT).0.first.failure;
         assert_eq!(failure("echo running 2 tests").as_deref(), Some("exited before its tests ended"));
         assert_eq!(failure("echo running 1 test; echo 'test result: ok. 1 passed'"), None);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn program_leads_its_own_session() {
+        let (result, _folder) = run("test $(cut -d ' ' -f 6 /proc/$$/stat) = $$", true, LIMIT);
+        assert_eq!(result.first.failure.is_none(), program("setsid").is_some());
     }
 
     #[test]
