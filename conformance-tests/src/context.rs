@@ -3,13 +3,13 @@
 pub(crate) use crate::delay::{Must, OrFail, PATIENCE, STALL, STEADY, check_time, eventually, in_time, retry, within};
 pub(crate) use crate::waiter::{Granted, Waiting, wait_for, wait_through_faults};
 
-use crate::delay::failed;
+use crate::delay::{failed, lost};
 use crate::failure::Failure;
 use crate::proxy::Requests;
 use crate::{Fault, Harness, Proxy};
 use dlock_core::{
     Attempt, Capabilities, Clock, HolderId, HolderInfo, Lease, Lifetime, LockBackend, LockInfo, LockKey, Locks,
-    LocksBuilder, Moment, Release, Request, Result, Ttl, Wake,
+    LocksBuilder, LostCause, Moment, Release, Request, Result, Ttl, Wake,
 };
 use futures_util::TryStreamExt;
 use std::sync::Arc;
@@ -292,7 +292,17 @@ pub(crate) async fn expect_holders(client: &Client, key: &LockKey, leases: &[&Ar
     let mut expected: Vec<_> = leases.iter().map(|lease| lease.holder()).collect();
     seen.sort();
     expected.sort();
+    // A lease from a hand-over may last only a few seconds (rule E6).
+    let is_explained = |lease: &&Arc<dyn Lease>| seen.contains(&lease.holder()) || has_expired(lease);
+    if seen.len() < expected.len() && seen.iter().all(|id| expected.contains(id)) && leases.iter().all(is_explained) {
+        lost(&format!("a holder of {key} is missing"), LostCause::Expired);
+    }
     assert_eq!(seen, expected, "another client sees the wrong holders of {key} (left: seen, right: expected)");
+}
+
+fn has_expired(lease: &Arc<dyn Lease>) -> bool {
+    let deadline = lease.deadline();
+    deadline.at() <= now() && matches!(deadline.cause(), None | Some(LostCause::Expired))
 }
 
 /// Whether the lock has no holders and no waiters.

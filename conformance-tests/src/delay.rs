@@ -8,7 +8,7 @@
 
 use crate::context::{now, sleep};
 use crate::failure::Failure;
-use dlock_core::{Error, ErrorKind, LostCause, Result};
+use dlock_core::{Error, ErrorKind, LostCause, Moment, Result};
 use futures_util::FutureExt;
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 pub(crate) const STALL: Duration = Duration::from_secs(2);
 /// The shortest TTL or time limit that must not run out by accident.
 pub(crate) const STEADY: Duration = Duration::from_secs(3);
+/// The maximum lifetime of a queue entry that is not renewed (rule E5).
+pub(crate) const QUEUE_TTL: Duration = Duration::from_secs(15);
 
 /// Ends the case because a time limit has run out.
 pub(crate) fn late(message: String) -> ! {
@@ -45,6 +47,15 @@ pub(crate) fn check_time(took: Duration, promised: Duration, what: &str) {
     if took > limit {
         late(format!("{what} took {took:.1?}, and at most {limit:.1?} is allowed"));
     }
+}
+
+/// Checks a result that relies on a queue entry or a lease which may expire from `end` on. Never use it for two valid leases.
+#[track_caller]
+pub(crate) fn check_until(end: Moment, is_right: bool, mistake: &str) {
+    if !is_right && now() >= end {
+        late(format!("{mistake}; a queue entry or a lease may have expired"));
+    }
+    assert!(is_right, "{mistake}");
 }
 
 /// Calls `done` until it returns `true`. Fails the test case if a call that begins after `limit` still returns `false`.
@@ -140,6 +151,9 @@ mod tests {
         check_time(STEADY + STALL, STEADY, "a");
         assert!(is_late(async { check_time(PATIENCE, STEADY, "a") }).await);
         assert!(is_late(within(Duration::ZERO, "a", pending())).await);
+        check_until(now(), true, "a");
+        assert!(is_late(async { check_until(now(), false, "a") }).await);
+        assert!(!is_late(async { check_until(Moment::MAX, false, "a") }).await);
         for (error, expected) in [
             (Error::new(ErrorKind::Unavailable, "no answer in time"), true),
             (Error::lost(LostCause::Expired), true),

@@ -7,6 +7,7 @@ use crate::context::{
     CaseContext, Client, OP_TIMEOUT, OrFail, PATIENCE, acquire_now, eventually, expect_holders, list, now, release,
     wait_for, waiters, within,
 };
+use crate::delay::check_until;
 use crate::proxy::Action;
 use dlock_core::{AllGuard, Attempt, Effect, Lease, Locks, Release};
 use futures_util::future::join_all;
@@ -207,8 +208,12 @@ async fn unanswered_release_hands_the_lock_over_once(context: CaseContext) {
             }
             assert_eq!(release_after_fault(&lease).await, Release::Released, "a repeated release");
             let next = first.granted("the first waiter gets the lock").await.lease;
+            let mistake = format!("one release has ended two waits after {}", round.fault());
+            let end = next.deadline().at();
+            // If the lease has expired during the repeated releases, the next check would see a wrong holder.
+            check_until(end, !second.is_finished(), &mistake);
             round.expect_holder(&direct, &next).await;
-            assert!(!second.is_finished(), "one release has ended two waits after {}", round.fault());
+            check_until(end, !second.is_finished(), &mistake);
             release(&next).await;
             release(&second.granted("the second waiter gets the lock").await.lease).await;
         })

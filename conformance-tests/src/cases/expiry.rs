@@ -10,6 +10,7 @@ use crate::context::{
     expect_held, expect_holders, in_time, inspect, list, now, release, renew, renew_unless_expired, sleep, wait_for,
     waiters, within,
 };
+use crate::delay::{QUEUE_TTL, check_until, failed};
 use dlock_core::{Attempt, Clock, ErrorKind, Lifetime, Mode, Request, Ttl};
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
@@ -90,6 +91,7 @@ async fn longest_ttl_is_granted_in_full_or_refused(context: CaseContext) {
     let lease = match one.try_acquire(&request).await {
         Ok(Attempt::Acquired(lease)) => lease,
         Err(error) if error.kind() == ErrorKind::InvalidConfig => return,
+        Err(error) => failed(&format!("try_acquire with the longest TTL of {}", request.ttl()), &error),
         other => panic!("try_acquire of a free lock with the longest TTL of {} returned {other:?}", request.ttl()),
     };
     assert!(lease.ttl() >= request.ttl().get(), "requested a TTL of {}, but got {:?}", request.ttl(), lease.ttl());
@@ -167,6 +169,7 @@ async fn short_ttl_of_a_neighbour_does_not_shorten_other_entries(context: CaseCo
         let part = key_of((neighbour, mode));
         let key = context.key(&part);
         let lease = acquire_now(&one, &context.request(&part).with_mode(mode)).await;
+        let end = now() + QUEUE_TTL;
         // Add a waiter only if the lock is exclusive. In other modes, the waiter would keep the neighbour from getting a lease.
         let waiting = (mode == Mode::Exclusive).then(|| wait_for(&three, &context.request(&part)));
         context.queued(&one, &part, waiting.iter().len()).await;
@@ -175,7 +178,8 @@ async fn short_ttl_of_a_neighbour_does_not_shorten_other_entries(context: CaseCo
         sleep(context.expiry_limit(context.short_ttl()) + NOTICED).await;
         let after = format!("a call with a short TTL ({neighbour:?}, {mode})");
         expect_stored(&context, &two, &key, &lease, &after).await;
-        assert_eq!(waiters(&one, &key).await, queue, "after {after}, the queue has changed (left)");
+        let left = waiters(&one, &key).await;
+        check_until(end, left == queue, &format!("after {after}, the queue has changed from {queue:?} to {left:?}"));
         release(&lease).await;
         if let Some(waiting) = waiting {
             release(&waiting.granted("the waiter gets the lock").await.lease).await;
@@ -275,6 +279,7 @@ async fn expired_lock_goes_to_the_first_waiter(context: CaseContext) {
         let part = key_of((mode, has_rival));
         let request = |mode| context.request(&part).with_mode(mode);
         let lease = acquire_now(&one, &context.request_for(&part, context.ttl(1_000)).with_mode(mode)).await;
+        let end = now() + QUEUE_TTL;
         let first = request(rival(mode));
         let waiting = wait_for(&two, &first);
         waiting.queued(&first).await;
@@ -287,7 +292,8 @@ async fn expired_lock_goes_to_the_first_waiter(context: CaseContext) {
             while has_rival && !waiting.is_finished() {
                 let request = request(mode);
                 let attempt = three.try_acquire(&request).or_fail("try_acquire").await;
-                assert!(matches!(attempt, Attempt::Held(_)), "after an expiry, try_acquire ({mode}) overtook a waiter");
+                let mistake = format!("after an expiry, try_acquire ({mode}) overtook a waiter");
+                check_until(end, matches!(attempt, Attempt::Held(_)), &mistake);
                 sleep((context.capabilities.lateness / 100).max(Duration::from_millis(1))).await;
             }
         };

@@ -3,6 +3,7 @@
 use super::row::{Row, read, store};
 use crate::case::declare;
 use crate::context::{CaseContext, OrFail, PATIENCE, acquire_now, now, release};
+use crate::delay::fail_with;
 use dlock_core::record::SwapOutcome;
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ declare! {
 async fn record_store_reads_and_swaps(context: CaseContext) {
     let store = store(&context).await;
     if let Err(error) = store.read(&context.key("missing"), now() + PATIENCE).await {
-        panic!("a missing record is no error, but its read failed: {}", error.chain());
+        fail_with(format!("a missing record is no error, but its read failed: {}", error.chain()), &error);
     }
     let mut row = Row::new(&context, "a").await;
     let old = row.change().await;
@@ -24,7 +25,10 @@ async fn record_store_reads_and_swaps(context: CaseContext) {
     match store.swap(&row.next_change(Some(&old))).await {
         Ok(SwapOutcome::Written { .. }) => panic!("a swap with an old version succeeded"),
         Ok(_) => {}
-        Err(error) => panic!("an old version must give SwapOutcome::Conflict, but swap failed: {}", error.chain()),
+        Err(error) => fail_with(
+            format!("an old version must give SwapOutcome::Conflict, but swap failed: {}", error.chain()),
+            &error,
+        ),
     }
 }
 
@@ -34,7 +38,7 @@ async fn clients_are_separate(context: CaseContext) {
     release(&acquire_now(&one, &context.request("a")).await).await;
     one.close().or_fail("close").await;
     if let Err(error) = two.inspect(&context.key("a")).await {
-        panic!("after one client was closed, another one failed: {}", error.chain());
+        fail_with(format!("after one client was closed, another one failed: {}", error.chain()), &error);
     }
     release(&acquire_now(&two, &context.request("a")).await).await;
 }

@@ -6,7 +6,7 @@ use crate::context::{
     CaseContext, Client, NOTICED, OP_TIMEOUT, PATIENCE, STALL, eventually, expect_holders, is_unused, now, sleep,
     within,
 };
-use crate::delay::late;
+use crate::delay::{fail_with, late};
 use crate::proxy::{Action, Proxy, Requests, Rule};
 use crate::unchecked::testing;
 use dlock_core::{Acquire, Cancel, Error, ErrorKind, Lease, Lock, LockGuard, LockKey, Release, Request, Result};
@@ -119,7 +119,9 @@ impl Round<'_> {
     fn check_error_of(&self, what: &str, error: &Error) {
         if !self.was_triggered() {
             let failure = format!("{what} failed before {}: {}", self.fault(), error.chain());
-            assert!(error.is_retryable(), "{failure}");
+            if !error.is_retryable() {
+                fail_with(failure, error);
+            }
             *self.early_failure.lock().expect("the failure") = Some(failure);
             return;
         }

@@ -8,6 +8,7 @@ use crate::context::{
     expect_holders, in_time, inspect, is_unused, joined, list, now, only_holder, release, renew, sleep, wait_for,
     waiters, within,
 };
+use crate::delay::{QUEUE_TTL, check_until};
 use crate::proxy::Direction;
 use dlock_core::{
     Attempt, ErrorKind, HolderId, Lifetime, LockInfo, LockKey, LocksBuilder, LostCause, Mode, Release, Request,
@@ -50,6 +51,7 @@ async fn inspect_shows_holders_and_waiters(context: CaseContext) {
     let start = SystemTime::now();
     let requested = now();
     let lease = acquire_now(&one, &context.request("a").with_label("the holder")).await;
+    let end = now() + QUEUE_TTL;
     let waiting = wait_for(&two, &context.request("a").with_label("the waiter"));
     context.queued(&one, "a", 1).await;
     let info = inspect(&two, &context.key("a")).await;
@@ -82,7 +84,8 @@ async fn inspect_shows_holders_and_waiters(context: CaseContext) {
         assert_eq!(label, shows.label.then_some("the waiter"), "the label of the waiter");
     }
     let listed = list(&two, &context.name("a")).await;
-    assert_eq!(listed.first().map(ids), Some(ids(&info)), "the ids that list (left) and inspect (right) show");
+    let mistake = format!("list and inspect show different ids: {listed:?} and {info:?}");
+    check_until(end, listed.first().map(ids) == Some(ids(&info)), &mistake);
     // Wait for more than a second, because some stores keep times only in whole seconds.
     let waited = Duration::from_millis(1200);
     sleep(waited).await;
@@ -90,7 +93,7 @@ async fn inspect_shows_holders_and_waiters(context: CaseContext) {
     let next = waiting.granted("the waiter gets the lock").await;
     expect_holders(&one, &context.key("a"), &[&next.lease]).await;
     let listed = list(&one, &context.name("a")).await;
-    assert_eq!(listed.len(), 1, "after a hand-over, one lock is held, but list shows {listed:?}");
+    check_until(end, listed.len() == 1, &format!("after a hand-over, one lock is held, but list shows {listed:?}"));
     let next_since = only_holder(&two, &context.key("a")).await.since;
     let has_session = context.capabilities.lifetime == Lifetime::Session;
     if let (Some(first), Some(second), false) = (holder.since, next_since, has_session) {
@@ -367,9 +370,10 @@ async fn broken_lock_is_free_and_its_holder_is_notified(context: CaseContext) {
     // A second task waits for the same lock and gives up. The client must still keep watching the guard's lease.
     let gives_up = locks.lock(context.name("b")).ttl(ttl).label("another task").wait_at_most(NOTICED);
     gives_up.acquire().await.expect_err("a lock that is held was granted again");
+    let end = guard.valid_until();
     assert!(two.break_lock(&context.key("b"), &guard.holder()).or_fail("break_lock").await, "the holder was not found");
     let cause = in_time(guard.ttl(), "the holder of a broken lock is notified", guard.lost()).await;
-    assert_eq!(cause, LostCause::Revoked, "the cause that the guard of a broken lock reports");
+    check_until(end, cause == LostCause::Revoked, &format!("the guard of a broken lock reports the cause {cause:?}"));
     // The release must report the loss, even if no other client has taken the lock.
     let lease = acquire_now(&one, &context.request("c")).await;
     assert!(two.break_lock(&context.key("c"), &lease.holder()).or_fail("break_lock").await, "the holder was not found");
@@ -388,19 +392,20 @@ async fn breaking_an_unknown_holder_changes_nothing(context: CaseContext) {
         assert!(!broken, "break_lock answered that {id} held the lock, but the holder is {}", lease.holder());
         expect_held(&two, &context.request("a")).await;
     }
-    renew(&lease).await.expect("the holder renews its lease after somebody tried to break another one");
+    renew(&lease).or_fail("a renewal after somebody tried to break another lease").await;
     release(&lease).await;
 }
 
 async fn waiter_can_be_removed(context: CaseContext) {
     let [one, two] = context.clients().await;
     let lease = acquire_now(&one, &context.request("a")).await;
+    let end = now() + QUEUE_TTL;
     let removed = wait_for(&two, &context.request("a").with_label("removed"));
     context.queued(&one, "a", 1).await;
     let stays = wait_for(&one, &context.request("a"));
     context.queued(&one, "a", 2).await;
     let first = waiters(&one, &context.key("a")).await.remove(0);
-    assert!(one.break_lock(&context.key("a"), &first).or_fail("break_lock").await, "the waiter was not found");
+    check_until(end, one.break_lock(&context.key("a"), &first).or_fail("break_lock").await, "the waiter was not found");
     // The removed waiter may have rejoined at the end of the queue.
     let left = waiters(&one, &context.key("a")).await;
     assert!(!left.contains(&first) && (1..=2).contains(&left.len()), "after one of two waiters was removed: {left:?}");

@@ -7,7 +7,7 @@ use crate::context::{
     CaseContext, Client, Granted, NOTICED, OP_TIMEOUT, OrFail, PATIENCE, STEADY, acquire_now, check_time, expect_held,
     expect_holders, in_time, inspect, joined, now, only_holder, release, renew, sleep, wait_for, within,
 };
-use crate::delay::late;
+use crate::delay::{check_until, late};
 use crate::proxy::{Action, Requests};
 use dlock_core::{Attempt, Clock, Error, ErrorKind, Lease, Lifetime, LostCause, Moment, Release, Ttl};
 use futures_util::future::join_all;
@@ -119,8 +119,9 @@ async fn lock_of_a_dead_holder_is_free_after_many_renewals(context: CaseContext)
 async fn taken(context: &CaseContext, [one, two]: [&Client; 2]) -> (Arc<dyn Lease>, Arc<dyn Lease>) {
     let lease = acquire_now(one, &context.short_request("a")).await;
     if context.capabilities.lifetime == Lifetime::Session {
+        let end = lease.deadline().at();
         let broken = two.break_lock(&context.key("a"), &lease.holder()).or_fail("break_lock").await;
-        assert!(broken, "break_lock did not find the holder");
+        check_until(end, broken, "break_lock did not find the holder");
     }
     let next = wait_for(two, &context.request("a")).granted("another client takes the lock").await;
     (lease, next.lease)
@@ -259,7 +260,7 @@ async fn locks_of_one_client_are_independent(context: CaseContext) {
     release(&a).await;
     assert!(two.break_lock(&context.key("b"), &b.holder()).or_fail("break_lock").await, "the holder was not found");
     assert!(renew(&b).await.is_err(), "a broken lease was renewed");
-    renew(&c).await.expect("a lease is renewed after another lock of its client was broken");
+    renew(&c).or_fail("a renewal after another lock of its client was broken").await;
     assert!(c.deadline().at() > now(), "a lease ended together with another one of its client");
     assert_eq!(c.deadline().cause(), None, "a lease ended together with another one of its client");
     expect_held(&two, &context.request("c")).await;

@@ -6,6 +6,7 @@ use crate::context::{
     CaseContext, Must, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, check_time, eventually, joined, now,
     only_holder, release, retry, sleep, wait_for, waiters, within,
 };
+use crate::delay::{QUEUE_TTL, check_until};
 use dlock_core::{ErrorKind, HolderId, Lock, LockGuard, Result};
 use futures_util::poll;
 use std::pin::pin;
@@ -97,6 +98,7 @@ async fn other_clients_get_their_turn(context: CaseContext) {
     eventually(PATIENCE, "the busy client gets the lock", async || count() > 2).await;
     let shows_order = context.capabilities.fifo && context.capabilities.shows.waiters;
     for _ in 0..if shows_order { 10 } else { 2 } {
+        let end = now() + QUEUE_TTL;
         let request = context.request("a").with_label("another client");
         let waiting = wait_for(&other, &request);
         if !shows_order {
@@ -110,7 +112,8 @@ async fn other_clients_get_their_turn(context: CaseContext) {
         let before = count();
         while !waiting.is_finished() {
             let leases = count() - before;
-            assert!(leases <= LEASES_OF_OTHERS, "a client still waits after a busy one got {leases} more leases");
+            let mistake = format!("a client still waits after a busy one got {leases} more leases");
+            check_until(end, leases <= LEASES_OF_OTHERS, &mistake);
             sleep(Duration::from_millis(1)).await;
         }
         release(&waiting.granted("another client gets the lock").await.lease).await;
@@ -127,6 +130,7 @@ async fn next_task_keeps_the_place_of_a_cancelled_one(context: CaseContext) {
     let other = context.client().await;
     let lease = acquire_now(&holder, &context.request("a")).await;
     let lock = locks.lock(context.name("a"));
+    let end = now() + QUEUE_TTL;
     let first = tokio::spawn(lock.acquire());
     context.queued(&holder, "a", 1).await;
     let second = start(&lock).await;
@@ -136,7 +140,11 @@ async fn next_task_keeps_the_place_of_a_cancelled_one(context: CaseContext) {
     assert!(first.await.is_err_and(|error| error.is_cancelled()), "the first task got a lock that is held");
     release(&lease).await;
     eventually(PATIENCE, "the second task gets the lock at the place of the first", async || {
-        assert!(!other.is_finished(), "the second task lost the place, and another client was served before it");
+        check_until(
+            end,
+            !other.is_finished(),
+            "the second task lost the place, and another client was served before it",
+        );
         second.is_finished()
     })
     .await;

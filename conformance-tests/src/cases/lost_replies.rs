@@ -9,7 +9,7 @@ use crate::context::{
     CaseContext, Client, OP_TIMEOUT, PATIENCE, acquire_now, eventually, expect_held, in_time, inspect, now,
     only_holder, release, wait_for, waiters, within,
 };
-use crate::delay::{failed, lost};
+use crate::delay::{expect_timed_out, failed, lost};
 use crate::proxy::{Action, Requests};
 use dlock_core::{Acquire, Attempt, Effect, ErrorKind, Lifetime, Locks, Release};
 use futures_util::future::join_all;
@@ -371,7 +371,9 @@ async fn waiter_that_gives_up_on_a_bad_connection_leaves_nothing(context: CaseCo
             let ended = in_time(limit, "a wait with a time limit on a faulty connection", waiting).await;
             let error = ended.expect_err("a waiter got a lock that is held");
             let is_fault = error.kind() == ErrorKind::Unavailable && rule.is_triggered();
-            assert!(error.kind() == ErrorKind::TimedOut || is_fault, "{}", error.chain());
+            if !is_fault {
+                expect_timed_out(&error);
+            }
             let gone = async || waiters(&direct, &context.key(&part)).await.is_empty();
             eventually(SOON, "a waiter that gave up is gone from the queue", gone).await;
             rule.end();

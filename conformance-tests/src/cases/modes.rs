@@ -5,7 +5,7 @@ use crate::context::{
     CaseContext, Must, OrFail, PATIENCE, acquire_now, check_time, eventually, expect_held, expect_holders, inspect,
     joined, list, now, only_holder, release, renew, sleep, wait_for, within,
 };
-use crate::delay::failed;
+use crate::delay::{QUEUE_TTL, check_until, failed};
 use dlock_core::{Attempt, ErrorKind, Mode, Request, Wake};
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -112,6 +112,7 @@ async fn readers_do_not_overtake_a_waiting_writer(context: CaseContext) {
     let [one, two] = context.clients().await;
     let first = acquire_now(&one, &reader(&context)).await;
     let second = acquire_now(&one, &reader(&context)).await;
+    let end = now() + QUEUE_TTL;
     let writing = wait_for(&two, &writer(&context));
     context.queued(&one, "a", 1).await;
     expect_held(&one, &reader(&context)).await;
@@ -119,7 +120,11 @@ async fn readers_do_not_overtake_a_waiting_writer(context: CaseContext) {
     context.queued(&one, "a", 2).await;
     release(&second).await;
     let holders = inspect(&one, &context.key("a")).await.holders;
-    assert_eq!(holders.len(), 1, "after one of two readers released the lock, a reader overtook the waiting writer");
+    check_until(
+        end,
+        holders.len() == 1,
+        "after one of two readers released the lock, a reader overtook the waiting writer",
+    );
     release(&first).await;
     let written = writing.granted("the waiting writer gets the lock before a later reader").await;
     assert!(!late.is_finished(), "a reader holds the lock together with a writer");
@@ -218,7 +223,7 @@ async fn breaking_one_reader_leaves_the_others(context: CaseContext) {
     assert!(two.break_lock(&context.key("a"), &a.holder()).or_fail("break_lock").await, "the reader was not found");
     expect_holders(&two, &context.key("a"), &[&b, &c]).await;
     assert!(renew(&a).await.is_err(), "a broken lease was renewed, because other readers still hold the lock");
-    renew(&b).await.expect("a reader renews its lease after another one was broken");
+    renew(&b).or_fail("a reader's renewal after another reader was broken").await;
     expect_held(&two, &writer(&context)).await;
     release(&b).await;
     release(&c).await;

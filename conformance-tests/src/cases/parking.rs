@@ -6,6 +6,7 @@ use crate::context::{
     CaseContext, Client, Must, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_again, acquire_now, eventually,
     expect_held, in_time, is_unused, now, only_holder, release, sleep, wait_for, within,
 };
+use crate::delay::check_until;
 use crate::proxy::{Action, Proxy, Requests};
 use crate::unchecked::ignore;
 use dlock_core::{ErrorKind, Lifetime, Locks};
@@ -147,8 +148,12 @@ async fn renewed_ticket_outlives_its_first_time(context: CaseContext) {
         let guard = locks.lock(context.name(key)).acquire().await.must("acquire");
         guard.into_ticket(short).await.must("into_ticket")
     };
+    let end = now() + short;
     let renewed = ticket("renewed").await;
-    locks.renew_ticket(&renewed, LONG).await.must("renew_ticket");
+    let renewal = locks.renew_ticket(&renewed, LONG).await;
+    let is_used_up = renewal.as_ref().is_err_and(|error| error.kind() == ErrorKind::LeaseLost);
+    check_until(end, !is_used_up, "renew_ticket did not find a new ticket");
+    renewal.must("renew_ticket");
     let expired = ticket("expired").await;
     let is_free = async || is_unused(&other, &context.key("expired")).await;
     eventually(context.expiry_limit(short) + PATIENCE, "the lock of a ticket ends", is_free).await;
@@ -158,7 +163,7 @@ async fn renewed_ticket_outlives_its_first_time(context: CaseContext) {
     let error = locks.adopt(&expired).await.expect_err("a ticket was adopted after its time");
     assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
     sleep(context.hand_over_limit()).await;
-    locks.adopt(&renewed).await.expect("a renewed ticket is adopted").release().await.must("release");
+    locks.adopt(&renewed).await.must("the adoption of a renewed ticket").release().await.must("release");
 }
 
 async fn late_calls_of_a_parked_lease_change_nothing(context: CaseContext) {

@@ -3,8 +3,8 @@
 use super::variants::{CROWDED, key_of, mixes_limits, permit};
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Must, NOTICED, OrFail, PATIENCE, acquire_now, check_time, expect_held, now, release, sleep, wait_for,
-    within,
+    CaseContext, Must, NOTICED, OrFail, PATIENCE, acquire_now, check_time, expect_held, now, release, renew, sleep,
+    wait_for, within,
 };
 use crate::unchecked::does_not_apply;
 use dlock_core::{Locks, locked};
@@ -91,6 +91,8 @@ async fn smallest_limit_counts(context: CaseContext) {
     let what = "the hand-over of two permits after the only holder with the smaller limit has left";
     for next in join_all(calls.into_iter().map(|waiting| waiting.granted(what))).await {
         check_time(next.at.since(freed), context.hand_over_limit() + CROWDED, what);
+        // A lease from a hand-over may last only as long as the waiter's queue entry (rule E6).
+        renew(&next.lease).or_fail("a renewal").await;
         new.push(next.lease);
     }
 

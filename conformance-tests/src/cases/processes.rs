@@ -83,5 +83,5 @@ async fn wall_clock_of_a_client_does_not_matter(context: CaseContext) {
     let crashes = context.client().await;
     drop(crate::context::acquire_now(&crashes, &context.short_request("b")).await);
     context.harness.crash(crashes).await;
-    drop(other_process(&context, &slow, "b", context.short_ttl()).await);
+    drop(other_process(&context, &slow, "b", context.ttl(60_000)).await);
 }

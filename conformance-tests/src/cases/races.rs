@@ -139,7 +139,7 @@ async fn delayed_call_does_not_affect_the_next_holder(context: CaseContext) {
                 inspect(&direct, &round.key()).await.holders.into_iter().map(|holder| holder.id).collect();
             let what = format!("a delayed {call:?} ({mode}, {})", round.fault());
             assert_eq!(holders, [next.holder()], "{what} changed the holders (left) after another client got the lock");
-            renew(&next).await.unwrap_or_else(|error| panic!("{what} ended the next lease: {}", error.chain()));
+            renew(&next).or_fail(format!("after {what}, the renewal of the next lease")).await;
             release(&next).await;
         })
         .await;

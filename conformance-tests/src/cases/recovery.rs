@@ -10,6 +10,7 @@ use crate::context::{
     expect_holders, in_time, inspect, is_unused, now, release, renew, sleep, wait_for, wait_through_faults, waiters,
     within,
 };
+use crate::delay::{QUEUE_TTL, check_until};
 use crate::proxy::{Action, Direction};
 use dlock_core::{Attempt, Effect, ErrorKind, Lifetime, Mode};
 use futures_util::future::join_all;
@@ -48,6 +49,7 @@ async fn wait_through_a_fault(context: &CaseContext, round: &Round<'_>, [client,
     let lease = acquire_now(direct, &context.request(round.part())).await;
     let rule = round.arm();
     let request = round.request();
+    let end = now() + QUEUE_TTL;
     let first = wait_through_faults(client, &request);
     first.queued(&request).await;
     let behind = context.request(round.part());
@@ -61,10 +63,11 @@ async fn wait_through_a_fault(context: &CaseContext, round: &Round<'_>, [client,
         deliver(&rule).await;
     }
     let queue = waiters(direct, &round.key()).await;
-    assert_eq!(
-        queue,
-        [request.holder(), behind.holder()],
-        "the queue (left) is wrong after {fault} of the first waiter"
+    let expected = [request.holder(), behind.holder()];
+    check_until(
+        end,
+        queue == expected,
+        &format!("after {fault} of the first waiter, the queue is {queue:?}, not {expected:?}"),
     );
     release(&lease).await;
     let what = format!("the hand-over to the first waiter after {fault}");

@@ -2,9 +2,9 @@
 
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Must, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, joined, release, sleep, within,
+    CaseContext, Must, NOTICED, OrFail, PATIENCE, STEADY, acquire_now, joined, now, release, sleep, within,
 };
-use crate::delay::expect_timed_out;
+use crate::delay::{QUEUE_TTL, check_until, expect_timed_out};
 use crate::proxy::Direction;
 use dlock_core::ErrorKind;
 use futures_util::poll;
@@ -26,13 +26,18 @@ async fn waiter_with_a_large_margin_gets_the_lock(context: CaseContext) {
     let holder = context.client().await;
     let lock = context.locks().await.lock(context.name("a")).ttl(ttl).margin(ttl / 3);
     let lease = acquire_now(&holder, &context.request("a")).await;
+    let end = now() + QUEUE_TTL;
     let waiting = tokio::spawn(lock.acquire());
     context.queued(&holder, "a", 1).await;
     let entries = crate::context::waiters(&holder, &context.key("a")).await;
     release(&lease).await;
     let guard = joined(within(PATIENCE, "a waiter with a margin gets the lock", waiting).await).must("acquire");
     assert!(guard.is_valid(), "a waiter got a lock that its margin had already ended");
-    assert!(entries.iter().all(|entry| *entry == guard.holder()), "a waiter with a margin had to queue a second time");
+    check_until(
+        end,
+        entries.iter().all(|entry| *entry == guard.holder()),
+        "a waiter with a margin had to queue a second time",
+    );
     guard.release().or_fail("release").await;
 }
 

@@ -1,6 +1,7 @@
 //! The modes of a lease, and the ways to get one. A backend often has separate code for each variant, so many cases try them all.
 
 use crate::context::{CaseContext, Client, NOTICED, acquire_now, inspect, now, release, retry, sleep, wait_for};
+use crate::delay::failed;
 use crate::unchecked::not_checked;
 use dlock_core::{Attempt, ErrorKind, HolderInfo, Lease, Lifetime, LockKey, Mode, Request};
 use std::num::NonZeroU32;
@@ -153,7 +154,7 @@ pub(super) async fn mixes_limits(context: &CaseContext, client: &Client) -> bool
         Ok(Attempt::Acquired(second)) => drop(release(&second).await),
         Ok(Attempt::Held(_)) => panic!("one of 2 permits is in use, but try_acquire of one of 3 returned Held"),
         Err(error) if error.kind() == ErrorKind::InvalidConfig => return false,
-        Err(error) => panic!("try_acquire of a permit with another limit failed: {}", error.chain()),
+        Err(error) => failed("try_acquire of a permit with another limit", &error),
     }
     true
 }

@@ -7,7 +7,7 @@ use crate::context::{
     eventually, expect_held, expect_holders, in_time, joined, now, release, renew, retry, sleep, wait_for,
     wait_through_faults, waiters, within,
 };
-use crate::delay::expect_timed_out;
+use crate::delay::{QUEUE_TTL, check_until, expect_timed_out, late};
 use dlock_core::{Attempt, Lease, LockKey, Mode, Request};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -160,16 +160,24 @@ async fn waiters_are_granted_in_order_of_arrival(context: CaseContext) {
     let clients: [_; 3] = context.clients().await;
     let lease = acquire_now(&clients[0], &context.request("a")).await;
     let mut crowd = Crowd::default();
+    let end = now() + QUEUE_TTL;
+    let mut arrivals = Vec::new();
     for number in 0..9 {
         // A store that prefers writers could starve a reader.
         let is_reader = number == 4 && context.capabilities.shared;
         let mode = if is_reader { Mode::Shared } else { Mode::Exclusive };
-        crowd.add(&clients[number % 3], &context.request("a").with_mode(mode), number);
+        let request = context.request("a").with_mode(mode);
+        crowd.add(&clients[number % 3], &request, number);
         context.queued(&clients[0], "a", number + 1).await;
+        arrivals.push((request.holder(), request));
     }
     release(&lease).await;
     let order = crowd.served().await;
-    assert_eq!(order, (0..9).collect::<Vec<_>>(), "the waiters got the lock in another order than they arrived in");
+    let mistake = format!("the waiters got the lock in another order than they arrived in: {order:?}");
+    // A waiter whose entry has expired joins again with a new id (rule R2). Nothing excuses a wrong order among the others.
+    let has_first_id = |number: &&usize| arrivals[**number].0 == arrivals[**number].1.holder();
+    assert!(order.iter().filter(has_first_id).is_sorted(), "{mistake}");
+    check_until(end, order.is_sorted(), &mistake);
 }
 
 async fn waiter_keeps_its_place_for_longer_than_its_ttl(context: CaseContext) {
@@ -185,7 +193,9 @@ async fn waiter_keeps_its_place_for_longer_than_its_ttl(context: CaseContext) {
     let order = waiters(&one, &context.key("a")).await;
     let reversed: Vec<_> = order.into_iter().rev().collect();
     let end = now() + ttl + STALL;
+    let mut slowest = Duration::ZERO;
     while now() < end {
+        let asked = now();
         // If a waiter's queue entry expires, the waiter rejoins with a new id, so the assertion still passes.
         let seen = waiters(&one, &context.key("a")).await;
         assert!(
@@ -193,11 +203,16 @@ async fn waiter_keeps_its_place_for_longer_than_its_ttl(context: CaseContext) {
             "a waiter renewed its queue entry, and moved to the end of the queue"
         );
         sleep(NOTICED).await;
+        slowest = slowest.max(now().since(asked + NOTICED));
     }
     release(&lease).await;
     let attempt = tokio::select! {
         attempt = within(PATIENCE, "the first waiter gets the lock", first) => joined(attempt),
-        () = second.finished() => panic!("a waiter lost its place in the queue after its TTL"),
+        () = second.finished() => {
+            // A refresh has two thirds of the TTL, and may need four requests.
+            assert!(slowest >= ttl / 6, "a waiter lost its place in the queue after its TTL");
+            late(format!("a waiter lost its place in the queue after its TTL, and a request took {slowest:.1?}"))
+        }
     };
     let Attempt::Acquired(lease) = attempt else {
         panic!("acquire stopped waiting, although nobody cancelled the wait")
@@ -205,9 +220,6 @@ async fn waiter_keeps_its_place_for_longer_than_its_ttl(context: CaseContext) {
     release(&lease).await;
     release(&second.granted("the second waiter gets the lock").await.lease).await;
 }
-
-/// The maximum lifetime of a queue entry that is not renewed (rule E5).
-const QUEUE_TTL: Duration = Duration::from_secs(15);
 
 async fn waiter_gets_the_lock_after_a_long_wait(context: CaseContext) {
     let [one, two, three] = context.clients().await;
@@ -263,6 +275,7 @@ async fn wait_continues_after_an_outage(context: CaseContext) {
     let locks = context.locks_through(&proxy).await;
     let lease = acquire_now(&direct, &context.request("a")).await;
     let lock = locks.lock(context.name("a"));
+    let end = now() + QUEUE_TTL;
     let waiting = tokio::spawn(retry("acquire", async || queued_call(&context, &direct, "a", &lock).await).await);
     let behind = context.capabilities.fifo.then(|| wait_for(&direct, &context.request("a")));
     proxy.cut().await;
@@ -276,10 +289,13 @@ async fn wait_continues_after_an_outage(context: CaseContext) {
     let token = next.token();
     release_guard(next).await;
     if let Some(behind) = behind {
-        let second = behind.granted("the second waiter gets the lock").await.lease;
+        let second = behind.granted("the second waiter gets the lock").await;
         // Nobody renews the second waiter's lease, so the first one gets the lock in the end even if it has lost its place.
-        assert!(token < second.token(), "a waiter lost its place in the queue during an outage");
-        release(&second).await;
+        if token >= second.lease.token() {
+            assert!(second.at >= end, "a waiter lost its place in the queue during an outage");
+            late("a waiter has not recovered from an outage before its queue entry expired".to_owned());
+        }
+        release(&second.lease).await;
     }
 }
 
@@ -364,6 +380,7 @@ async fn new_waiters_do_not_extend_the_lease_of_a_dead_holder(context: CaseConte
     let first = context.request("a");
     let waiting = wait_for(&two, &first);
     waiting.queued(&first).await;
+    let what = "the expiry of a dead holder's lease while new waiters arrive";
     while !waiting.is_finished() {
         let request = context.request("a");
         let (attempt, ()) = tokio::join!(three.acquire(&request), async {
@@ -373,14 +390,10 @@ async fn new_waiters_do_not_extend_the_lease_of_a_dead_holder(context: CaseConte
         if let Attempt::Acquired(next) = attempt.must("acquire") {
             release(&next).await;
         }
-        assert!(now() < granted + ttl + PATIENCE, "a dead holder's lease does not expire while new waiters arrive");
+        check_time(now().since(granted), ttl + PATIENCE, what);
     }
     let next = waiting.granted("the first waiter gets the lock").await;
-    check_time(
-        next.at.since(granted),
-        context.expiry_limit(ttl),
-        "the expiry of a dead holder's lease while new waiters arrive",
-    );
+    check_time(next.at.since(granted), context.expiry_limit(ttl), what);
     release(&next.lease).await;
 }
 
