@@ -35,7 +35,7 @@ enum Standing {
     /// The store has confirmed no entry during this call.
     Unconfirmed,
     /// The entry is in the queue, and counts from this moment.
-    QueuedSince(Moment),
+    RefreshedAt(Moment),
     /// The record has granted a lease that must be extended before its use.
     Granted,
 }
@@ -64,7 +64,7 @@ impl<S: RecordStore> RecordBackend<S> {
     /// Sends a request to acquire the lock, or to refresh a queue entry. Returns `None` if it was cancelled, or if the writes of
     /// other clients have left no room for it. `grants` is how often the request has seen the lock go to others.
     ///
-    /// A refresh that finds its entry among the holders changes nothing, and answers `Queued` with that record.
+    /// A refresh that discovers a grant changes nothing, and answers `Queued` with that record.
     async fn request(
         &self,
         request: &Request,
@@ -85,7 +85,8 @@ impl<S: RecordStore> RecordBackend<S> {
         let updater = self.0.clone();
         let acquire = move |record: &mut super::Record, view: &ExpiryView| {
             // The writes of other waiters could defeat this one until the unused lease has expired (rule E6).
-            if matches!(standing, Standing::QueuedSince(_))
+            if kind == AcquireKind::Refresh
+                && standing != Standing::Granted
                 && record.holder(&entry.id).is_some_and(|holder| !view.is_expired(&entry.id, holder.expires))
             {
                 return AcquireOutcome::Queued;
@@ -314,17 +315,18 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
                     continue;
                 }
                 AcquireOutcome::Queued => {
-                    if let Standing::QueuedSince(sent) = standing
-                        && let Some(holder) = updated.snapshot.record.holder(&request.holder())
-                    {
-                        let taken = Taken { holder: holder.clone(), sent, ttl: queue_ttl(request.ttl().get()) };
-                        if let Some(lease) = self.lease_after_wait(request, &taken, &mut gate) {
-                            return Ok(Attempt::Acquired(lease));
+                    // A round applies removals first, so its record still has the holder that the refresh has found.
+                    if let Some(holder) = updated.snapshot.record.holder(&request.holder()) {
+                        if let Standing::RefreshedAt(sent) = standing {
+                            let taken = Taken { holder: holder.clone(), sent, ttl: queue_ttl(request.ttl().get()) };
+                            if let Some(lease) = self.lease_after_wait(request, &taken, &mut gate) {
+                                return Ok(Attempt::Acquired(lease));
+                            }
                         }
                         standing = Standing::Granted;
                         continue;
                     }
-                    standing = Standing::QueuedSince(updated.sent);
+                    standing = Standing::RefreshedAt(updated.sent);
                     AcquireKind::Refresh
                 }
                 // `Held` means that the queue is full, so try again after a pause. `ModeConflict` never reaches this point, because

@@ -48,8 +48,10 @@ type Attempted<T, V> = Option<(Outcome<V>, T)>;
 impl<'a, S: RecordStore> Update<'a, S> {
     pub(super) fn new(updater: &'a Arc<RecordUpdater<S>>, key: &LockKey, purpose: Purpose, answer_by: Moment) -> Self {
         let (writer, first_round) = updater.writers.of(key);
-        if purpose == Purpose::Remove || purpose.is_release() {
-            writer.set_gives_up(purpose == Purpose::Remove);
+        match purpose {
+            Purpose::Remove | Purpose::Withdraw => writer.set_gives_up(true),
+            Purpose::Release { .. } | Purpose::BulkRelease => writer.set_gives_up(false),
+            Purpose::Acquire(_) | Purpose::BulkAcquire(_) | Purpose::Renew(_) => {}
         }
         let terms = Terms::new(purpose, first_round, answer_by);
         Self { updater, writer, purpose, terms, gate: None, acquisition: None, cancel: None, is_repeated: false }

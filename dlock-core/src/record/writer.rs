@@ -74,7 +74,8 @@ struct State<V> {
     writes_until_gap: u32,
     /// Whether the newest round has several members, whose next changes will come together.
     is_joint: bool,
-    /// Whether the client has left the queue since its last release. A loop of short waits has no hold that could be stretched (rule E12).
+    /// Whether the client has removed or withdrawn an entry since its last release. A loop of short waits has no hold that could be
+    /// stretched, so it needs the gaps (rule E12).
     gives_up: bool,
     /// The record after a refused write.
     known: Option<Known<V>>,

@@ -3,7 +3,7 @@
 use super::assert_seconds;
 use super::store::Faulty;
 use crate::support::SECOND;
-use dlock_core::Locks;
+use dlock_core::{ErrorKind, Locks};
 use std::time::Duration;
 
 const ROUND_TRIP: Duration = Duration::from_millis(200);
@@ -53,19 +53,24 @@ async fn loop_of_short_waits_leaves_gaps_for_the_renewals_of_the_holder() {
 
 #[tokio::test(start_paused = true)]
 async fn waiter_that_must_extend_its_new_lease_does_not_pause() {
-    let store = slow_store(false);
-    let guard = store.healthy_client().lock("a").acquire().await.unwrap();
-    let waiter = tokio::spawn(store.new_client().lock("a").acquire());
-    store.pass(4 * SECOND).await;
-    let rival = tokio::spawn(keep_asking(store.healthy_client(), ROUND_TRIP / 2));
-    // Less than a third of the queue entry's 15 s is left after this.
-    store.pass(SECOND * 13 / 2).await;
-    guard.release().await.unwrap();
-    store.pass(SECOND * 3 / 2).await;
-    let before = store.writes();
-    store.pass(10 * ROUND_TRIP).await;
-    assert_eq!(store.writes() - before, 10);
-    rival.abort();
-    let (next, time) = store.timed(waiter).await;
-    assert!(next.unwrap().unwrap().is_valid() && time <= 3 * ROUND_TRIP, "{time:?}");
+    for has_failed_before in [false, true] {
+        let store = slow_store(false);
+        let guard = store.healthy_client().lock("a").acquire().await.unwrap();
+        let waiter = tokio::spawn(store.new_client().lock("a").acquire());
+        store.pass(4 * SECOND).await;
+        let rival = tokio::spawn(keep_asking(store.healthy_client(), ROUND_TRIP / 2));
+        if has_failed_before {
+            store.fail(ErrorKind::Unavailable, SECOND / 10);
+        }
+        // Less than a third of the queue entry's 15 s is left after this.
+        store.pass(SECOND * 13 / 2).await;
+        guard.release().await.unwrap();
+        store.pass(SECOND * 3 / 2).await;
+        let before = store.writes();
+        store.pass(10 * ROUND_TRIP).await;
+        assert_eq!(store.writes() - before, 10);
+        rival.abort();
+        let (next, time) = store.timed(waiter).await;
+        assert!(next.unwrap().unwrap().is_valid() && time <= 3 * ROUND_TRIP, "{time:?}");
+    }
 }
