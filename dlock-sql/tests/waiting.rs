@@ -447,3 +447,16 @@ async fn waiter_stays_at_the_gate_while_the_lock_changes_hands() {
         assert!(granted(waiting).await.is_valid());
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_that_has_seen_the_holder_times_out_even_if_it_is_not_queued_yet() {
+    let server = Server::postgres();
+    let clients = clients(&format!("{}?create=true&ttl=5m&op_timeout=30s", server.url()), 2).await;
+    let _guard = clients[0].lock("k").acquire().await.unwrap();
+    server.sql(
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(10); RETURN NEW; END';
+         CREATE TRIGGER slow BEFORE UPDATE ON dlock_locks FOR EACH ROW EXECUTE FUNCTION slow()",
+    );
+    let error = clients[1].lock("k").wait_at_most(Duration::from_secs(5)).acquire().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
+}

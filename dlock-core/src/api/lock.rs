@@ -126,8 +126,7 @@ impl Lock {
     /// Limits how long [`acquire`](Lock::acquire) waits while others hold the lock. By default, there is no limit.
     ///
     /// A limit of zero means one attempt, which may take up to `op_timeout`. With any other limit, the store has at least 250 ms for
-    /// its first answer, so that a slow link is not taken for an outage. That time includes the short pauses that a client
-    /// makes for the holder's renewals, if one wait follows the other without a break.
+    /// its first answer, so that a slow link is not taken for an outage.
     ///
     /// ```
     /// # use dlock_core as dlocks;

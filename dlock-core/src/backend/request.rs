@@ -290,7 +290,7 @@ impl Request {
         std::mem::take(&mut locked(&self.progress).has_confirmation)
     }
 
-    /// Reports that the store has refused a write, because another client's came first (rule T6).
+    /// Reports that another client's write or lease is in the way of a request that is not queued yet (rule T6).
     pub(crate) fn report_outrun(&self) {
         locked(&self.progress).was_outrun = true;
     }

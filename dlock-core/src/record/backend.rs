@@ -262,6 +262,9 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
         let mut kind = if request.was_queued() { AcquireKind::Refresh } else { AcquireKind::Enqueue };
         let held = || Attempt::Held(request.last_seen().unwrap_or_else(|| LockInfo::free(request.key().clone())));
+        if self.0.pauses_for_holder(request.key()) {
+            request.report_outrun();
+        }
         let entrance = Box::pin(self.0.enter(request)).await?;
         let mut standing = Standing::Unconfirmed;
         let mut gate = match entrance {

@@ -62,6 +62,13 @@ impl<S: RecordStore> Reply<S> {
         };
         gate.is_none() && !is_closed && was_just_used
     }
+
+    fn shows_another_holder(&self, request: &Request) -> bool {
+        let mut holders = self.entered.snapshot.record.holders.iter();
+        holders.any(|holder| {
+            holder.entry.id != request.holder() && !self.view.is_expired(&holder.entry.id, holder.expires)
+        })
+    }
 }
 
 impl<S: RecordStore> RecordUpdater<S> {
@@ -116,6 +123,10 @@ impl<S: RecordStore> RecordUpdater<S> {
         let Some(mut reply) = self.take(first_gate, request, &visit, request.tokens(), ttl).await? else {
             return Ok(Visited::Entered(Entrance::Record(None)));
         };
+        if reply.shows_another_holder(request) {
+            // A short wait may end before the request has joined the queue (rule T6).
+            request.report_outrun();
+        }
         if reply.shows_contention(request) {
             // Without the gate, a compare-and-swap would keep losing against a client that takes the lock in a loop.
             let again = self.take(Some(gates), request, &visit, request.tokens(), ttl).await?;

@@ -137,6 +137,12 @@ impl<S: RecordStore> RecordUpdater<S> {
         locked(&self.cache).peek(key).is_none_or(|snapshot| !snapshot.record.queue.is_empty())
     }
 
+    /// Whether the client has just found the lock held, and now leaves a gap for the holder's renewals (rule E12).
+    pub(super) fn pauses_for_holder(&self, key: &LockKey) -> bool {
+        self.writers.is_between_waits(key)
+            && locked(&self.cache).peek(key).is_some_and(|snapshot| !snapshot.record.holders.is_empty())
+    }
+
     /// Takes a record out of the cache, because it may be outdated if its update fails.
     pub(super) fn take_cached(&self, key: &LockKey) -> Option<Snapshot<S::Version>> {
         locked(&self.cache).pop(key)

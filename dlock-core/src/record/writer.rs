@@ -127,6 +127,15 @@ impl<V> Writers<V> {
         Arc::new(Self { clock, keys })
     }
 
+    /// Whether a loop of short waits is leaving a gap right now.
+    pub(super) fn is_between_waits(&self, key: &LockKey) -> bool {
+        let keys = locked(&self.keys);
+        let Some(State { gives_up: true, phase: Phase::FreeFrom(free), .. }) = keys.resting.peek(key) else {
+            return false;
+        };
+        self.clock.now() < *free
+    }
+
     /// Also returns the number of the writer's next round.
     pub(super) fn of(self: &Arc<Self>, key: &LockKey) -> (Arc<Writer<V>>, u64) {
         let mut keys = locked(&self.keys);
@@ -209,7 +218,12 @@ impl<V: Send + Sync> Writer<V> {
     }
 
     pub(super) fn set_gives_up(&self, gives_up: bool) {
-        locked(&self.state).gives_up = gives_up;
+        let mut state = locked(&self.state);
+        state.gives_up = gives_up;
+        // The gap must come between two waits. One write later, it would keep a cancelled waiter in the queue.
+        if gives_up && !state.is_joint && state.writes_until_gap == 2 {
+            state.writes_until_gap = 1;
+        }
     }
 
     pub(super) fn add(&self, member: Member<V>) {

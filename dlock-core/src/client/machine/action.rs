@@ -45,7 +45,7 @@ pub(crate) enum Progress {
     Running,
     /// The request has waited for its turn, and is about to be sent (rule K5).
     Admitted,
-    /// The store answers, but the writes of other clients keep the request from joining the queue.
+    /// The request has not joined the queue yet, but the store has shown that other clients are in the way.
     Outrun,
     /// Others are ahead of the request. The value is the state of the lock, if it is known.
     Queued(Option<LockInfo>),

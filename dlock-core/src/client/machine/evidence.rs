@@ -30,7 +30,7 @@ enum Answer {
 pub(super) enum Verdict {
     /// Others held the lock.
     Busy,
-    /// The writes of other clients have kept the request out.
+    /// The writes or leases of other clients have kept the request out.
     Outrun,
     Failed(Error),
     /// The store has not answered in time, and nobody is known to be in the way.

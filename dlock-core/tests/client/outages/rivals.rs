@@ -74,3 +74,13 @@ async fn waiter_that_must_extend_its_new_lease_does_not_pause() {
         assert!(next.unwrap().unwrap().is_valid() && time <= 3 * ROUND_TRIP, "{time:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn gap_between_short_waits_is_not_reported_as_an_outage() {
+    let store = slow_store(false);
+    let _guard = store.healthy_client().lock("a").acquire().await.unwrap();
+    let lock = store.new_client().lock("a").wait_at_most(ROUND_TRIP * 5 / 2);
+    for _ in 0..60 {
+        assert_eq!(store.timed(lock.acquire()).await.0.unwrap_err().kind(), ErrorKind::TimedOut);
+    }
+}
