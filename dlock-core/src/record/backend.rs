@@ -1,48 +1,26 @@
 //! [`RecordBackend`]: turns a [`RecordStore`] into a [`LockBackend`].
 
-use super::entrance::{Entrance, PassedGate, Taken, time_to_keep};
-use super::gate::{LONGEST_HOLD, Then};
+use super::entrance::PassedGate;
+use super::gate::LONGEST_HOLD;
 use super::lease::{Hold, RecordLease};
-use super::planner::{QueueSpeed, refresh_interval};
 use super::retry::Purpose;
-use super::transitions::queue_ttl;
-use super::update::{Transition, Update, Updated, crowded, removal};
+use super::update::{Transition, removal};
 use super::updater::RecordUpdater;
-use super::{
-    AcquireKind, AcquireOutcome, Entry, ExpiryView, Holder, MAX_ENTRIES, RecordStore, Snapshot, time_to_next_read,
-};
-use crate::Subscription;
-use crate::backend::admission::Slot;
+use super::{Entry, ExpiryView, Holder, RecordStore, Snapshot};
 use crate::backend::{NoteStore, Parked};
 use crate::{
-    Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, HolderInfo, Lease, LockBackend,
-    LockInfo, LockKey, LocksBuilder, Mode, Moment, Request, Result, WaiterInfo,
+    Attempt, Capabilities, Clock, Deadline, FencingToken, HolderId, HolderInfo, Lease, LockBackend, LockInfo, LockKey,
+    LocksBuilder, Moment, Request, Result, WaiterInfo,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
-use futures_util::future::join;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-/// The smallest number of fencing tokens for an exclusive request that has to wait. More tasks of the client may arrive during the
-/// wait. With only one token, these tasks would have to wait for all other clients a second time.
-pub(super) const MIN_TOKENS_WHEN_QUEUED: u32 = 64;
-
-/// What a request knows about its own entry in the record.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    /// The store has confirmed no entry during this call.
-    Unconfirmed,
-    /// The entry is in the queue, and counts from this moment.
-    RefreshedAt(Moment),
-    /// The record has granted a lease that must be extended before its use.
-    Granted,
-}
-
 /// A [`LockBackend`] for any [`RecordStore`], with exclusive locks, shared locks and permits. Clones share one cache of records.
 #[derive(Debug)]
-pub struct RecordBackend<S: RecordStore>(Arc<RecordUpdater<S>>);
+pub struct RecordBackend<S: RecordStore>(pub(super) Arc<RecordUpdater<S>>);
 
 impl<S: RecordStore> Clone for RecordBackend<S> {
     fn clone(&self) -> Self {
@@ -61,69 +39,8 @@ impl<S: RecordStore> RecordBackend<S> {
         &self.0.store
     }
 
-    /// Sends a request to acquire the lock, or to refresh a queue entry. Returns `None` if it was cancelled, or if the writes of
-    /// other clients have left no room for it. `grants` is how often the request has seen the lock go to others.
-    ///
-    /// A refresh that discovers a grant changes nothing, and answers `Queued` with that record.
-    async fn request(
-        &self,
-        request: &Request,
-        kind: AcquireKind,
-        standing: Standing,
-        gate: Option<&PassedGate<S>>,
-        grants: usize,
-    ) -> Result<Option<Updated<AcquireOutcome, S::Version>>> {
-        let entry = Entry::of(request, self.0.store.origin());
-        let purpose = match standing {
-            // The whole queue waits for this write, so it must not pause like that of a waiter (rule E7).
-            Standing::Granted => Purpose::Renew(entry.ttl()),
-            _ if request.is_bulk => Purpose::BulkAcquire(entry.ttl()),
-            _ => Purpose::Acquire(entry.ttl()),
-        };
-        let answer_by = self.0.clock.now() + request.op_timeout();
-        let refresh_interval = queue_ttl(entry.ttl()) / 3;
-        let updater = self.0.clone();
-        let acquire = move |record: &mut super::Record, view: &ExpiryView| {
-            // The writes of other waiters could defeat this one until the unused lease has expired (rule E6).
-            if kind == AcquireKind::Refresh
-                && standing != Standing::Granted
-                && record.holder(&entry.id).is_some_and(|holder| !view.is_expired(&entry.id, holder.expires))
-            {
-                return AcquireOutcome::Queued;
-            }
-            // `Try` does not create a queue entry, but still refreshes an existing one.
-            let is_full =
-                kind == AcquireKind::Enqueue && record.queue.len() >= updater.max_queue(refresh_interval, grants);
-            let mut entry = entry.clone();
-            let must_wait = record.holders.iter().any(|holder| holder.entry.id != entry.id);
-            // Only remote stores get extra tokens. Other stores are so fast that the tokens would run ahead of the clock (rule T2).
-            let is_remote = || updater.store.read_clock().is_none();
-            if must_wait && entry.mode == Mode::Exclusive && is_remote() {
-                entry.tokens = entry.tokens.max(MIN_TOKENS_WHEN_QUEUED);
-            }
-            record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
-        };
-        let mut update = Update::new(&self.0, request.key(), purpose, answer_by);
-        update.gate = gate.map(|gate| (&**gate, Then::Keep));
-        update.acquisition = Some(request);
-        if kind != AcquireKind::Try {
-            update.cancel = Some(request.cancel());
-        }
-        let Some(updated) = update.run(acquire).await? else { return Ok(None) };
-        match updated.answer {
-            AcquireOutcome::ModeConflict(other) => Err(request.mode_conflict(other)),
-            AcquireOutcome::Held if updated.snapshot.record.is_full_for(request.mode()) => {
-                let message = format!(
-                    "this store keeps at most {MAX_ENTRIES} holders of one lock; use fewer holders, or several keys"
-                );
-                Err(Error::new(ErrorKind::Unsupported, message))
-            }
-            _ => Ok(Some(updated)),
-        }
-    }
-
     /// Creates a lease that expires `ttl` after `sent`. The client sent its last successful request at `sent`.
-    fn lease(
+    pub(super) fn lease(
         &self,
         request: &Request,
         holder: &Holder,
@@ -132,7 +49,9 @@ impl<S: RecordStore> RecordBackend<S> {
         gate: Option<PassedGate<S>>,
     ) -> Arc<dyn Lease> {
         let since = self.0.clock.now();
-        gate.iter().for_each(|gate| gate.keep_until(since + LONGEST_HOLD));
+        if let Some(gate) = &gate {
+            gate.keep_until(since + LONGEST_HOLD);
+        }
         let deadline = Deadline::new(self.0.valid_until(holder, sent, ttl));
         self.0.notifier.add_holder(&holder.entry.id, &deadline);
         self.0.waiter_turns.protect(request);
@@ -149,69 +68,13 @@ impl<S: RecordStore> RecordBackend<S> {
         })
     }
 
-    /// Like [`lease`](Self::lease), after a wait. Returns `None` if the lease is about to end, so that the waiter extends it first
-    /// (rule E6), or if an earlier release has granted it with a smaller limit (rule L2).
-    fn lease_after_wait(
+    pub(super) async fn remove(
         &self,
-        request: &Request,
-        taken: &Taken,
-        gate: &mut Option<PassedGate<S>>,
-    ) -> Option<Arc<dyn Lease>> {
-        let Taken { holder, sent, ttl } = taken;
-        let left = self.0.valid_until(holder, *sent, *ttl).since(self.0.clock.now());
-        (left > *ttl / 3 && holder.entry.mode == request.mode())
-            .then(|| self.lease(request, holder, *sent, *ttl, gate.take()))
-    }
-
-    /// Waits in the queue until the lock is granted. Returns `None` if the waiter must send its request again. While it waits,
-    /// the waiter only reads the record, which causes no write conflicts.
-    async fn wait_for_grant(
-        &self,
-        request: &Request,
-        subscription: &Subscription,
-        queued: Updated<AcquireOutcome, S::Version>,
-        speed: &mut QueueSpeed,
-    ) -> Result<Option<Taken>> {
-        let updater = &self.0;
-        let key = request.key();
-        let id = request.holder();
-        let Updated { snapshot, mut view, sent: refreshed, .. } = queued;
-        let mut snapshot = Arc::unwrap_or_clone(snapshot);
-        let ttl = queue_ttl(request.ttl().get());
-        let taken = loop {
-            let refresh_at = refreshed + refresh_interval(&snapshot.record, &view, ttl);
-            let time_left = refresh_at.since(updater.clock.now());
-            let at_most = match time_to_next_read(&snapshot.record, &id, &view) {
-                Some(at_most) if !time_left.is_zero() => at_most,
-                _ => break None,
-            };
-            // If the queue moves quickly, don't leave the lock unused for a whole poll interval.
-            let pause = speed.pause(&snapshot.record, &id, &view, updater.clock.now());
-            let reads_early = updater.store.poll_interval().is_some_and(|interval| pause < interval);
-            let at_most = time_left.min(at_most).min(ttl / 3);
-            let woken_within = updater.store.expect_turn(key, &id, &snapshot.record);
-            let woken_within = woken_within.or_else(|| updater.standby_pause(&snapshot.record, &view));
-            let woken_within = woken_within.map(|limit| limit.min(at_most));
-            let is_woken = tokio::select! {
-                biased;
-                () = subscription.notified() => true,
-                () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => false,
-                _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => false,
-            };
-            let turn = Box::pin(updater.waiter_turns.wait(request, subscription, is_woken)).await;
-            snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;
-            turn.answered();
-            view = updater.view(key, &snapshot)?;
-            if let Some(holder) = snapshot.record.holder(&id) {
-                // The lease expires when the queue entry would have expired (rule E6).
-                break Some(Taken { holder: holder.clone(), sent: refreshed, ttl });
-            }
-        };
-        updater.cache(key, snapshot);
-        Ok(taken)
-    }
-
-    async fn remove(&self, key: &LockKey, id: &HolderId, op_timeout: Duration, purpose: Purpose) -> Result<bool> {
+        key: &LockKey,
+        id: &HolderId,
+        op_timeout: Duration,
+        purpose: Purpose,
+    ) -> Result<bool> {
         let answer_by = self.0.clock.now() + op_timeout;
         Ok(self.0.update(key, purpose, answer_by, removal(id.clone())).await?.answer)
     }
@@ -249,129 +112,11 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
-        let Updated { answer, snapshot, view, sent, .. } =
-            self.request(request, AcquireKind::Try, Standing::Unconfirmed, None, 0).await?.ok_or_else(crowded)?;
-        Ok(match answer {
-            AcquireOutcome::Granted(holder) => {
-                Attempt::Acquired(self.lease(request, &holder, sent, holder.entry.ttl(), None))
-            }
-            _ => Attempt::Held(lock_info(request.key(), &snapshot, &view)),
-        })
+        self.try_once(request).await
     }
 
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
-        let mut kind = if request.was_queued() { AcquireKind::Refresh } else { AcquireKind::Enqueue };
-        let held = || Attempt::Held(request.last_seen().unwrap_or_else(|| LockInfo::free(request.key().clone())));
-        if self.0.pauses_for_holder(request.key()) {
-            request.report_outrun();
-        }
-        let entrance = Box::pin(self.0.enter(request)).await?;
-        let mut standing = Standing::Unconfirmed;
-        let mut gate = match entrance {
-            Entrance::Taken(taken, mut gate) => match self.lease_after_wait(request, &taken, &mut gate) {
-                Some(lease) => return Ok(Attempt::Acquired(lease)),
-                None => {
-                    // From now on, the record has an entry that must be removed after a failure.
-                    request.report_queued(None);
-                    kind = AcquireKind::Refresh;
-                    standing = Standing::Granted;
-                    gate
-                }
-            },
-            Entrance::Record(gate) => gate,
-            Entrance::Cancelled => return Ok(held()),
-        };
-        let mut subscription = self.0.notifier.subscribe(request.holder());
-        let mut pauses = crate::backoff();
-        let (mut grants, mut last_token) = (0, 0);
-        let mut speed = QueueSpeed::default();
-        while !request.cancel().is_fired() {
-            // The first request has had its turn in the client.
-            let mut turn = None;
-            if request.was_queued() {
-                let is_granted = standing == Standing::Granted;
-                tokio::select! {
-                    biased;
-                    slot = Box::pin(self.0.waiter_turns.wait(request, &subscription, is_granted)) => turn = Some(slot),
-                    () = request.cancel().fired() => break,
-                }
-            }
-            let updated = self.request(request, kind, standing, gate.as_ref(), grants).await?;
-            if updated.is_none() && request.cancel().is_fired() {
-                break;
-            }
-            turn.into_iter().for_each(Slot::answered);
-            let Some(updated) = updated else {
-                // The store works, and other clients keep the lock busy.
-                request.report_queued(None);
-                continue;
-            };
-            kind = match &updated.answer {
-                AcquireOutcome::Granted(holder) => {
-                    let lease = self.lease(request, holder, updated.sent, holder.entry.ttl(), gate);
-                    return Ok(Attempt::Acquired(lease));
-                }
-                AcquireOutcome::NotFound => {
-                    subscription = self.0.notifier.subscribe(request.restart_with_new_id());
-                    kind = AcquireKind::Enqueue;
-                    standing = Standing::Unconfirmed;
-                    continue;
-                }
-                AcquireOutcome::Queued => {
-                    // A round applies removals first, so its record still has the holder that the refresh has found.
-                    if let Some(holder) = updated.snapshot.record.holder(&request.holder()) {
-                        if let Standing::RefreshedAt(sent) = standing {
-                            let taken = Taken { holder: holder.clone(), sent, ttl: queue_ttl(request.ttl().get()) };
-                            if let Some(lease) = self.lease_after_wait(request, &taken, &mut gate) {
-                                return Ok(Attempt::Acquired(lease));
-                            }
-                        }
-                        standing = Standing::Granted;
-                        continue;
-                    }
-                    standing = Standing::RefreshedAt(updated.sent);
-                    AcquireKind::Refresh
-                }
-                // `Held` means that the queue is full, so try again after a pause. `ModeConflict` never reaches this point, because
-                // `Self::request` turns it into an error.
-                AcquireOutcome::Held | AcquireOutcome::ModeConflict(_) => AcquireKind::Enqueue,
-            };
-            request.report_queued(Some(lock_info(request.key(), &updated.snapshot, &updated.view)));
-            if self.0.store.charges_by_size() && last_token != updated.snapshot.record.last_token {
-                last_token = updated.snapshot.record.last_token;
-                grants += 1;
-                pauses = crate::backoff();
-            }
-            let keep_until = self.0.clock.now() + time_to_keep(&updated.snapshot.record, &updated.view);
-            gate.iter().for_each(|gate| gate.keep_until(keep_until));
-            let granted = async {
-                if kind == AcquireKind::Refresh {
-                    return self.wait_for_grant(request, &subscription, updated, &mut speed).await;
-                }
-                // On stores that need polling, `wait_for_change` sleeps for the poll interval, because reads may cost money.
-                let pause = pauses.next().unwrap_or_default();
-                let key = request.key();
-                let id = request.holder();
-                let version = updated.snapshot.version.as_ref();
-                let _ = join(self.0.clock.sleep(pause), self.0.store.wait_for_change(key, &id, version, pause)).await;
-                Ok(None)
-            };
-            let taken = tokio::select! {
-                biased;
-                () = request.cancel().fired() => None,
-                taken = granted => taken?,
-            };
-            if let Some(taken) = taken {
-                match self.lease_after_wait(request, &taken, &mut gate) {
-                    Some(lease) => return Ok(Attempt::Acquired(lease)),
-                    None => standing = Standing::Granted,
-                }
-            }
-        }
-        if request.was_queued() {
-            self.remove(request.key(), &request.holder(), request.op_timeout(), Purpose::Remove).await?;
-        }
-        Ok(held())
+        self.wait_in_queue(request).await
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {

@@ -154,7 +154,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             let began = self.clock.now();
             let answer_by = began + wait + request.op_timeout();
             let visit = Visit { wait, answer_by, has_leases: self.has_leases(), ..visit };
-            let tokens = request.tokens().max(super::backend::MIN_TOKENS_WHEN_QUEUED);
+            let tokens = request.tokens().max(super::acquire::MIN_TOKENS_WHEN_QUEUED);
             let waited = tokio::select! {
                 biased;
                 waited = self.take(Some(gates), request, &visit, tokens, queue_ttl(ttl)) => waited?,

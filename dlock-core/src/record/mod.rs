@@ -57,11 +57,13 @@
 // - batches.rs: requests that gather go out as one
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
+// - acquire.rs: a try, and a wait in the queue
 // - purge.rs: deletes the records of unused locks
 //
 // The files of the first four lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
 // checker in testing/model-check can run them with every possible order of events. What only it needs is hidden from the docs.
 
+mod acquire;
 mod backend;
 mod batches;
 mod connect;
