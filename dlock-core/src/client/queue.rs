@@ -220,7 +220,10 @@ impl Queue {
     }
 
     fn without_prefix(&self, error: Error) -> Error {
-        match error.lock_info().filter(|_| !self.store.settings.prefix.is_empty()).cloned() {
+        if self.store.settings.prefix.is_empty() {
+            return error;
+        }
+        match error.lock_info().cloned() {
             Some(info) => error.with_lock_info(self.store.without_prefix(info)),
             None => error,
         }

@@ -165,8 +165,11 @@ impl Store {
 
     /// A key without the client's prefix.
     pub(crate) fn name_of<'a>(&self, key: &'a LockKey) -> &'a str {
+        if self.settings.prefix.is_empty() {
+            return key.as_str();
+        }
         let own = key.as_str().strip_prefix(&*self.settings.prefix).and_then(|key| key.strip_prefix('/'));
-        own.filter(|_| !self.settings.prefix.is_empty()).unwrap_or(key.as_str())
+        own.unwrap_or(key.as_str())
     }
 
     /// Removes the client's prefix from the key.
@@ -374,7 +377,9 @@ impl Unreleased {
 
 impl Drop for Unreleased {
     fn drop(&mut self) {
-        if let Some(error) = self.why.as_ref().filter(|_| self.clock.now() < self.lease.deadline().at()) {
+        if let Some(error) = &self.why
+            && self.clock.now() < self.lease.deadline().at()
+        {
             let token = self.lease.token();
             tracing::warn!(key = %self.key, %token, error = %error.chain(), "the lock was not released, so it may stay until its TTL has passed");
         }

@@ -94,17 +94,16 @@ pub(super) struct Retries<V> {
 
 impl<V: Clone + PartialEq> Retries<V> {
     pub(super) fn new(purpose: Purpose, begun: Moment, last_try: Moment, answer_by: Moment) -> Self {
-        let (conflicts, was_throttled, refused, others_write) = Default::default();
         Self {
             purpose,
             begun,
             last_try,
             answer_by,
-            conflicts,
-            was_throttled,
+            conflicts: 0,
+            was_throttled: false,
             last_holder: (0, begun),
-            refused,
-            others_write,
+            refused: None,
+            others_write: false,
         }
     }
 

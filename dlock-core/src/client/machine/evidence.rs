@@ -54,7 +54,8 @@ impl Evidence {
 
     pub(super) fn outrun(&mut self) {
         if !matches!(self.present, Answer::Queued) {
-            (self.present, self.last_failure) = (Answer::Outrun, None);
+            self.present = Answer::Outrun;
+            self.last_failure = None;
         }
     }
 
@@ -104,7 +105,10 @@ impl Evidence {
         let message = "the store did not answer before the time limit was reached; if it is healthy, raise the limit, which includes \
                        the waits for a connection of the pool and for the client's earlier requests";
         let error = Error::new(ErrorKind::Unavailable, message);
-        self.last_failure.clone().into_iter().fold(error, Error::with_source)
+        match &self.last_failure {
+            Some(cause) => error.with_source(cause.clone()),
+            None => error,
+        }
     }
 }
 

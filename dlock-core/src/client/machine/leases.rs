@@ -249,14 +249,19 @@ impl User {
     }
 
     fn watch<T, L>(&mut self, actions: &mut Vec<Action<T, L>>) {
-        if let Some(since) = self.since.filter(|_| !self.is_reported && !self.is_watched) {
+        if let Some(since) = self.since
+            && !self.is_reported
+            && !self.is_watched
+        {
             self.is_watched = true;
             actions.push(Action::Lasts { hold: self.hold.clone(), since });
         }
     }
 
     fn report<T, L>(&mut self, now: Moment, actions: &mut Vec<Action<T, L>>) {
-        if let Some(cause) = self.hold.state(now).lost_cause().filter(|_| !self.is_reported) {
+        if let Some(cause) = self.hold.state(now).lost_cause()
+            && !self.is_reported
+        {
             self.is_reported = true;
             actions.push(Action::Ended {
                 hold: self.hold.clone(),

@@ -110,11 +110,12 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// Who is in the way, as far as the client knows.
     pub(crate) fn last_seen(&self) -> Option<LockInfo> {
-        self.evidence.seen.clone().or_else(|| {
-            let mut info = LockInfo::free(self.rules.key.clone());
-            info.holders.push(self.leases.newest_holder().filter(|_| self.is_own_in_the_way())?);
-            Some(info)
-        })
+        if self.evidence.seen.is_some() || !self.is_own_in_the_way() {
+            return self.evidence.seen.clone();
+        }
+        let mut info = LockInfo::free(self.rules.key.clone());
+        info.holders.push(self.leases.newest_holder()?);
+        Some(info)
     }
 
     /// A task begins to wait.
