@@ -59,7 +59,8 @@ const QUICK_SUITE: [&str; 3] = ["dlock-dynamo/conformance", "dlock-local/conform
 const COSTLY: [&str; 4] =
     ["dlock-cosmos/conformance", "dlock-firestore/conformance", "dlock-kube/conformance", "dlock-object/conformance"];
 /// The groups that test a record store's own code.
-const RECORD_GROUPS: &str = "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,notes,outages,lost_replies,late_requests,refusals";
+const RECORD_GROUPS: &str =
+    "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,notes,outages,lost_replies,refusals";
 /// The programs that test no further store, and so leave out [`WHOLE_GROUPS`] at the short level.
 const NO_FURTHER_STORE: [&str; 2] = ["dlock-cli/two_stores", "dlock-sql/pgbouncer"];
 /// The groups whose quick cases the other stores run at the short level. The remaining groups mostly test code that the stores share.

@@ -15,12 +15,13 @@ struct Version {
     /// Installs the server, and returns the path of its program.
     install: fn() -> TaskResult<PathBuf>,
     /// The test programs that run once more with this server at the full level.
-    tests: &'static [&'static str],
-    /// Those of which a part also runs at the short level.
+    full: &'static [(&'static str, Part)],
+    /// The same for the short level.
     short: &'static [(&'static str, Part)],
 }
 
 enum Part {
+    Whole,
     /// These groups of the conformance suite.
     Groups(&'static str),
     Tests(&'static [&'static str]),
@@ -29,16 +30,16 @@ enum Part {
 impl Version {
     /// The job that runs this program with the server, if it runs at this level.
     fn job(&self, built: &Built, options: &Test) -> Option<Job> {
+        let programs = if options.full { self.full } else { self.short };
+        let (_, part) = programs.iter().find(|(name, _)| *name == built.name)?;
         let mut command = test_command(built, options);
-        if !options.full {
-            let (_, parts) = self.short.iter().find(|(name, _)| *name == built.name)?;
-            match parts {
-                Part::Groups(groups) => command.env("DLOCK_CONFORMANCE_GROUPS", groups),
-                Part::Tests(tests) => command.args(*tests),
-            };
-        }
+        match part {
+            Part::Whole => &mut command,
+            Part::Groups(groups) => command.env("DLOCK_CONFORMANCE_GROUPS", groups),
+            Part::Tests(tests) => command.args(*tests),
+        };
         let name = format!("{}@{}", built.name, self.name);
-        (self.tests.contains(&built.name.as_str()) && options.selects(&name)).then(|| Job::new(&name, command))
+        options.selects(&name).then(|| Job::new(&name, command))
     }
 }
 
@@ -47,7 +48,14 @@ const VERSIONS: &[Version] = &[
         name: "mysql-8.4",
         replaces: "mysqld",
         install: || conda(&["mysql-server=8.4.2", "mysql-client=8.4.2"], "mysqld"),
-        tests: &["dlock-sql/mariadb", "dlock-sql/fence", "dlock-sql/waiting", "dlock-sql/list", "dlock-sql/backlog"],
+        full: &[
+            ("dlock-sql/mariadb", Part::Whole),
+            ("dlock-sql/fence", Part::Whole),
+            ("dlock-sql/waiting", Part::Whole),
+            ("dlock-sql/list", Part::Whole),
+            ("dlock-sql/backlog", Part::Whole),
+            ("dlock-sql/store", Part::Tests(&["index::", "locked_rows::", "notes::"])),
+        ],
         short: &[
             ("dlock-sql/mariadb", Part::Groups("harness,basics,exclusion,record_store,notes")),
             ("dlock-sql/backlog", Part::Tests(&["requests_that_gather_share_a_statement"])),
@@ -64,14 +72,14 @@ const VERSIONS: &[Version] = &[
         name: "postgres-18",
         replaces: "postgres",
         install: || conda(&["postgresql=18.6"], "postgres"),
-        tests: &["dlock-sql/postgres", "dlock-sql/fence"],
+        full: &[("dlock-sql/postgres", Part::Whole), ("dlock-sql/fence", Part::Whole)],
         short: &[],
     },
     Version {
         name: "etcd-3.6",
         replaces: "etcd",
         install: build_etcd_server,
-        tests: &["dlock-etcd/conformance", "dlock-etcd/security"],
+        full: &[("dlock-etcd/conformance", Part::Whole), ("dlock-etcd/security", Part::Whole)],
         short: &[],
     },
 ];
