@@ -1,7 +1,7 @@
-//! A holder keeps its lock while each reply of the store takes most of `op_timeout`, and when its connections fall silent (rule K1).
+//! Slow replies and silent connections cost neither a held lock nor a call that waits (rules K1 and K7).
 
 use dlock_fixtures::{Disturbance, Relay, Store, with_parameters};
-use dlocks::StoreMove;
+use dlocks::{Locks, StoreMove};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -76,4 +76,38 @@ async fn dead_connection_costs_no_lock_with_a_short_ttl_of_its_own() {
     let holds = servers.iter().map(|(server, url)| loss_after_silence(url, server.port()));
     let losses: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
     assert!(losses.is_empty(), "{losses:#?}");
+}
+
+/// Returns a client whose connections have been idle for `idle`, and then died in silence.
+async fn client_with_dead_connections(url: &str, relay: &Relay, idle: Duration) -> Locks {
+    let locks = dlocks::connect(&relay.url(url)).await.unwrap();
+    locks.lock("first").run(async |_| {}).await.unwrap();
+    tokio::time::sleep(idle).await;
+    relay.forget_connections();
+    locks
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes half a minute"]
+async fn call_that_waits_outlasts_a_dead_connection() {
+    let failure = async |url: &str, port: u16| {
+        let relay = Relay::to(port);
+        let locks = client_with_dead_connections(url, &relay, Duration::ZERO).await;
+        let error = locks.lock("k").wait_at_most(Duration::from_secs(60)).run(async |_| {}).await.err()?;
+        Some(format!("{url}: {}", error.chain()))
+    };
+    let servers = STORES.map(|name| Store::named(name).unwrap().start());
+    let calls = servers.iter().map(|(server, url)| failure(url, server.port()));
+    let failures: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+/// Many proxies forget a connection after a minute. A try has no time for a second one.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes a minute"]
+async fn dynamodb_uses_no_connection_that_was_idle_for_a_minute() {
+    let (server, url) = Store::named("dynamo").unwrap().start();
+    let relay = Relay::to(server.port());
+    let locks = client_with_dead_connections(&url, &relay, Duration::from_secs(60)).await;
+    assert!(locks.lock("k").try_acquire().await.unwrap().is_some());
 }

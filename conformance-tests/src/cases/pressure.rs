@@ -31,7 +31,9 @@ async fn many_tasks_get_free_permits_and_release_them(context: CaseContext) {
 
 async fn impatient_calls_succeed_again_after_an_outage(context: CaseContext) {
     let proxy = context.proxy().await;
-    let locks = context.locks_through(&proxy).await;
+    // Without a turn, a request goes ahead after a fifth of `op_timeout`. The calls must be too impatient for that.
+    let locks =
+        context.builder(context.impatient_client(&proxy).await).op_timeout(6 * OP_TIMEOUT).build().expect("a client");
     let call = |key: String| locks.lock(context.name(&key)).wait_at_most(OP_TIMEOUT).acquire();
     proxy.cut().await;
     let calls: Vec<_> = (0..TASKS).map(|task| call(format!("during/{task}"))).collect();
