@@ -39,9 +39,17 @@ fn by_hand(locks: &Collection) -> String {
     format!("{}.createIndex({}, {{ name: {NAME:?}, partialFilterExpression: {} }})", in_shell(locks), key(), in_use())
 }
 
+fn advice_if_hidden(locks: &Collection, name: &str) -> String {
+    format!(
+        "the index for listings is hidden, so it slows each write and serves no listing; drop it, or run {}.unhideIndex({name:?})",
+        in_shell(locks)
+    )
+}
+
 enum State {
     Missing,
     Building,
+    Hidden { name: String },
     Ready { name: String },
 }
 
@@ -54,6 +62,9 @@ async fn state(locks: &Collection) -> Result<State> {
     let index =
         indexes.iter().find(|index| index.get_document("partialFilterExpression").is_ok_and(|it| *it == in_use()));
     let Some(name) = index.and_then(|index| index.get_str("name").ok()) else { return Ok(State::Missing) };
+    if index.is_some_and(|index| index.get_bool("hidden").unwrap_or(false)) {
+        return Ok(State::Hidden { name: name.to_owned() });
+    }
     // The server also lists an unfinished index, but refuses it as a hint.
     let query = doc! { "find": &locks.name, "filter": in_use(), "hint": name, "limit": 1, "singleBatch": true };
     match locks.deployment.ask(&locks.database, query, answer_by).await {
@@ -93,6 +104,7 @@ pub(crate) async fn add(locks: &Collection) -> Result<String> {
         Ok::<_, dlock_core::Error>(match state(locks).await? {
             State::Ready { name } => format!("found the index {name} of {namespace}"),
             State::Building => format!("{BUILDING}\n{works}"),
+            State::Hidden { name } => format!("{}\n{works}", advice_if_hidden(locks, &name)),
             State::Missing if !is_large => works.clone(),
             State::Missing if is_sharded(locks).await? => {
                 format!("for fast listings, {}\n{works}", advice_if_sharded(locks))
@@ -162,6 +174,7 @@ pub(crate) async fn diagnose(diagnosis: &mut Diagnosis, store: &StoreInner) -> R
         }
         Ok(State::Ready { .. }) => diagnosis.ok("index", "listings read only the locks that are in use"),
         Ok(State::Building) => diagnosis.unknown("index", BUILDING),
+        Ok(State::Hidden { name }) => diagnosis.warn("index", advice_if_hidden(locks, &name)),
         Ok(State::Missing) if documents < MANY_TO_LIST => {
             diagnosis.ok("index", format!("listings need no index below {MANY_TO_LIST} documents"));
         }

@@ -163,4 +163,7 @@ pub(crate) async fn listing_reads_only_the_locks_in_use_after_init() {
     assert_finding(&locks, "index", Severity::Ok, "only the locks that are in use").await;
     documents.delete_many(doc! { "idle": true }).await.unwrap();
     assert_finding(&locks, "index", Severity::Ok, "dropIndex").await;
+    run(&client, "test", doc! { "collMod": "dlock_locks", "index": { "name": "dlock_in_use", "hidden": true } }).await;
+    assert_finding(&locks, "index", Severity::Warning, "unhideIndex").await;
+    assert!(init().await.starts_with("the index for listings is hidden"));
 }
