@@ -98,7 +98,7 @@ pub struct Terms<'a> {
     pub table: &'a str,
     /// How long a statement may wait for another transaction.
     pub lock_wait: Duration,
-    /// The key that the request writes, if an earlier request has found its row locked. This one should hardly wait.
+    /// The key that the request writes, if its row is probably locked. The request should then hardly wait.
     pub locked_row: Option<&'a [u8]>,
     /// Whether a pooler should see no setting in the request.
     pub hides_settings: bool,

@@ -5,7 +5,7 @@ mod common;
 
 use common::{Server, connect, uncommitted};
 use dlock_core::{ErrorKind, Locks, Result};
-use dlock_fixtures::{PgBouncer, wait_until};
+use dlock_fixtures::{PgBouncer, Relay, wait_until};
 use futures_util::future::join_all;
 use std::time::Duration;
 
@@ -71,6 +71,47 @@ async fn locked_row_fails_only_its_own_key_in_postgres() {
 async fn locked_row_fails_only_its_own_key_in_mariadb() {
     let server = Server::mariadb();
     locked_row_fails_only_its_own_key(&server, &server.url()).await;
+}
+
+/// The pool can serve only four calls a second that each wait for a row.
+#[tokio::test(flavor = "multi_thread")]
+async fn locked_range_fails_only_its_own_keys() {
+    for server in Server::both() {
+        let stuck: Vec<_> = (0..60).map(|number| format!("stuck/{number}")).collect();
+        let patient = connect(&format!("{}?create=true&op_timeout=1m", server.url())).await.unwrap();
+        // MySQL also locks the gap in front of the range, which must end at "row".
+        for key in stuck.iter().map(String::as_str).chain(["row"]) {
+            use_lock(&patient, key).await.unwrap();
+        }
+        let locks = connect(&server.url()).await.expect("[delay] connecting");
+        let _transaction = uncommitted(&server, "DELETE FROM dlock_locks WHERE dlock_locks.key LIKE 'stuck/%'").await;
+        let call = async |(number, key): (u32, &String)| {
+            tokio::time::sleep(Duration::from_millis(100) * number).await;
+            let other = format!("other/{number}");
+            let (stuck, other) = tokio::join!(locks.lock(key).try_acquire(), use_lock(&locks, &other));
+            assert_eq!(stuck.unwrap_err().kind(), ErrorKind::Unavailable);
+            other.expect("[delay] another key");
+        };
+        join_all((0..).zip(&stuck).map(call)).await;
+    }
+}
+
+/// An insertion does not wait for a row that is only selected, so its success says nothing about the row.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_first_write_waits_for_a_row_that_is_selected_for_update() {
+    let server = Server::postgres();
+    use_lock(&connect(&format!("{}?create=true&op_timeout=1m", server.url())).await.unwrap(), "stuck").await.unwrap();
+    let relay = Relay::recording(server.port());
+    let locks = connect(&format!("{}?pooler=true", relay.url(&server.url()))).await.expect("[delay] connecting");
+    let _transaction = uncommitted(&server, "SELECT FROM dlock_locks WHERE key = 'stuck' FOR UPDATE").await;
+    for _ in 0..2 {
+        assert_eq!(locks.lock("stuck").try_acquire().await.unwrap_err().kind(), ErrorKind::Unavailable);
+    }
+    let sent = String::from_utf8_lossy(&relay.sent()).into_owned();
+    let updates: Vec<_> =
+        sent.split("lock_timeout = ").filter(|request| request.contains("(UPDATE dlock_locks")).collect();
+    assert!(updates.len() > 1, "[delay] the client has sent {} updates", updates.len());
+    assert_eq!(updates.iter().filter(|request| request.starts_with("1000;")).count(), 1);
 }
 
 /// While one client waits for the row, the others find its gate closed.

@@ -65,7 +65,7 @@ impl<DB: Dialect> Connections<DB> {
             table: &self.table,
             hides_settings: preamble == Preamble::Hidden,
             lock_wait: lock_wait(self.op_timeout),
-            locked_row: row.as_deref().filter(|row| self.locked_rows.contains(row)),
+            locked_row: row.as_deref().filter(|row| self.locked_rows.suspects(row)),
         };
         let preamble = if preamble == Preamble::None { String::new() } else { DB::preamble(&terms) };
         let request = |query: Query| AssertSqlSafe(format!("{preamble}{}", query.0));
@@ -97,7 +97,8 @@ impl<DB: Dialect> Connections<DB> {
             }
         };
         match (&row, &reply) {
-            (Some(row), Ok(_)) => self.locked_rows.remove(row),
+            // A statement that changes nothing may not have needed the row's lock.
+            (Some(row), Ok(reply)) if reply.affected > 0 => self.locked_rows.remove(row),
             (Some(row), Err(error)) if is_locked(error) => self.locked_rows.add(row),
             _ => {}
         }
