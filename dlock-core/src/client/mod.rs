@@ -7,6 +7,7 @@
 //! | `waiting_task` | adds a task to a queue, and waits for its hold |
 //! | `queue` | runs the machine of one lock, and gives each task a claim |
 //! | `machine`, `hold` | the rules, without I/O |
+//! | `entries` | limits the requests for one key |
 //! | `acquisition` | waits in the store's queue for one lease |
 //! | `store` | sends each request in its turn |
 //! | `retry` | decides whether a call tries again after an error |
@@ -29,6 +30,7 @@ mod acquisition;
 pub(crate) mod call;
 pub(crate) mod claim;
 mod ending;
+mod entries;
 pub(crate) mod hold;
 mod hold_times;
 pub(crate) mod lazy;

@@ -2,9 +2,10 @@
 
 use super::acquisition::Acquisition;
 use super::claim::Claim;
+use super::entries::Entries;
 use super::hold::{Hold, LeaseId};
 use super::hold_times::Kind;
-use super::machine::{Action, ExtraId, Grant, Machine, Progress, Renewal, Rules, Wanted};
+use super::machine::{Action, ExtraId, Grant, Machine, Progress, Renewal, Rules, TaskId, Wanted};
 use super::metrics::ClientMetrics;
 use super::runtime::runtime_is_gone;
 use super::store::{Granted, Store};
@@ -19,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::Wake;
 use std::time::Duration;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// Tasks share a queue if their key and these settings are the same (rule T5).
@@ -54,12 +55,8 @@ pub(crate) struct Queues(Mutex<FastMap<LockKey, QueuesOfKey>>);
 
 struct QueuesOfKey {
     queues: FastMap<QueueSettings, Weak<Queue>>,
-    entries: Arc<Semaphore>,
+    entries: Arc<Entries>,
 }
-
-/// The maximum number of entries that a client has in the store's queue for one key. Tasks with many different TTLs or margins would
-/// otherwise flood that queue (rule T5).
-const MAX_ENTRIES_PER_KEY: usize = 8;
 
 pub(crate) struct Queue {
     pub(crate) store: Arc<Store>,
@@ -67,8 +64,8 @@ pub(crate) struct Queue {
     pub(crate) lifetime: Lifetime,
     kind: Kind,
     state: Mutex<State>,
-    /// One permit for each of the client's entries in the store's queue for this key.
-    entries: Arc<Semaphore>,
+    /// All queues of the key share these.
+    entries: Arc<Entries>,
     was_queued: AtomicBool,
     queues: Arc<Queues>,
 }
@@ -86,7 +83,7 @@ impl Queues {
         if let Some(queue) = keys.get(&settings.key).and_then(|of_key| of_key.queues.get(&settings)?.upgrade()) {
             return queue;
         }
-        let new = || QueuesOfKey { queues: FastMap::default(), entries: Arc::new(Semaphore::new(MAX_ENTRIES_PER_KEY)) };
+        let new = || QueuesOfKey { queues: FastMap::default(), entries: Arc::new(Entries::new()) };
         let of_key = keys.entry(settings.key.clone()).or_insert_with(new);
         let rules = Rules {
             key: settings.key.clone(),
@@ -266,22 +263,36 @@ impl Queue {
     }
 
     async fn acquire(self: &Arc<Self>, request: &Request, was_waiting: bool) -> Option<Granted> {
+        let entry = tokio::select! {
+            biased;
+            entry = self.entries.enter(&self.store.clock) => entry?,
+            () = request.cancel().fired() => return None,
+        };
+        if entry.has_waited {
+            self.handle(|machine, now| self.hear_of_other_entries(machine, now));
+        }
         let report = |progress| {
+            entry.observe(&progress);
             self.was_queued.fetch_or(request.has_waited(), Ordering::Relaxed);
             self.handle(|machine, now| machine.progress(progress, now));
         };
-        let _entry = match self.entries.try_acquire() {
-            Ok(entry) => entry,
-            Err(_) => {
-                report(Progress::Queued(None));
-                tokio::select! {
-                    biased;
-                    entry = self.entries.acquire() => entry.ok()?,
-                    () = request.cancel().fired() => return None,
-                }
-            }
-        };
         self.ask_store(request, was_waiting, report).await
+    }
+
+    /// See [`Machine::time_up`].
+    pub(super) fn time_up(self: &Arc<Self>, task: TaskId) -> Moment {
+        self.handle(|machine, now| {
+            if self.entries.is_full() {
+                self.hear_of_other_entries(machine, now);
+            }
+            machine.time_up(task, now)
+        })
+    }
+
+    fn hear_of_other_entries(&self, machine: &mut Machine<Reply, Granted>, now: Moment) {
+        if let Some(until) = self.entries.blocked_until(now) {
+            machine.blocked_until(until);
+        }
     }
 
     /// If the request must wait or fails, its task falls back on the queue's own request, which reports the reason.
@@ -296,7 +307,7 @@ impl Queue {
                 Progress::Running | Progress::Outrun => {}
                 Progress::Queued(_) => {
                     request.cancel().fire();
-                    queue.handle(Machine::extra_is_blocked);
+                    queue.handle(Machine::blocked_until);
                 }
                 Progress::Failing(_) | Progress::Outage(_) | Progress::Failed(_) => request.cancel().fire(),
             };

@@ -76,7 +76,7 @@ impl WaitingTask<'_> {
             if let Some(claim) = queue.store.clock.timeout_at(time_up, &mut *self).await {
                 return claim;
             }
-            time_up = self.task.map_or(Moment::MAX, |task| queue.handle(|machine, now| machine.time_up(task, now)));
+            time_up = self.task.map_or(Moment::MAX, |task| queue.time_up(task));
         }
     }
 }

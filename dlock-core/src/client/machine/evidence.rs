@@ -78,9 +78,9 @@ impl Evidence {
         self.last_failure = None;
     }
 
-    /// Others, or the client's own leases, were in the way until now.
-    pub(super) fn blocked_until(&mut self, now: Moment) {
-        self.blocked_at = Some(now);
+    /// Others, or the client's own leases, were in the way.
+    pub(super) fn blocked_until(&mut self, until: Moment) {
+        self.blocked_at = self.blocked_at.max(Some(until));
     }
 
     /// Judges a wait that began at `since`. `is_own_in_the_way` says whether the client's own leases block the task.

@@ -28,11 +28,6 @@ impl<T, L: Clone> Machine<T, L> {
         }
     }
 
-    /// Others are in the way of an extra request.
-    pub(crate) fn extra_is_blocked(&mut self, now: Moment) {
-        self.evidence.blocked_until(now);
-    }
-
     /// An extra request has ended, with or without a lease.
     pub(crate) fn extra_ended(&mut self, id: ExtraId, grant: Option<Grant<L>>, now: Moment) {
         let index = self.extras.iter().position(|extra| extra.id == id);

@@ -172,6 +172,11 @@ impl<T, L: Clone> Machine<T, L> {
         self.settle(now);
     }
 
+    /// Others were in the way of an extra request, or of another queue's request for the same key.
+    pub(crate) fn blocked_until(&mut self, until: Moment) {
+        self.evidence.blocked_until(until);
+    }
+
     /// The request in the store has ended, with or without a lease.
     pub(crate) fn request_ended(&mut self, grant: Option<Grant<L>>, now: Moment) {
         let serves_below = self.request.take().map_or(0, |request| request.serves_below);

@@ -190,3 +190,26 @@ async fn readers_get_a_free_lock_together_without_a_local_window() {
     let (_guards, time) = together(&store, (0..100).map(|_| lock.acquire())).await;
     assert!(time <= 4 * ROUND_TRIP, "{time:?}");
 }
+
+/// Each scope has a request of its own, and only eight for one key go to the store at a time.
+async fn errors_of_a_hundred_scopes(store: &Faulty, lock: impl Fn(Lock) -> Lock) -> Vec<ErrorKind> {
+    let locks = store.new_client();
+    let wait = |_| locks.scope().acquire(lock(locks.lock("a")).wait_at_most(SECOND / 2));
+    let (results, _) = store.timed(JoinSet::from_iter((0..100).map(wait)).join_all()).await;
+    results.into_iter().filter_map(Result::err).map(|error| error.kind()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn scopes_that_wait_in_the_client_blame_holders_only_if_there_are_some() {
+    let slow = remote(ROUND_TRIP);
+    let errors = errors_of_a_hundred_scopes(&slow, |lock| lock.permits(100)).await;
+    assert!(errors.len() < 100 && errors.iter().all(|kind| *kind == ErrorKind::Unavailable), "{errors:?}");
+
+    let down = remote(ROUND_TRIP);
+    down.fail(ErrorKind::Unavailable, 60 * SECOND);
+    assert_eq!(errors_of_a_hundred_scopes(&down, |lock| lock).await, [ErrorKind::Unavailable; 100]);
+
+    let busy = remote(ROUND_TRIP);
+    let _guard = busy.healthy_client().lock("a").acquire().await.unwrap();
+    assert_eq!(errors_of_a_hundred_scopes(&busy, |lock| lock).await, [ErrorKind::TimedOut; 100]);
+}
