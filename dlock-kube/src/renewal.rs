@@ -3,6 +3,7 @@
 use crate::kubeconfig::Reload;
 use crate::login::Login;
 use crate::plugin::Plugin;
+use dlock_core::__private::OnceAMinute;
 use dlock_core::{Clock, Error, ErrorKind, Moment, Result, locked};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -31,6 +32,7 @@ struct State {
     is_running: bool,
     /// The result of the last run.
     outcome: Option<Result<Arc<Login>>>,
+    warning: OnceAMinute,
 }
 
 /// The renewal begins this long before the credentials expire, or after half of their lifetime if that is later.
@@ -146,7 +148,9 @@ impl Renewal {
         while run.try_join_next().is_some() {}
         run.spawn(async move {
             let issued = issuer.issue(&clock, false).await;
-            if let Err(error) = &issued {
+            if let Err(error) = &issued
+                && state.borrow().warning.pass(clock.now())
+            {
                 tracing::warn!(error = %error.chain(), "could not renew the credentials for Kubernetes");
             }
             state.send_modify(|state| state.finish(issued, clock.now()));

@@ -1,11 +1,11 @@
 //! Helpers for stores that can't notify waiters, such as HTTP services. They handle polling, clock readings and retries.
 
 use super::{ClockReading, StoreTime};
+use crate::time::once_a_minute::OnceAMinute;
 use crate::{
     Capabilities, Clock, Error, ErrorKind, InspectFields, Lifetime, Moment, Result, StoreUrl, TokenSurvives, Ttl,
     TtlRange, Wake, backoff,
 };
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 /// How often waiters read their record, and how accurate the store's clock is.
@@ -170,10 +170,8 @@ pub async fn retry_throttled<T, F: Future<Output = T>>(
 /// Warns that a throttled request is sent again, but at most once a minute in this process.
 #[doc(hidden)]
 pub fn warn_of_throttling() {
-    static QUIET_UNTIL: AtomicU64 = AtomicU64::new(0);
-    let now = Clock::system().now();
-    let next = |quiet_until| (now.as_nanos() >= quiet_until).then(|| (now + Duration::from_secs(60)).as_nanos());
-    if QUIET_UNTIL.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+    static WARNING: OnceAMinute = OnceAMinute::new();
+    if WARNING.pass(Clock::system().now()) {
         tracing::warn!("the store throttles requests; sending the request again");
     }
 }

@@ -23,14 +23,19 @@ pub(super) enum WhenEmpty {
 
 /// Keeps a session alive until `stop` fires. If the session expires locally, this function also ends it in the store. Other clients
 /// then don't have to wait for the session's locks.
-pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, when_empty: WhenEmpty, stop: Cancel) {
+pub(super) async fn keep_alive<S: SessionStore>(
+    session: Arc<OpenSession<S>>,
+    when_empty: WhenEmpty,
+    log: Arc<OutageLog>,
+    stop: Cancel,
+) {
     let clock = &session.clock;
     let cause = tokio::select! {
         biased;
         () = stop.fired() => return,
         cause = session.deadline.ended() => cause,
         () = session.store.ended(&session.handle) => LostCause::SessionEnded,
-        () = renew(&session) => LostCause::Expired,
+        () = renew(&session, &log) => LostCause::Expired,
         () = clean_up(&session, when_empty) => {
             session.deadline.give_up();
             LostCause::SessionEnded
@@ -49,10 +54,9 @@ pub(super) async fn keep_alive<S: SessionStore>(session: Arc<OpenSession<S>>, wh
 }
 
 /// Sends three keep-alives per TTL. Returns once the deadline has passed.
-async fn renew<S: SessionStore>(session: &OpenSession<S>) {
+async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
     let clock = &session.clock;
     let next = || session.deadline.at() - session.ttl * 2 / 3;
-    let log = OutageLog::default();
     let mut due = next();
     let mut pauses = backoff();
     let mut attempts = FuturesUnordered::new();

@@ -4,6 +4,7 @@ use super::SessionStore;
 use super::keep_alive::{WhenEmpty, keep_alive};
 use super::open_session::{EntryRef, OpenSession};
 use crate::backend::SharedAttempt;
+use crate::client::outage_log::OutageLog;
 use crate::types::mutex::locked;
 use crate::{BoxFuture, Cancel, Clock, Effect, Error, ErrorKind, HolderId, Moment, Request, Result, Ttl};
 use futures_util::FutureExt;
@@ -24,6 +25,8 @@ pub(super) struct SessionPool<S: SessionStore> {
     pub(super) op_timeout: Duration,
     /// Fires when the client is closed or dropped.
     stop: Cancel,
+    /// An outage may outlast the session that has reported its beginning.
+    log: Arc<OutageLog>,
     /// The sessions by their TTL and their number. A number above zero is needed only while the sessions before it are full.
     slots: Mutex<BTreeMap<(Duration, usize), Slot<S>>>,
 }
@@ -45,7 +48,7 @@ impl<S: SessionStore> SessionPool<S> {
     pub(super) fn new(store: S, clock: Clock, op_timeout: Duration) -> Self {
         let runtime = Handle::current();
         let stop = Cancel::new();
-        Self { store: Arc::new(store), clock, runtime, op_timeout, stop, slots: Mutex::default() }
+        Self { store: Arc::new(store), clock, runtime, op_timeout, stop, log: Arc::default(), slots: Mutex::default() }
     }
 
     fn session_ttl(&self, ttl: Ttl) -> Duration {
@@ -124,10 +127,12 @@ impl<S: SessionStore> SessionPool<S> {
         let clock = self.clock.clone();
         let op_timeout = self.op_timeout;
         let stop = self.stop.clone();
+        let log = self.log.clone();
         let opened = self.runtime.spawn(async move {
             let open = OpenSession::open(&store, ttl, &clock, op_timeout);
             let session = Arc::new(clock.reply_by(clock.now() + op_timeout, Effect::Unknown, open).await?);
-            tokio::spawn(keep_alive(session.clone(), when_empty, stop));
+            log.count_success();
+            tokio::spawn(keep_alive(session.clone(), when_empty, log, stop));
             Ok(session)
         });
         let failed = |error: JoinError| match error.is_panic() {

@@ -3,4 +3,5 @@
 pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod moment;
+pub(crate) mod once_a_minute;
 pub(crate) mod timers;

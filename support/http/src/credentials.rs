@@ -1,5 +1,6 @@
 //! [`CredentialCache`]: renews credentials in the background.
 
+use dlock_core::__private::OnceAMinute;
 use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result, backoff, locked};
 use std::fmt;
 use std::pin::Pin;
@@ -189,6 +190,7 @@ impl<T: Send + Sync> Shared<T> {
         let mut why = Fetch::Fresh;
         let mut pauses = backoff();
         let mut retry_pause = SHORTEST_PAUSE;
+        let warning = OnceAMinute::default();
         loop {
             let begun = self.clock.now();
             let fetched = self.clock.timeout_at(begun + FETCH_TIMEOUT, (self.source)(why)).await;
@@ -204,7 +206,7 @@ impl<T: Send + Sync> Shared<T> {
                     next
                 }
                 Err(error) => {
-                    if self.state.borrow().current.is_some() {
+                    if self.state.borrow().current.is_some() && warning.pass(now) {
                         tracing::warn!(error = error.chain(), "could not renew the credentials; trying again");
                     }
                     self.state.send_modify(|state| {
