@@ -63,7 +63,7 @@ pub(crate) async fn doctor(store: &StoreArgs, json: bool) -> Result<ExitCode, Fa
 /// Connects, takes and releases one lock, and reads the store's settings.
 pub(super) async fn examine(store: &StoreArgs, url: &StoreUrl) -> Examination {
     let mut examination = Examination { diagnosis: Diagnosis::default(), code: None, is_connected: false };
-    for warning in url.warnings() {
+    for warning in url.warnings().into_iter().chain(url.swallowed_parameters()) {
         examination.diagnosis.warn("url", warning);
     }
     let locks = match store::connect_to(url.clone(), store, Some("dlock doctor".to_owned())).await {

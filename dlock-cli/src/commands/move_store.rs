@@ -97,7 +97,9 @@ fn read_urls(store: &StoreArgs, args: &MoveArgs) -> Result<[Named; 2], Failure> 
     let registry = &store.context.registry;
     let named = |text: &String, which: &str| -> Result<Named, Failure> {
         let url = registry.parse(text).map_err(|error| Failure::new(CONFIG, format!("in {which}, {error}")))?;
-        url.warnings().iter().for_each(|warning| print_message(&format!("warning: {warning}")));
+        for warning in url.warnings().into_iter().chain(url.swallowed_parameters()) {
+            print_message(&format!("warning: {warning}"));
+        }
         Ok(Named::new(registry, url, Some(text)))
     };
     let halves = |url: &StoreUrl| url.stores_of_move().map(|urls| urls.map(|url| Named::new(registry, url, None)));

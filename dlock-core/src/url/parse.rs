@@ -44,7 +44,9 @@ impl StoreUrl {
             return StoreUrl::parse_move(stores, tables);
         }
         let mut url = parse(text, tables)?;
-        warn_of_second_question_mark(&url.spelling.query);
+        for warning in url.swallowed_parameters() {
+            tracing::warn!("{warning}");
+        }
         url.spelling.is_jdbc = given.split(text).next().is_some_and(|front| front.contains("jdbc:"));
         // Released clients refuse a URL with anything in front or with a line end, but they keep other blanks at its end.
         let has_only_blanks_added = given.starts_with(text) && !given.contains(char::is_control);
@@ -57,22 +59,6 @@ impl StoreUrl {
             };
         }
         Ok(url)
-    }
-}
-
-/// In `?label=a?prefix=b`, the prefix is a part of the label. Obeying it would separate new programs from released ones.
-fn warn_of_second_question_mark(query: &str) {
-    for (name, _) in query.split('?').skip(1).filter_map(|rest| rest.split_once('=')) {
-        if name == "prefix" {
-            tracing::warn!(
-                "the store URL sets no prefix, because ?prefix= is a part of the value before it; &prefix= would set one, but that \
-                 changes the names of the locks, so stop all clients before you mend the URL"
-            );
-        } else if Config::PARAMETERS.contains(&name) {
-            tracing::warn!(
-                "the store URL does not set {name}, because ?{name}= is a part of the value before it; write &{name}="
-            );
-        }
     }
 }
 

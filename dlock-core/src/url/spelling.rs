@@ -6,7 +6,7 @@
 use super::display::Doubt;
 use super::table::{PathKind, Property, StoreTable, Value};
 use crate::reading::files::{is_blank, is_file_name};
-use crate::{Error, Result, StoreUrl};
+use crate::{Config, Error, Result, StoreUrl};
 use std::collections::BTreeMap;
 
 /// How a URL was written, and what its driver knows about it.
@@ -69,6 +69,39 @@ impl StoreUrl {
                 warnings.push(format!(
                     "the {part} in the store URL has {slip}, so clients without it get other locks; correct it in all clients at once"
                 ));
+            }
+        }
+        warnings
+    }
+
+    /// A warning for each parameter behind a second `?`. The parser logs them, so [`warnings`](Self::warnings) leaves them out.
+    ///
+    /// In `?label=a?prefix=b`, the prefix is a part of the label. Obeying it would separate new programs from released ones.
+    #[doc(hidden)]
+    pub fn swallowed_parameters(&self) -> Vec<String> {
+        if let Some(stores) = self.stores.as_deref() {
+            return stores.iter().flat_map(Self::swallowed_parameters).collect();
+        }
+        let mut warnings = Vec::new();
+        for (outer, value) in self.spelling.query.split('&').filter_map(|pair| pair.split_once('=')) {
+            for (name, _) in value.split('?').skip(1).filter_map(|rest| rest.split_once('=')) {
+                if name == "prefix" {
+                    warnings.push(
+                        "the store URL sets no prefix, because ?prefix= is a part of the value before it; &prefix= would set one, but that \
+                         changes the names of the locks, so stop all clients before you mend the URL"
+                            .to_owned(),
+                    );
+                } else if Config::PARAMETERS.contains(&name) {
+                    warnings.push(format!(
+                        "the store URL does not set {name}, because ?{name}= is a part of the value before it; write &{name}="
+                    ));
+                } else if ["label", "endpoint"].contains(&outer) {
+                    // An unknown name may be a piece of a secret.
+                    warnings.push(format!(
+                        "the parameter behind the second ? of the store URL has no effect, because it is a part of {outer}; write & \
+                         instead, and stop all clients first if that parameter selects the locks"
+                    ));
+                }
             }
         }
         warnings

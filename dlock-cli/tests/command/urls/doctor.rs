@@ -25,6 +25,11 @@ fn stores_that_are_down_or_exclude_nobody_are_not_fit() {
 }
 
 #[test]
+fn prefix_behind_a_second_question_mark_is_a_risk() {
+    examine("memory:?label=a?prefix=locks", 1, &["url", "url"]);
+}
+
+#[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
 fn redis() {
     let server = RedisServer::start_with(&RedisOptions { persistent: true, ..RedisOptions::default() });

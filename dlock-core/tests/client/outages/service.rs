@@ -110,6 +110,7 @@ fn parameter_after_a_second_question_mark_gets_a_warning() {
         ("label=secret?prefix=locks", Some("changes the names of the locks")),
         ("endpoint=http://secret:8000?prefix=locks&ttl=5s", Some("sets no prefix")),
         ("label=secret?ttl=5s", Some("write &ttl=")),
+        ("label=secret?region=eu-west-1", Some("is a part of label")),
         ("label=a%3Fprefix=b&password=a?secret=b", None),
     ] {
         let url: StoreUrl = format!("dynamodb://locks?{query}").parse().unwrap();
