@@ -2,6 +2,7 @@
 
 use dlock_core::{Config, Error, Result, StoreUrl};
 use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use zookeeper_client::{Acls, Client, Connector, CreateMode, CreateOptions};
 
@@ -10,10 +11,15 @@ const ROOT: &str = "/dlock";
 pub(crate) const PORT: u16 = 2181;
 /// The bounds for [`connection_timeout`]. With a short TTL, the timeout may still be below the lower bound.
 const CONNECTION_TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(500)..=Duration::from_secs(10);
+/// The driver doubles its pause after each round through its hosts, without a limit. It tries one host after 7, 13 and 26 s, and so
+/// misses most restarts. With this many copies of the host, no pause of the first 23 s exceeds 2 s.
+const COPIES_OF_ONLY_HOST: usize = 20;
 
 pub(crate) struct Settings {
     connector: Connector,
     hosts: String,
+    /// Whether the last attempt to connect has failed.
+    has_failed: AtomicBool,
     /// The path of the folder that contains all locks, without a trailing slash.
     pub(crate) root: String,
     pub(crate) op_timeout: Duration,
@@ -72,6 +78,7 @@ impl Settings {
         Ok(Self {
             connector,
             hosts: hosts.join(","),
+            has_failed: AtomicBool::new(false),
             root: root(url.path())?,
             op_timeout,
             acls,
@@ -89,6 +96,23 @@ impl Settings {
     }
 
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Client, zookeeper_client::Error> {
+        self.connect_to(&self.hosts, timeout).await
+    }
+
+    /// Like [`connect`](Self::connect), for a session that must come back soon after a restart of its server.
+    pub(crate) async fn connect_for_locks(&self, ttl: Duration) -> Result<Client, zookeeper_client::Error> {
+        // With copies of several hosts, the driver could wait for the same hanging server many times in a row.
+        if self.hosts.contains(',') {
+            return self.connect(ttl).await;
+        }
+        // A server that still refuses would be asked once for each copy.
+        if self.has_failed.load(Ordering::Relaxed) {
+            self.connect(ttl).await?;
+        }
+        self.connect_to(&[self.hosts.as_str(); COPIES_OF_ONLY_HOST].join(","), ttl).await
+    }
+
+    async fn connect_to(&self, hosts: &str, timeout: Duration) -> Result<Client, zookeeper_client::Error> {
         self.reload();
         let connector = self.connector.clone().with_session_timeout(timeout);
         let silence = if self.hosts.contains(',') {
@@ -96,7 +120,9 @@ impl Settings {
         } else {
             patience_with_only_server(timeout, self.op_timeout)
         };
-        connector.with_connection_timeout(silence).connect(&self.hosts).await
+        let client = connector.with_connection_timeout(silence).connect(hosts).await;
+        self.has_failed.store(client.is_err(), Ordering::Relaxed);
+        client
     }
 
     pub(crate) fn options(&self, mode: CreateMode) -> CreateOptions<'static> {

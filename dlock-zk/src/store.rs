@@ -296,7 +296,8 @@ impl SessionStore for ZkStore {
         let settings = &self.clients.settings;
         let clock = dlock_core::Clock::system();
         // The driver itself repeats refused connections. Fail before dlock-core takes that for an unanswered request (rule K7).
-        let connected = clock.timeout_at(clock.now() + settings.op_timeout / 20 * 19, settings.connect(ttl)).await;
+        let connected =
+            clock.timeout_at(clock.now() + settings.op_timeout / 20 * 19, settings.connect_for_locks(ttl)).await;
         let too_late = || Error::new(ErrorKind::Unavailable, "no server answered in time; check the servers");
         let client = connected.ok_or_else(too_late)?.map_err(from_zk)?;
         let granted = client.session_timeout();

@@ -40,6 +40,19 @@ async fn connect(url: &str) -> Locks {
     dlock_core::Registry::new().with(dlock_zk::driver()).connect(url).await.unwrap()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: stops the server for 14 s"]
+async fn client_works_and_keeps_its_lock_as_soon_as_its_only_server_is_back() {
+    let mut server = ZooKeeperServer::start();
+    let locks = connect(&server.url()).await;
+    let guard = locks.lock("held").acquire().await.unwrap();
+    server.kill();
+    Clock::system().sleep(Duration::from_secs(14)).await;
+    tokio::task::block_in_place(|| server.restart());
+    assert!(locks.lock("free").try_acquire().await.expect("[delay] a try after the restart").is_some());
+    guard.release().await.unwrap();
+}
+
 /// One session would end with a transaction of 2.4 MB, which the server can't read again.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full: takes 10,000 locks, and waits for their TTL"]
