@@ -25,6 +25,9 @@ const HEAD_START: Duration = Duration::from_millis(20);
 /// How much longer a doubtful connection may take to answer if no new connection can be opened.
 const LAST_CHANCE: Duration = Duration::from_millis(250);
 
+/// The connection that has carried a call, and the reply.
+type Answer = (Arc<Link>, RedisResult<Value>);
+
 /// Which server a node connects to.
 pub(crate) enum Target {
     Server(Address),
@@ -44,7 +47,7 @@ pub(crate) struct Node {
 #[derive(Default)]
 struct State {
     link: Option<Arc<Link>>,
-    /// The former `link`, until the next attempt checks it.
+    /// The former `link`, until an attempt has checked it.
     doubtful: Option<Arc<Link>>,
     attempts: u64,
 }
@@ -89,22 +92,37 @@ impl Node {
         }
     }
 
-    /// Sends a call once. Returns the connection that carried the call, and the reply. Fails if the call was not sent.
-    pub(crate) async fn send(
-        self: &Arc<Self>,
-        call: &Arc<Call>,
-        form: Form,
-        answer_by: Moment,
-    ) -> Result<(Arc<Link>, RedisResult<Value>)> {
-        // A renewal that gets no reply is repeated in time, so it does not pay for a check of the connection.
-        let is_renewal = matches!(call.operation, Operation::Renew { .. });
-        let idle = if is_renewal { Duration::MAX } else { IDLE };
-        let link = self.link_unless_idle(idle, answer_by).await?;
+    /// Sends a call once. Fails if the call was not sent.
+    pub(crate) async fn send(self: &Arc<Self>, call: &Arc<Call>, form: Form, answer_by: Moment) -> Result<Answer> {
+        if matches!(call.operation, Operation::Renew { .. }) {
+            return Box::pin(self.renew(call, form, answer_by)).await;
+        }
+        let link = self.link(answer_by).await?;
+        link.heartbeat.keep_warm(self.context.clock.now());
+        Ok(self.send_on(link, call, form, answer_by).await)
+    }
+
+    /// A renewal does not pay for a check of the connection. If one is running, the server may only be slow, so the renewal goes on the
+    /// doubtful connection too (rule K1).
+    async fn renew(self: &Arc<Self>, call: &Arc<Call>, form: Form, answer_by: Moment) -> Result<Answer> {
+        let doubtful = locked(&self.state).doubtful.clone();
+        let on_checked = async {
+            let link = self.link_unless_idle(Duration::MAX, answer_by).await?;
+            Ok(self.send_on(link, call, form, answer_by).await)
+        };
+        match doubtful {
+            Some(doubtful) if !self.is_former_primary(&doubtful) => tokio::select! {
+                biased;
+                answer @ (_, Ok(_)) = self.send_on(doubtful, call, form, answer_by) => Ok(answer),
+                answer = on_checked => answer,
+            },
+            _ => on_checked.await,
+        }
+    }
+
+    async fn send_on(self: &Arc<Self>, link: Arc<Link>, call: &Arc<Call>, form: Form, answer_by: Moment) -> Answer {
         let clock = &self.context.clock;
         let sent = clock.now();
-        if !is_renewal {
-            link.heartbeat.keep_warm(sent);
-        }
         let reply = {
             let reply = pin!(batcher::send(&link, call, form, answer_by));
             clock.timeout_at(answer_by, reply).await.unwrap_or_else(|| Err(no_answer()))
@@ -114,7 +132,7 @@ impl Node {
             Err(error) if error.is_unrecoverable_error() => self.drop_link(link.number),
             _ => link.heartbeat.record_reply(clock.now()),
         }
-        Ok((link, reply))
+        (link, reply)
     }
 
     /// Returns a connection that has worked recently. If there is none, waits for a new one until `answer_by`.
@@ -162,13 +180,15 @@ impl Node {
                 return Ok(link.clone());
             }
             state.attempts += 1;
-            (state.doubtful.take(), state.attempts)
+            (state.doubtful.clone(), state.attempts)
         };
         let link = match doubtful {
-            Some(old) => self.first_to_answer(old, number).await?,
-            None => self.connect(number).await?,
+            Some(old) => self.first_to_answer(old, number).await,
+            None => self.connect(number).await,
         };
         let mut state = locked(&self.state);
+        state.doubtful = None;
+        let link = link?;
         if !self.context.is_closed.load(Ordering::Relaxed) {
             state.link = Some(link.clone());
         }

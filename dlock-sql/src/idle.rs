@@ -25,8 +25,11 @@ pub(crate) const SPARE: Duration = Duration::from_secs(2);
 /// After this time without a statement, the client closes its last connection, so that a serverless database can sleep.
 pub(crate) const SILENT: Duration = Duration::from_secs(120);
 
-/// The time limit for a ping.
+/// The time limit for a ping that a statement may wait for.
 pub(crate) const PING: Duration = Duration::from_secs(1);
+
+/// The time limit for the background task's ping. On a slow line, a shorter one would close the only connection.
+const SLOW_PING: Duration = Duration::from_secs(5);
 
 /// A connection that the client has taken from the pool.
 #[derive(Debug)]
@@ -128,7 +131,7 @@ impl<DB: Dialect> Idle<DB> {
         let Some(mut kept) = locked(&self.kept).pop_if(|kept| kept.answered + KEEP_ALIVE <= clock.now()) else {
             return;
         };
-        if matches!(clock.timeout_at(clock.now() + PING, kept.borrowed.connection.ping()).await, Some(Ok(()))) {
+        if matches!(clock.timeout_at(clock.now() + SLOW_PING, kept.borrowed.connection.ping()).await, Some(Ok(()))) {
             locked(&self.kept).insert(0, Kept { answered: clock.now(), ..kept });
         } else {
             kept.borrowed.discard();
@@ -145,8 +148,13 @@ impl<DB: Dialect> Idle<DB> {
 
     /// Lets the pool check all kept connections. What has broken one connection has probably broken the others.
     pub(crate) fn return_all(&self) {
-        let kept = std::mem::take(&mut *locked(&self.kept));
-        kept.into_iter().for_each(|kept| self.return_to_pool(kept.borrowed));
+        self.return_silent_since(Moment::MAX);
+    }
+
+    /// The same for the connections that have not answered since a statement was sent in vain.
+    pub(crate) fn return_silent_since(&self, sent: Moment) {
+        let silent: Vec<_> = locked(&self.kept).extract_if(.., |kept| kept.answered <= sent).collect();
+        silent.into_iter().for_each(|kept| self.return_to_pool(kept.borrowed));
     }
 
     pub(crate) fn return_to_pool(&self, mut borrowed: Borrowed<DB>) {

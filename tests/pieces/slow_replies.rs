@@ -1,8 +1,8 @@
 //! Slow replies and silent connections cost neither a held lock nor a call that waits (rules K1 and K7).
 
 use dlock_fixtures::{Disturbance, Relay, Store, with_parameters};
-use dlocks::{Locks, StoreMove};
-use futures_util::future::join_all;
+use dlocks::{HolderId, Locks, StoreMove};
+use futures_util::future::{join_all, select_all};
 use std::time::Duration;
 
 const STORES: [&str; 9] = ["redis", "etcd", "zk", "dynamo", "postgres", "mariadb", "nats", "consul", "mongo"];
@@ -10,29 +10,43 @@ const SLOW_FOR: Duration = Duration::from_secs(100);
 
 #[derive(Clone, Copy, Debug)]
 struct Input {
-    ttl: &'static str,
+    /// In seconds.
+    ttl: u64,
     reply: Duration,
     has_standby: bool,
+    /// Their renewals are spread evenly.
+    locks: u32,
 }
 
-const INPUTS: [Input; 2] = [
-    Input { ttl: "15s", reply: Duration::from_millis(3_800), has_standby: false },
-    Input { ttl: "30s", reply: Duration::from_secs(3), has_standby: true },
+const INPUTS: [Input; 5] = [
+    Input { ttl: 15, reply: Duration::from_millis(3_800), has_standby: false, locks: 1 },
+    Input { ttl: 30, reply: Duration::from_secs(3), has_standby: true, locks: 1 },
+    Input { ttl: 30, reply: Duration::from_secs(1), has_standby: false, locks: 12 },
+    Input { ttl: 30, reply: Duration::from_millis(3_500), has_standby: false, locks: 12 },
+    Input { ttl: 40, reply: Duration::from_secs(2), has_standby: false, locks: 2 },
 ];
 
-/// Describes the loss, if there is one.
+/// Describes the first loss, if there is one.
 async fn loss(url: &str, port: u16, input: Input) -> Option<String> {
-    let url = with_parameters(url, &format!("ttl={}", input.ttl));
+    let url = with_parameters(url, &format!("ttl={}s", input.ttl));
     let relay = Relay::to(port);
     let holder = dlocks::connect(&relay.url(&url)).await.unwrap();
     let standby = dlocks::connect(&url).await.unwrap();
-    let guard = holder.lock(input.ttl).acquire().await.unwrap();
-    if input.has_standby {
-        tokio::spawn(standby.lock(input.ttl).acquire());
+    let mut guards = Vec::new();
+    for _ in 0..input.locks {
+        if !guards.is_empty() {
+            tokio::time::sleep(Duration::from_secs(input.ttl) / 3 / input.locks).await;
+        }
+        let key = HolderId::random().to_string();
+        guards.push(holder.lock(&key).acquire().await.unwrap());
+        if input.has_standby {
+            tokio::spawn(standby.lock(&key).acquire());
+        }
     }
     relay.disturb(Disturbance { delay: input.reply / 2, ..Disturbance::default() });
     let began = tokio::time::Instant::now();
-    let cause = tokio::time::timeout(SLOW_FOR, guard.lost()).await.ok()?;
+    let lost = select_all(guards.iter().map(|guard| Box::pin(guard.lost())));
+    let (cause, ..) = tokio::time::timeout(SLOW_FOR, lost).await.ok()?;
     Some(format!("{url}, {input:?}: {cause} after {:?}", began.elapsed()))
 }
 
@@ -43,6 +57,15 @@ async fn slow_replies_cost_no_lock() {
     let holds = servers.iter().flat_map(|(server, url)| INPUTS.map(|input| loss(url, server.port(), input)));
     let losses: Vec<_> = join_all(holds).await.into_iter().flatten().collect();
     assert!(losses.is_empty(), "{losses:#?}");
+}
+
+/// Each attempt ends before its reply, so the client keeps checking its connection.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: takes two minutes"]
+async fn checks_of_a_slow_connection_to_redis_cost_no_lock() {
+    let (server, url) = Store::named("redis").unwrap().start();
+    let input = |locks| Input { ttl: 9, reply: Duration::from_millis(2_600), has_standby: false, locks };
+    assert_eq!(join_all([3, 12].map(|locks| loss(&url, server.port(), input(locks)))).await, [None, None]);
 }
 
 /// Redis reports each slow attempt as failed, and extends its lease later.

@@ -30,6 +30,11 @@ pub trait Batchable<S>: Sized + Send + 'static {
     /// The request's time limit.
     fn answer_by(&self) -> Moment;
 
+    /// The request also waits until the batch in flight is this old, unless enough requests for a whole batch have gathered.
+    fn patience(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Returns the replies in the order of the requests, no later than the latest time limit. The future is dropped when all callers
     /// have left.
     fn send(store: &S, requests: Vec<Self>) -> impl Future<Output = Vec<Result<Self::Reply>>> + Send;
@@ -56,6 +61,7 @@ struct Inner<S: Send + Sync + 'static, R: Batchable<S>> {
     clock: Clock,
     size: fn(&S) -> usize,
     slots: Arc<Semaphore>,
+    all_slots: usize,
     waiting: Mutex<Waiting<R, R::Reply>>,
 }
 
@@ -64,6 +70,8 @@ struct Waiting<R, T> {
     /// The number of requests so far.
     added: u64,
     has_sender: bool,
+    /// When the newest batch with a slot has begun.
+    slot_taken: Moment,
 }
 
 struct Queued<R, T> {
@@ -83,12 +91,17 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> fmt::Debug for Batcher<S, R> {
 impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
     /// `size` returns the most requests in one batch.
     pub fn new(store: &Arc<S>, clock: Clock, size: fn(&S) -> usize) -> Self {
+        Self::with_slots(store, clock, size, SLOTS)
+    }
+
+    pub(crate) fn with_slots(store: &Arc<S>, clock: Clock, size: fn(&S) -> usize, slots: usize) -> Self {
         Self(Arc::new(Inner {
             store: store.clone(),
             clock,
             size,
-            slots: Arc::new(Semaphore::new(SLOTS)),
-            waiting: Mutex::new(Waiting { requests: Vec::new(), added: 0, has_sender: false }),
+            slots: Arc::new(Semaphore::new(slots)),
+            all_slots: slots,
+            waiting: Mutex::new(Waiting { requests: Vec::new(), added: 0, has_sender: false, slot_taken: Moment::MIN }),
         }))
     }
 
@@ -112,7 +125,7 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
     pub async fn send(&self, request: R, batching: Batching) -> Result<R::Reply> {
         let inner = &self.0;
         let no_answer = || Err(Error::no_answer(Effect::Unknown));
-        let is_idle = || inner.slots.available_permits() == SLOTS && !locked(&inner.waiting).has_sender;
+        let is_idle = || inner.slots.available_permits() == inner.all_slots && !locked(&inner.waiting).has_sender;
         if batching == Batching::Unwanted || !self.is_usable() || batching == Batching::Welcome && is_idle() {
             let _slot = inner.slots.try_acquire();
             return R::send(&inner.store, vec![request]).await.pop().unwrap_or_else(no_answer);
@@ -120,9 +133,16 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
         let answer_by = request.answer_by();
         let now = inner.clock.now();
         let send_by = now + R::LONGEST_PATIENCE.min(answer_by.since(now) / PATIENCE_SHARE);
+        let patience = request.patience();
         let (reply, mut replied) = oneshot::channel();
         let number = self.add(request, batching, reply);
-        if let Some(reply) = inner.clock.timeout_at(send_by, &mut replied).await {
+        let mut reply = inner.clock.timeout_at(send_by, &mut replied).await;
+        if reply.is_none()
+            && let Some(began) = inner.batch_in_front()
+        {
+            reply = inner.clock.timeout_at(began + patience, &mut replied).await;
+        }
+        if let Some(reply) = reply {
             return reply.unwrap_or_else(|_| no_answer());
         }
         // The caller does this itself, because the sender may be on a thread that the application has blocked.
@@ -191,6 +211,13 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Inner<S, R> {
         }
     }
 
+    /// When the batch has begun after which all waiting requests can go together.
+    fn batch_in_front(&self) -> Option<Moment> {
+        let size = (self.size)(&self.store);
+        let waiting = locked(&self.waiting);
+        (self.slots.available_permits() == 0 && waiting.requests.len() < size).then_some(waiting.slot_taken)
+    }
+
     fn is_waiting(&self, number: u64) -> bool {
         locked(&self.waiting).requests.first().is_some_and(|first| first.number <= number)
     }
@@ -198,7 +225,11 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Inner<S, R> {
     /// Sends the oldest requests in a task of their own.
     fn start_batch(self: &Arc<Self>, slot: Option<OwnedSemaphorePermit>) {
         let size = (self.size)(&self.store).max(1);
+        let now = self.clock.now();
         let mut waiting = locked(&self.waiting);
+        if slot.is_some() {
+            waiting.slot_taken = now;
+        }
         // A caller that has given up may already have withdrawn its request.
         waiting.requests.retain(|queued| !queued.reply.is_closed());
         let count = size.min(waiting.requests.len());

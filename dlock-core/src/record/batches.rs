@@ -6,15 +6,16 @@ use crate::backend::batcher::{Batchable, Batcher};
 use crate::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_util::future::join_all;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Each kind has a batcher of its own, so a batch that hangs delays no other kind. That matters most to renewals (rule K5).
 #[derive(Debug)]
 pub(super) struct Batches<S: RecordStore> {
     pub(super) reads: Batcher<S, Read>,
-    pub(super) inserts: Batcher<S, Change<S::Version>>,
-    pub(super) updates: Batcher<S, Change<S::Version>>,
+    pub(super) inserts: Batcher<S, Write<S::Version>>,
+    pub(super) updates: Batcher<S, Write<S::Version>>,
     pub(super) takes: Batcher<S, (Take, Visit)>,
-    pub(super) renewals: Batcher<S, Change<S::Version>>,
+    pub(super) renewals: Batcher<S, Write<S::Version>>,
     pub(super) reads_of_renewals: Batcher<S, Read>,
 }
 
@@ -26,7 +27,8 @@ impl<S: RecordStore> Batches<S> {
             inserts: Batcher::new(store, store.clock(), S::max_bulk_size),
             updates: Batcher::new(store, store.clock(), S::max_bulk_size),
             takes: Batcher::new(store, store.clock(), |store| store.gates().map_or(1, |gates| gates.max_takes())),
-            renewals: Batcher::new(store, store.clock(), S::max_batch_size),
+            // A second batch would need a second connection, which a slow store may not open in time (rule K1).
+            renewals: Batcher::with_slots(store, store.clock(), S::max_batch_size, 1),
             reads_of_renewals: Batcher::new(store, store.clock(), reads),
         }
     }
@@ -66,15 +68,33 @@ impl<S: RecordStore> Batchable<S> for Read {
     }
 }
 
-impl<S: RecordStore> Batchable<S> for Change<S::Version> {
+pub(super) struct Write<V> {
+    pub(super) change: Change<V>,
+    /// See [`Batchable::patience`].
+    pub(super) patience: Duration,
+    /// A time limit that begins only with the batch.
+    pub(super) slowest_reply: Duration,
+}
+
+impl<S: RecordStore> Batchable<S> for Write<S::Version> {
     /// `None` if the change may have been written, and must be computed again from the present record (rule E10).
     type Reply = Option<SwapOutcome<S::Version>>;
 
     fn answer_by(&self) -> Moment {
-        self.answer_by
+        self.change.answer_by
     }
 
-    async fn send(store: &S, changes: Vec<Self>) -> Vec<Result<Self::Reply>> {
+    fn patience(&self) -> Duration {
+        self.patience
+    }
+
+    async fn send(store: &S, writes: Vec<Self>) -> Vec<Result<Self::Reply>> {
+        let now = store.clock().now();
+        let limit = |Self { change, slowest_reply, .. }| Change {
+            answer_by: change.answer_by.min(now + slowest_reply),
+            ..change
+        };
+        let changes: Vec<_> = writes.into_iter().map(limit).collect();
         if let [change] = &*changes {
             return vec![store.swap(change).await.map(Some)];
         }

@@ -9,7 +9,9 @@ use super::{ExpiryView, Holder, Record, RecordStore, queue_ttl};
 use crate::backend::Parked;
 use crate::backend::lease::{renew_by, slowest_reply};
 use crate::types::mutex::locked;
-use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result};
+use crate::{
+    Deadline, FencingToken, HolderId, Lease, LockKey, LocksBuilder, Moment, Release, ReleaseState, Request, Result,
+};
 use async_trait::async_trait;
 use std::fmt;
 use std::pin::pin;
@@ -52,13 +54,17 @@ impl<S: RecordStore> RecordLease<S> {
         let state = self.state.clone();
         let ttl = self.ttl();
         let before = deadline.at();
-        let slowest_reply = slowest_reply(ttl, self.op_timeout).max(answer_by.since(updater.clock.now()));
+        let now = updater.clock.now();
+        let slowest_reply = slowest_reply(ttl, self.op_timeout).max(answer_by.since(now));
+        // A batch counts as hanging when a first attempt would end (rule K1).
+        let patience = (ttl / 9 * 2).min(self.op_timeout).min(LocksBuilder::OP_TIMEOUT).min(before.since(now) / 2);
         let id = self.holder();
         let renew = move |record: &mut Record, view: &ExpiryView| record.renew(&id, view);
         async move {
             let last = before.min(updater.clock.now() + slowest_reply.saturating_mul(REQUESTS_PER_RENEWAL));
             let mut update = Update::new(&updater, &key, Purpose::Renew(ttl), answer_by.max(last));
             update.terms.slowest_reply = slowest_reply;
+            update.terms.patience = patience;
             let is_renewed_by_another_attempt = async {
                 deadline.moved(before).await;
                 deadline.at() > before.max(updater.clock.now())

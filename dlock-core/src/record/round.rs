@@ -1,5 +1,6 @@
 //! [`Round`]: one compare-and-swap of a record, for one update or for several.
 
+use super::batches::Write;
 use super::gate::{Gate, Then};
 use super::retry::{Basis, MAX_PAUSE, Purpose};
 use super::updater::RecordUpdater;
@@ -25,6 +26,8 @@ pub(super) struct Terms {
     pub(super) answer_by: Moment,
     /// The time limit of each single request.
     pub(super) slowest_reply: Duration,
+    /// How old the batch in flight may get before a write overtakes it.
+    pub(super) patience: Duration,
     /// The shortest TTL that the round writes.
     ttl: Option<Duration>,
     pub(super) is_renewal: bool,
@@ -45,6 +48,7 @@ impl Terms {
         Self {
             answer_by,
             slowest_reply: Duration::MAX,
+            patience: Duration::ZERO,
             ttl: purpose.ttl(),
             is_renewal: matches!(purpose, Purpose::Renew(_)),
             is_withdrawal: purpose == Purpose::Withdraw,
@@ -60,6 +64,7 @@ impl Terms {
         Self {
             answer_by: self.answer_by.max(other.answer_by),
             slowest_reply: self.slowest_reply.max(other.slowest_reply),
+            patience: self.patience.min(other.patience),
             ttl: self.ttl.into_iter().chain(other.ttl).min(),
             is_renewal: self.is_renewal || other.is_renewal,
             is_withdrawal: self.is_withdrawal || other.is_withdrawal,
@@ -227,7 +232,7 @@ impl<S: RecordStore> Round<'_, S> {
     }
 
     /// Returns `None` if the change needs a request of its own. A batch passes no gate, and notifies no waiters.
-    fn batcher(&self, change: &Change<S::Version>) -> Option<&Batcher<S, Change<S::Version>>> {
+    fn batcher(&self, change: &Change<S::Version>) -> Option<&Batcher<S, Write<S::Version>>> {
         let batches = &self.updater.batches;
         let batcher = match change.expected {
             None => &batches.inserts,
@@ -246,7 +251,9 @@ impl<S: RecordStore> Round<'_, S> {
         if let Some(batcher) = self.batcher(change) {
             let goes_alone = is_guess && self.updater.batches.reads.is_usable();
             let batching = if goes_alone { Batching::Unwanted } else { self.terms.batching() };
-            return Box::pin(batcher.send(change.clone(), batching)).await;
+            let Terms { answer_by, patience, slowest_reply, .. } = self.terms;
+            let change = Change { answer_by: answer_by.min(change.answer_by + patience), ..change.clone() };
+            return Box::pin(batcher.send(Write { change, patience, slowest_reply }, batching)).await;
         }
         let outcome = self.swap_alone(change).await;
         // Notify the waiters even after an error, because the record may have been written.

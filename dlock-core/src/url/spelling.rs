@@ -91,6 +91,12 @@ impl StoreUrl {
                          changes the names of the locks, so stop all clients before you mend the URL"
                             .to_owned(),
                     );
+                } else if outer == "prefix" {
+                    warnings.push(
+                        "the parameter behind the second ? of the store URL has no effect, because it is a part of the prefix; & would \
+                         set it, but that changes the names of the locks, so stop all clients before you mend the URL"
+                            .to_owned(),
+                    );
                 } else if Config::PARAMETERS.contains(&name) {
                     warnings.push(format!(
                         "the store URL does not set {name}, because ?{name}= is a part of the value before it; write &{name}="

@@ -193,7 +193,7 @@ impl<DB: Dialect> Connections<DB> {
         // time limit, time out, and close a healthy connection.
         let start_by = answer_by - answer_by.since(clock.now()) / 4;
         let answers_before = self.answers.load(Ordering::Relaxed);
-        let Some(_permit) = clock.timeout_at(start_by, self.permits.acquire(is_urgent)).await.flatten() else {
+        let Some(permit) = clock.timeout_at(start_by, self.permits.acquire(is_urgent)).await.flatten() else {
             // Wait until the time limit. Otherwise, the caller would retry with too little time left.
             clock.sleep_until(answer_by).await;
             // If the server has answered other statements, the size of the pool is the cause.
@@ -202,7 +202,26 @@ impl<DB: Dialect> Connections<DB> {
         };
         // The application may use all of its pool. Report that before the caller's own time limit hides the cause.
         let borrow_by = if self.login.is_none() { answer_by - answer_by.since(start_by) / 2 } else { answer_by };
-        let mut borrowed = self.borrow(borrow_by).await?;
+        let borrowed = self.borrow(borrow_by).await?;
+        let sent = clock.now();
+        if self.login.is_none() {
+            return self.send_on(borrowed, query, answer_by).await;
+        }
+        // A statement that has begun late says nothing against its connection. On a slow line, a new one would take too long (rule K1).
+        let this = self.clone();
+        let mut reply = Box::pin(async move {
+            let _permit = permit;
+            this.send_on(borrowed, query, answer_by.max(sent + this.op_timeout)).await
+        });
+        if let Some(reply) = clock.timeout_at(answer_by, &mut reply).await {
+            return reply;
+        }
+        self.idle.return_silent_since(sent);
+        self.runtime.spawn(reply);
+        Err(timed_out())
+    }
+
+    async fn send_on(&self, mut borrowed: Borrowed<DB>, query: Statement, answer_by: Moment) -> sqlx::Result<Reply> {
         let reply = self.exchange(&mut borrowed, query, answer_by).await;
         match &reply {
             reply if is_reusable(reply) => self.idle.keep(borrowed),
