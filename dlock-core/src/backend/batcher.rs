@@ -115,6 +115,16 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
         self.0.slots.available_permits() == 0
     }
 
+    /// Until when a request with this [`patience`](Batchable::patience) waits for the batch in flight.
+    pub(crate) fn patient_until(&self, patience: Duration) -> Moment {
+        let waiting = locked(&self.0.waiting);
+        if self.is_busy() && waiting.requests.len() < (self.0.size)(&self.0.store) {
+            waiting.slot_taken + patience
+        } else {
+            Moment::MIN
+        }
+    }
+
     /// Returns no later than the request's own time limit, even if its batch takes longer.
     ///
     /// # Cancel safety
@@ -137,10 +147,8 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
         let (reply, mut replied) = oneshot::channel();
         let number = self.add(request, batching, reply);
         let mut reply = inner.clock.timeout_at(send_by, &mut replied).await;
-        if reply.is_none()
-            && let Some(began) = inner.batch_in_front()
-        {
-            reply = inner.clock.timeout_at(began + patience, &mut replied).await;
+        if reply.is_none() {
+            reply = inner.clock.timeout_at(self.patient_until(patience), &mut replied).await;
         }
         if let Some(reply) = reply {
             return reply.unwrap_or_else(|_| no_answer());
@@ -209,13 +217,6 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Inner<S, R> {
             // One reply wakes many tasks. Those that are ready to run can join without any delay.
             yield_once().await;
         }
-    }
-
-    /// When the batch has begun after which all waiting requests can go together.
-    fn batch_in_front(&self) -> Option<Moment> {
-        let size = (self.size)(&self.store);
-        let waiting = locked(&self.waiting);
-        (self.slots.available_permits() == 0 && waiting.requests.len() < size).then_some(waiting.slot_taken)
     }
 
     fn is_waiting(&self, number: u64) -> bool {

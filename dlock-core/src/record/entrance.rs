@@ -108,7 +108,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             .writers
             .of(key)
             .0
-            .turn(Patience { from, answer_by, round_trip: self.round_trip(), is_renewal: false })
+            .turn(Patience { from, answer_by, round_trip: self.round_trip(), renews_after: None })
             .await;
         // A take may change the record.
         turn.known = None;

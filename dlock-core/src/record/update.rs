@@ -153,7 +153,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
             from: now + pause,
             answer_by: terms.answer_by,
             round_trip: updater.round_trip(),
-            is_renewal: terms.is_renewal,
+            renews_after: terms.is_renewal.then(|| updater.batches.renewals.patient_until(terms.patience)),
         };
         let turn = match self.writer.try_turn(patience, now) {
             Some(turn) => turn,

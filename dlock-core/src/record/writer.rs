@@ -96,7 +96,8 @@ pub(super) struct Patience {
     pub(super) answer_by: Moment,
     /// The duration of the client's fastest recent request.
     pub(super) round_trip: Duration,
-    pub(super) is_renewal: bool,
+    /// Only for a renewal: until when the round in flight may just be waiting for a slow batch.
+    pub(super) renews_after: Option<Moment>,
 }
 
 /// The right to send a round. Dropping this value lets the next round begin.
@@ -173,14 +174,17 @@ impl<V> State<V> {
     ///
     /// A renewal also lets a round take its usual time. On a slow store, a second write would defeat the first, or need a new connection.
     fn free_at(&self, patience: Patience) -> Moment {
-        let Patience { from, answer_by, round_trip, is_renewal } = patience;
+        let Patience { from, answer_by, round_trip, renews_after } = patience;
         let longest = answer_by.since(from) / 4;
         match self.phase {
             Phase::InFlightSince(begun) => {
                 // A round may need a read and a write.
                 let hangs_at = begun + (self.usual.max(round_trip) * 3).max(MAX_PAUSE).min(longest);
                 let free = hangs_at.clamp(from, from + longest);
-                if is_renewal { free.max(answer_by.min(begun + self.usual / 4 * 5)) } else { free }
+                match renews_after {
+                    Some(after) => free.max(answer_by.min(after.max(begun + self.usual / 4 * 5))),
+                    None => free,
+                }
             }
             Phase::FreeFrom(free) => free.clamp(from, from + longest),
         }
