@@ -66,7 +66,7 @@ async fn four_busy_clients_serve_every_call_with_few_writes() {
         };
         let (_, time) = together(&store, (0..10 * per_second).map(call)).await;
         println!("{per_second} calls a second: {} writes in {time:?}", store.writes());
-        assert!(store.writes() <= 2_000, "{per_second} calls a second took {} writes", store.writes());
+        assert!(store.writes() <= 1_300, "{per_second} calls a second took {} writes", store.writes());
         assert_seconds(time, 10.0..=12.0);
     }
 }
