@@ -191,7 +191,8 @@ impl<DB: Dialect> Connections<DB> {
         }
         // Leave a quarter of the time for the statement itself. Otherwise, in a long backlog, each statement would start just before its
         // time limit, time out, and close a healthy connection.
-        let start_by = answer_by - answer_by.since(clock.now()) / 4;
+        let time = answer_by.since(clock.now());
+        let start_by = answer_by - time / 4;
         let answers_before = self.answers.load(Ordering::Relaxed);
         let Some(permit) = clock.timeout_at(start_by, self.permits.acquire(is_urgent)).await.flatten() else {
             // Wait until the time limit. Otherwise, the caller would retry with too little time left.
@@ -207,11 +208,12 @@ impl<DB: Dialect> Connections<DB> {
         if self.login.is_none() {
             return self.send_on(borrowed, query, answer_by).await;
         }
-        // A statement that has begun late says nothing against its connection. On a slow line, a new one would take too long (rule K1).
+        // A statement that has waited still gets its whole time, without its caller. Otherwise, it would close a healthy connection, and on
+        // a slow line, a new one would take too long (rule K1).
         let this = self.clone();
         let mut reply = Box::pin(async move {
             let _permit = permit;
-            this.send_on(borrowed, query, answer_by.max(sent + this.op_timeout)).await
+            this.send_on(borrowed, query, sent + time).await
         });
         if let Some(reply) = clock.timeout_at(answer_by, &mut reply).await {
             return reply;
