@@ -92,7 +92,7 @@ impl Node {
         }
     }
 
-    /// Sends a call once. Fails if the call was not sent.
+    /// Sends a call, and does not repeat it after a refusal. Fails if the call was not sent.
     pub(crate) async fn send(self: &Arc<Self>, call: &Arc<Call>, form: Form, answer_by: Moment) -> Result<Answer> {
         if matches!(call.operation, Operation::Renew { .. }) {
             return Box::pin(self.renew(call, form, answer_by)).await;
@@ -102,8 +102,8 @@ impl Node {
         Ok(self.send_on(link, call, form, answer_by).await)
     }
 
-    /// A renewal does not pay for a check of the connection. If one is running, the server may only be slow, so the renewal goes on the
-    /// doubtful connection too (rule K1).
+    /// A renewal does not pay for a check of the connection. If one is running, the server may only be slow, so a holder's renewal goes on the
+    /// doubtful connection too (rules K1 and D6).
     async fn renew(self: &Arc<Self>, call: &Arc<Call>, form: Form, answer_by: Moment) -> Result<Answer> {
         let doubtful = locked(&self.state).doubtful.clone();
         let on_checked = async {
@@ -111,7 +111,7 @@ impl Node {
             Ok(self.send_on(link, call, form, answer_by).await)
         };
         match doubtful {
-            Some(doubtful) if !self.is_former_primary(&doubtful) => tokio::select! {
+            Some(doubtful) if call.renews_lease() && !self.is_former_primary(&doubtful) => tokio::select! {
                 biased;
                 answer @ (_, Ok(_)) = self.send_on(doubtful, call, form, answer_by) => Ok(answer),
                 answer = on_checked => answer,
