@@ -1,7 +1,7 @@
 //! [`Entries`]: limits a client's entries in the store's queue for one key (rule T5).
 
 use super::machine::Progress;
-use crate::{Clock, Moment, locked};
+use crate::{Clock, Mode, Moment, locked};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -57,10 +57,12 @@ impl Entries {
 }
 
 impl Entry<'_> {
-    pub(super) fn observe(&self, progress: &Progress) {
+    pub(super) fn observe(&self, progress: &Progress, mode: Mode) {
         match progress {
-            Progress::Running | Progress::Admitted | Progress::Outrun => {}
             Progress::Queued(_) => self.set_blocked(true),
+            // The writes of other readers or permits don't show that the lock has no room.
+            Progress::Outrun if mode == Mode::Exclusive => self.set_blocked(true),
+            Progress::Running | Progress::Admitted | Progress::Outrun => {}
             Progress::Failing(_) | Progress::Outage(_) | Progress::Failed(_) => self.set_blocked(false),
         }
     }

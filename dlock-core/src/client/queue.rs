@@ -272,7 +272,7 @@ impl Queue {
             self.handle(|machine, now| self.hear_of_other_entries(machine, now));
         }
         let report = |progress| {
-            entry.observe(&progress);
+            entry.observe(&progress, self.settings.mode);
             self.was_queued.fetch_or(request.has_waited(), Ordering::Relaxed);
             self.handle(|machine, now| machine.progress(progress, now));
         };
