@@ -14,6 +14,9 @@ const CONNECTION_TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis
 /// The driver doubles its pause after each round through its hosts, without a limit. It tries one host after 7, 13 and 26 s, and so
 /// misses most restarts. With this many copies of the host, no pause of the first 23 s exceeds 2 s.
 const COPIES_OF_ONLY_HOST: usize = 20;
+/// A shorter session gains little from the copies, and has no time for their price: the more often the driver tries, the more likely it
+/// meets the moment in which a starting server accepts a connection, and never answers.
+const SHORTEST_TTL_WITH_COPIES: Duration = Duration::from_secs(20);
 
 pub(crate) struct Settings {
     connector: Connector,
@@ -102,7 +105,7 @@ impl Settings {
     /// Like [`connect`](Self::connect), for a session that must come back soon after a restart of its server.
     pub(crate) async fn connect_for_locks(&self, ttl: Duration) -> Result<Client, zookeeper_client::Error> {
         // With copies of several hosts, the driver could wait for the same hanging server many times in a row.
-        if self.hosts.contains(',') {
+        if self.hosts.contains(',') || ttl < SHORTEST_TTL_WITH_COPIES {
             return self.connect(ttl).await;
         }
         // A server that still refuses would be asked once for each copy.

@@ -4,7 +4,7 @@
 mod support;
 
 use dlock_core::{Clock, ErrorKind, LockGuard, Locks, LostCause};
-use dlock_fixtures::{PATIENT, Relay, ZooKeeperServer};
+use dlock_fixtures::{PATIENT, Relay, ZooKeeperServer, free_port};
 use futures_util::TryStreamExt;
 use futures_util::future::try_join_all;
 use std::sync::Arc;
@@ -41,14 +41,18 @@ async fn connect(url: &str) -> Locks {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full: stops the server for 14 s"]
+#[ignore = "full: the server is away for 14 s"]
 async fn client_works_and_keeps_its_lock_as_soon_as_its_only_server_is_back() {
     let mut server = ZooKeeperServer::start();
-    let locks = connect(&server.url()).await;
+    let relay = Relay::to(server.port());
+    let locks = connect(&relay.url(&server.url())).await;
     let guard = locks.lock("held").acquire().await.unwrap();
-    server.kill();
-    Clock::system().sleep(Duration::from_secs(14)).await;
+    // The relay hides the start, during which the server may leave a connection unanswered.
+    relay.lead_to(free_port());
+    let back = Clock::system().now() + Duration::from_secs(14);
     tokio::task::block_in_place(|| server.restart());
+    Clock::system().sleep_until(back).await;
+    relay.lead_to(server.port());
     assert!(locks.lock("free").try_acquire().await.expect("[delay] a try after the restart").is_some());
     guard.release().await.unwrap();
 }
