@@ -8,7 +8,7 @@ use super::report::Report;
 use crate::client::call::Call;
 use crate::client::retry::Stake;
 use crate::types::label;
-use crate::types::ledger::{Ledger, Run, millis};
+use crate::types::ledger::{Ledger, Run, millis, time_at};
 use crate::types::orders::Orders;
 use crate::{Error, ErrorKind, Held, JobHistory, LockGuard, LostCause, Moment, Request, Result, RunState};
 use std::fmt;
@@ -149,7 +149,9 @@ impl JobGuard {
         if history.runs.get(1).is_some_and(|run| run.state == RunState::NeverEnded) {
             call.report.took_over(&ledger.runs()[1]);
         }
-        let is_overdue = |history: &JobHistory| history.overdue_at.is_some_and(|at| at <= now);
+        // The run's own period may have ended while its beginning was recorded. That one is not missed.
+        let own_end = call.span().map(|period| time_at(period.end));
+        let is_overdue = |history: &JobHistory| history.overdue_at.is_some_and(|at| at <= now && Some(at) != own_end);
         // A pause or a longer period may excuse that.
         let with_orders = || outlook::history(name.clone(), call.timetable(ledger, orders).facts);
         if call.rules.replica.is_some() && *is_first_attempt && is_overdue(&history) && is_overdue(&with_orders()) {
