@@ -61,11 +61,12 @@ impl<DB: Dialect> Connections<DB> {
         answer_by: Moment,
     ) -> sqlx::Result<Reply> {
         let Statement { text, prepared, preamble, row } = query;
+        let clock = Clock::system();
         let terms = Terms {
             table: &self.table,
             hides_settings: preamble == Preamble::Hidden,
             lock_wait: lock_wait(self.op_timeout),
-            locked_row: row.as_deref().filter(|row| self.locked_rows.suspects(row)),
+            locked_row: row.as_deref().filter(|row| self.locked_rows.suspects(row, clock.now())),
         };
         let preamble = if preamble == Preamble::None { String::new() } else { DB::preamble(&terms) };
         let request = |query: Query| AssertSqlSafe(format!("{preamble}{}", query.0));
@@ -84,14 +85,13 @@ impl<DB: Dialect> Connections<DB> {
             }
             DB::send(&mut borrowed.connection, request(text)).await
         };
-        let clock = Clock::system();
         let mut send = pin!(send);
         let reply = match clock.timeout_at(answer_by.min(clock.now() + terms.lock_wait), &mut send).await {
             Some(reply) => reply,
             None => {
                 // In a MySQL session that is not dlock's, the server waits for much longer.
                 if let Some(row) = &row {
-                    self.locked_rows.add(row);
+                    self.locked_rows.add(row, clock.now());
                 }
                 clock.timeout_at(answer_by, send).await.unwrap_or_else(|| Err(timed_out()))
             }
@@ -99,7 +99,7 @@ impl<DB: Dialect> Connections<DB> {
         match (&row, &reply) {
             // A statement that changes nothing may not have needed the row's lock.
             (Some(row), Ok(reply)) if reply.affected > 0 => self.locked_rows.remove(row),
-            (Some(row), Err(error)) if is_locked(error) => self.locked_rows.add(row),
+            (Some(row), Err(error)) if is_locked(error) => self.locked_rows.add(row, clock.now()),
             _ => {}
         }
         match &reply {

@@ -120,7 +120,7 @@ impl<DB: Dialect> Connections<DB> {
             login,
             op_timeout: options.op_timeout,
             table: options.table.clone(),
-            locked_rows: LockedRows::default(),
+            locked_rows: LockedRows::new(),
         })
     }
 
