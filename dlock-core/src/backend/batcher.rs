@@ -31,7 +31,7 @@ pub trait Batchable<S>: Sized + Send + 'static {
     fn answer_by(&self) -> Moment;
 
     /// The request also waits until the batch in flight is this old, unless enough requests for a whole batch have gathered.
-    fn patience(&self) -> Duration {
+    fn batch_hangs_after(&self) -> Duration {
         Duration::ZERO
     }
 
@@ -115,11 +115,11 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
         self.0.slots.available_permits() == 0
     }
 
-    /// Until when a request with this [`patience`](Batchable::patience) waits for the batch in flight.
-    pub(crate) fn patient_until(&self, patience: Duration) -> Moment {
+    /// Until when a request with this [`batch_hangs_after`](Batchable::batch_hangs_after) waits for the batch in flight.
+    pub(crate) fn hangs_at(&self, hangs_after: Duration) -> Moment {
         let waiting = locked(&self.0.waiting);
         if self.is_busy() && waiting.requests.len() < (self.0.size)(&self.0.store) {
-            waiting.slot_taken + patience
+            waiting.slot_taken + hangs_after
         } else {
             Moment::MIN
         }
@@ -143,12 +143,12 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
         let answer_by = request.answer_by();
         let now = inner.clock.now();
         let send_by = now + R::LONGEST_PATIENCE.min(answer_by.since(now) / PATIENCE_SHARE);
-        let patience = request.patience();
+        let hangs_after = request.batch_hangs_after();
         let (reply, mut replied) = oneshot::channel();
         let number = self.add(request, batching, reply);
         let mut reply = inner.clock.timeout_at(send_by, &mut replied).await;
         if reply.is_none() {
-            reply = inner.clock.timeout_at(self.patient_until(patience), &mut replied).await;
+            reply = inner.clock.timeout_at(self.hangs_at(hangs_after), &mut replied).await;
         }
         if let Some(reply) = reply {
             return reply.unwrap_or_else(|_| no_answer());

@@ -175,7 +175,6 @@ impl<S: RecordStore> RecordBackend<S> {
         let purpose = match standing {
             // The whole queue waits for this write, so it must not pause like that of a waiter (rule E7).
             Standing::Granted => Purpose::Renew(entry.ttl()),
-            _ if request.is_bulk => Purpose::BulkAcquire(entry.ttl()),
             _ => Purpose::Acquire(entry.ttl()),
         };
         let answer_by = self.0.clock.now() + request.op_timeout();
@@ -202,6 +201,7 @@ impl<S: RecordStore> RecordBackend<S> {
             record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
         };
         let mut update = Update::new(&self.0, request.key(), purpose, answer_by);
+        update.terms.is_bulk = request.is_bulk && standing != Standing::Granted;
         update.gate = gate.map(|gate| (&**gate, Then::Keep));
         update.acquisition = Some(request);
         if kind != AcquireKind::Try {

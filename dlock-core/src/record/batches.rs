@@ -70,8 +70,8 @@ impl<S: RecordStore> Batchable<S> for Read {
 
 pub(super) struct Write<V> {
     pub(super) change: Change<V>,
-    /// See [`Batchable::patience`].
-    pub(super) patience: Duration,
+    /// See [`Batchable::batch_hangs_after`].
+    pub(super) batch_hangs_after: Duration,
     /// A time limit that begins only with the batch.
     pub(super) slowest_reply: Duration,
 }
@@ -84,8 +84,8 @@ impl<S: RecordStore> Batchable<S> for Write<S::Version> {
         self.change.answer_by
     }
 
-    fn patience(&self) -> Duration {
-        self.patience
+    fn batch_hangs_after(&self) -> Duration {
+        self.batch_hangs_after
     }
 
     async fn send(store: &S, writes: Vec<Self>) -> Vec<Result<Self::Reply>> {

@@ -57,14 +57,14 @@ impl<S: RecordStore> RecordLease<S> {
         let now = updater.clock.now();
         let slowest_reply = slowest_reply(ttl, self.op_timeout).max(answer_by.since(now));
         // A batch counts as hanging when a first attempt would end (rule K1).
-        let patience = (ttl / 9 * 2).min(self.op_timeout).min(LocksBuilder::OP_TIMEOUT).min(before.since(now) / 2);
+        let hangs_after = (ttl / 9 * 2).min(self.op_timeout).min(LocksBuilder::OP_TIMEOUT).min(before.since(now) / 2);
         let id = self.holder();
         let renew = move |record: &mut Record, view: &ExpiryView| record.renew(&id, view);
         async move {
             let last = before.min(updater.clock.now() + slowest_reply.saturating_mul(REQUESTS_PER_RENEWAL));
             let mut update = Update::new(&updater, &key, Purpose::Renew(ttl), answer_by.max(last));
             update.terms.slowest_reply = slowest_reply;
-            update.terms.patience = patience;
+            update.terms.batch_hangs_after = hangs_after;
             let is_renewed_by_another_attempt = async {
                 deadline.moved(before).await;
                 deadline.at() > before.max(updater.clock.now())
@@ -150,11 +150,11 @@ impl<S: RecordStore> Lease for RecordLease<S> {
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let updater = &self.updater;
-        let alone = Purpose::Release { is_still_wanted: self.is_for_several_tasks };
-        let purpose = if self.is_bulk { Purpose::BulkRelease } else { alone };
+        let purpose = Purpose::Release { is_still_wanted: self.is_for_several_tasks && !self.is_bulk };
         let remove = pin!(async {
             let gate = self.end_hold(answer_by).await;
             let mut update = Update::new(updater, &self.key, purpose, answer_by);
+            update.terms.is_bulk = self.is_bulk;
             update.gate = gate.as_ref().map(|(gate, then)| (&**gate, *then));
             let updated = update.run(removal(self.holder())).await?.ok_or_else(crowded)?;
             // An earlier write of this call may have removed the lease (rule R4).

@@ -29,10 +29,6 @@ const SHARED_ATTEMPTS: u32 = 2;
 pub(super) enum Purpose {
     /// Acquire the lock with this TTL, or refresh a queue entry.
     Acquire(Duration),
-    /// Like `Acquire`, for one of many locks.
-    BulkAcquire(Duration),
-    /// Release one of many locks.
-    BulkRelease,
     /// Renew a lease that has this TTL.
     Renew(Duration),
     Release {
@@ -47,19 +43,11 @@ pub(super) enum Purpose {
 }
 
 impl Purpose {
-    pub(super) fn is_bulk(self) -> bool {
-        matches!(self, Self::BulkAcquire(_) | Self::BulkRelease)
-    }
-
-    pub(super) fn is_release(self) -> bool {
-        matches!(self, Self::Release { .. } | Self::BulkRelease)
-    }
-
     /// The TTL that the update writes. `None` if it only removes an entry.
     pub(super) fn ttl(self) -> Option<Duration> {
         match self {
-            Self::Acquire(ttl) | Self::BulkAcquire(ttl) | Self::Renew(ttl) => Some(ttl),
-            Self::Release { .. } | Self::BulkRelease | Self::Remove | Self::Withdraw => None,
+            Self::Acquire(ttl) | Self::Renew(ttl) => Some(ttl),
+            Self::Release { .. } | Self::Remove | Self::Withdraw => None,
         }
     }
 }
@@ -129,7 +117,7 @@ impl<V: Clone + PartialEq> Retries<V> {
         self.conflicts += 1;
         self.refused = was_read.then_some(expected);
         // Renewals and releases retry immediately, so that they usually win against competing updates (rule E7).
-        let may_pause = !matches!(self.purpose, Purpose::Renew(_) | Purpose::Release { .. } | Purpose::BulkRelease);
+        let may_pause = !matches!(self.purpose, Purpose::Renew(_) | Purpose::Release { .. });
         // Measure from the last hand-over. A recent hand-over shows that holders can still write, so this client need not pause.
         let elapsed = now.since(self.last_holder.1);
         let longest = MAX_PAUSE.max(now.since(sent) * SLOW_PAUSE);

@@ -27,12 +27,13 @@ pub(super) struct Terms {
     /// The time limit of each single request.
     pub(super) slowest_reply: Duration,
     /// How old the batch in flight may get before a write overtakes it.
-    pub(super) patience: Duration,
+    pub(super) batch_hangs_after: Duration,
     /// The shortest TTL that the round writes.
     ttl: Option<Duration>,
     pub(super) is_renewal: bool,
     is_withdrawal: bool,
-    is_bulk: bool,
+    /// Whether the update is for one of many locks.
+    pub(super) is_bulk: bool,
     /// Whether the requests may share a batch with those for other records.
     pub(super) may_share: bool,
     /// Whether other clients get time to join the queue afterwards.
@@ -48,11 +49,11 @@ impl Terms {
         Self {
             answer_by,
             slowest_reply: Duration::MAX,
-            patience: Duration::ZERO,
+            batch_hangs_after: Duration::ZERO,
             ttl: purpose.ttl(),
             is_renewal: matches!(purpose, Purpose::Renew(_)),
             is_withdrawal: purpose == Purpose::Withdraw,
-            is_bulk: purpose.is_bulk(),
+            is_bulk: false,
             may_share: true,
             leaves_gap: false,
             first_round,
@@ -64,7 +65,7 @@ impl Terms {
         Self {
             answer_by: self.answer_by.max(other.answer_by),
             slowest_reply: self.slowest_reply.max(other.slowest_reply),
-            patience: self.patience.min(other.patience),
+            batch_hangs_after: self.batch_hangs_after.min(other.batch_hangs_after),
             ttl: self.ttl.into_iter().chain(other.ttl).min(),
             is_renewal: self.is_renewal || other.is_renewal,
             is_withdrawal: self.is_withdrawal || other.is_withdrawal,
@@ -251,9 +252,9 @@ impl<S: RecordStore> Round<'_, S> {
         if let Some(batcher) = self.batcher(change) {
             let goes_alone = is_guess && self.updater.batches.reads.is_usable();
             let batching = if goes_alone { Batching::Unwanted } else { self.terms.batching() };
-            let Terms { answer_by, patience, slowest_reply, .. } = self.terms;
-            let change = Change { answer_by: answer_by.min(change.answer_by + patience), ..change.clone() };
-            return Box::pin(batcher.send(Write { change, patience, slowest_reply }, batching)).await;
+            let Terms { answer_by, batch_hangs_after, slowest_reply, .. } = self.terms;
+            let change = Change { answer_by: answer_by.min(change.answer_by + batch_hangs_after), ..change.clone() };
+            return Box::pin(batcher.send(Write { change, batch_hangs_after, slowest_reply }, batching)).await;
         }
         let outcome = self.swap_alone(change).await;
         // Notify the waiters even after an error, because the record may have been written.

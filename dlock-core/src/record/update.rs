@@ -50,8 +50,8 @@ impl<'a, S: RecordStore> Update<'a, S> {
         let (writer, first_round) = updater.writers.of(key);
         match purpose {
             Purpose::Remove | Purpose::Withdraw => writer.set_gives_up(true),
-            Purpose::Release { .. } | Purpose::BulkRelease => writer.set_gives_up(false),
-            Purpose::Acquire(_) | Purpose::BulkAcquire(_) | Purpose::Renew(_) => {}
+            Purpose::Release { .. } => writer.set_gives_up(false),
+            Purpose::Acquire(_) | Purpose::Renew(_) => {}
         }
         let terms = Terms::new(purpose, first_round, answer_by);
         Self { updater, writer, purpose, terms, gate: None, acquisition: None, cancel: None, is_repeated: false }
@@ -96,7 +96,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
                 Swapped::Throttled(error) => {
                     now = clock.now();
                     // If the store has carried out a release, the release must not report a loss (rule R4).
-                    self.is_repeated |= self.purpose.is_release();
+                    self.is_repeated |= matches!(self.purpose, Purpose::Release { .. });
                     let throttled = retries.throttled(throttled_pauses.next().unwrap_or_default(), now);
                     let (time, is_current) = throttled.ok_or_else(|| self.failed(error))?;
                     pause = time;
@@ -153,7 +153,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
             from: now + pause,
             answer_by: terms.answer_by,
             round_trip: updater.round_trip(),
-            renews_after: terms.is_renewal.then(|| updater.batches.renewals.patient_until(terms.patience)),
+            renews_after: terms.is_renewal.then(|| updater.batches.renewals.hangs_at(terms.batch_hangs_after)),
         };
         let turn = match self.writer.try_turn(patience, now) {
             Some(turn) => turn,
