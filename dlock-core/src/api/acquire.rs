@@ -145,7 +145,7 @@ async fn wait_in_queue(lock: &CheckedLock, limit: Option<Duration>) -> Result<Lo
     let mut first_asked = None;
     let mut retry = queue.store.retry(Stake::Wait, Moment::MIN);
     loop {
-        let mut waiting = queue.enter(terms.label.clone(), limit.is_some())?;
+        let mut waiting = queue.enter(terms, limit.is_some())?;
         let asked = *first_asked.get_or_insert(waiting.since);
         let mut claim = waiting.claim_by(limit.map_or(Moment::MAX, |limit| asked + limit)).await?;
         // If the lock was lost before the task received its guard, the task waits again.

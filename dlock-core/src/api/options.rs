@@ -30,6 +30,8 @@ pub(crate) struct LockOptions {
     pub(crate) expects_refusal: bool,
     /// See [`Terms::is_bulk`].
     pub(crate) is_bulk: bool,
+    /// See [`Terms::first_answer_by`].
+    pub(crate) first_answer_by: Moment,
 }
 
 /// A lock whose settings have been checked.
@@ -78,6 +80,7 @@ impl LockOptions {
             is_open_ended: false,
             expects_refusal: false,
             is_bulk: false,
+            first_answer_by: Moment::MIN,
         }
     }
 
@@ -88,8 +91,8 @@ impl LockOptions {
     /// The client must be connected.
     pub(crate) fn check(&self) -> Result<CheckedLock> {
         let queue = self.client.queue(self.queue_settings()?)?;
-        let terms = Terms { label: self.label(), max_hold: self.max_hold, is_bulk: self.is_bulk };
-        Ok(CheckedLock { queue, terms })
+        let Self { max_hold, is_bulk, first_answer_by, .. } = *self;
+        Ok(CheckedLock { queue, terms: Terms { label: self.label(), max_hold, is_bulk, first_answer_by } })
     }
 
     /// Returns the key and the settings to send to the store.

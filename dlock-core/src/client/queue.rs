@@ -47,6 +47,8 @@ pub(crate) struct Terms {
     pub(crate) max_hold: Option<Duration>,
     /// See [`Request::is_bulk`].
     pub(crate) is_bulk: bool,
+    /// The store's first answer may take until then, even if the time limit is earlier. It gets `op_timeout` at most (rule T6).
+    pub(crate) first_answer_by: Moment,
 }
 
 /// The queues of a client. A queue exists as long as a task or a request needs it.

@@ -3,7 +3,7 @@
 use super::call::Calls;
 use super::claim::Claim;
 use super::machine::{Action, TaskId, Wanted};
-use super::queue::Queue;
+use super::queue::{Queue, Terms};
 use super::runtime::{runtime_is_gone, runtime_is_stalled};
 use crate::{Error, Moment, Result};
 use std::pin::Pin;
@@ -13,12 +13,13 @@ use tokio::sync::oneshot;
 
 impl Queue {
     /// Adds a task to the queue. A task with a time limit must call [`WaitingTask::claim_by`].
-    pub(crate) fn enter(self: &Arc<Self>, label: Arc<str>, has_limit: bool) -> Result<WaitingTask<'_>> {
+    pub(crate) fn enter(self: &Arc<Self>, terms: &Terms, has_limit: bool) -> Result<WaitingTask<'_>> {
         let (sender, reply) = oneshot::channel();
         // Check the client while the state is locked, so that `close` finds every waiter.
         let (entered, actions, _in_flight) = self.step(|machine, now| {
             self.store.check_open()?;
-            Ok::<_, Error>((machine.arrive(sender, label, has_limit, now), now, machine.waits_for_runtime()))
+            let task = machine.arrive(sender, terms, has_limit, now);
+            Ok::<_, Error>((task, now, machine.waits_for_runtime()))
         });
         for action in actions {
             match action {

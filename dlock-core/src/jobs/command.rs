@@ -16,9 +16,11 @@ impl Job {
     /// Never waits longer than it was told to, and warns about each skip that looks wrong.
     pub(super) async fn start_as_command(&self, call: &JobCall) -> Result<Result<JobGuard, Skip>> {
         let leaves_at = next_command_at(call);
-        let limit = self.time_limit().map(|limit| limit.min(leaves_at.unwrap_or(Moment::MAX)));
+        let own_limit = self.time_limit();
+        let limit = own_limit.map(|limit| limit.min(leaves_at.unwrap_or(Moment::MAX)));
         let retry = call.notes.store.retry(Stake::Wait, limit.unwrap_or(Moment::MIN));
-        let mut started = self.keep_trying(call, retry, limit, limit.or(leaves_at)).await;
+        let job = self.clone().first_answer_by(own_limit.unwrap_or(Moment::MAX));
+        let mut started = job.keep_trying(call, retry, limit, limit.or(leaves_at)).await;
         let is_held = match &started {
             Ok(started) => matches!(started, Err(Skip::Elsewhere(_))),
             Err(error) => error.kind() == ErrorKind::TimedOut,

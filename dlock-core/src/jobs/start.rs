@@ -14,6 +14,12 @@ impl Job {
         self.lock.0.wait_at_most.map(|limit| self.locks.clock().now() + limit)
     }
 
+    /// For a wait that ends with its period. That end limits the wait for other holders, but says nothing about the store (rule T6).
+    pub(super) fn first_answer_by(mut self, limit: Moment) -> Self {
+        self.lock.0.first_answer_by = limit;
+        self
+    }
+
     /// Begins a run for a caller that is not spawned. The caller must [start](JobGuard::start) the guard.
     pub(super) async fn start(&self, call: &JobCall) -> Result<Result<JobGuard, Skip>> {
         self.warn_of_monday(&call.report);

@@ -17,6 +17,8 @@ mod leaders;
 mod lines;
 mod moves;
 #[cfg(feature = "calendar")]
+mod period_ends;
+#[cfg(feature = "calendar")]
 mod schedules;
 mod service;
 mod spawned;

@@ -186,21 +186,6 @@ async fn after_an_outage_only_the_present_period_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_that_is_spawned_as_its_period_ends_is_not_overdue() {
-    // The period ends before, during or after each write of the job's start.
-    for quarters in 1..=12 {
-        let fleet = Fleet::new();
-        fleet.clock.advance(PERIOD - SECOND / 4 * quarters);
-        let mut store = Watched::new(&fleet.memory);
-        store.write_delay = Duration::from_millis(3);
-        fleet.spawn(&Locks::new(store).unwrap().job("a").once_per(PERIOD), 0, 0, 0);
-        pass(&fleet.clock, 10).await;
-        assert_eq!(fleet.times().last().map(|(scheduled, _)| *scheduled), Some(1_000), "{quarters}");
-        assert_eq!(events::warnings(), [""; 0], "{quarters}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn run_that_hangs_is_reported_by_its_replica_and_by_a_standby() {
     let fleet = Fleet::new();
     for replica in 0..2 {

@@ -17,6 +17,8 @@ pub(crate) struct Watched {
     pub(crate) requests: Arc<AtomicUsize>,
     /// How much of tokio's time passes before a note is written.
     pub(crate) write_delay: Duration,
+    /// The same for a request for a lock.
+    pub(crate) lock_delay: Duration,
     after_first_note: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
@@ -27,6 +29,7 @@ impl Watched {
             clock: memory.clock(),
             requests: Arc::default(),
             write_delay: Duration::ZERO,
+            lock_delay: Duration::ZERO,
             after_first_note: Mutex::default(),
         }
     }
@@ -68,6 +71,9 @@ impl LockBackend for Watched {
     }
 
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
+        if !self.lock_delay.is_zero() {
+            tokio::time::sleep(self.lock_delay).await;
+        }
         self.reach().acquire(request).await
     }
 

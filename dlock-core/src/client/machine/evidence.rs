@@ -83,10 +83,15 @@ impl Evidence {
         self.blocked_at = self.blocked_at.max(Some(until));
     }
 
-    /// Judges a wait that began at `since`. `is_own_in_the_way` says whether the client's own leases block the task.
-    pub(super) fn verdict(&self, since: Moment, is_own_in_the_way: bool, op_timeout: Duration, now: Moment) -> Verdict {
+    /// Judges a wait that began at `since`, and needs a first answer by `silent_at`. `is_own_in_the_way` says whether the client's own leases
+    /// block the task.
+    pub(super) fn verdict(&self, since: Moment, silent_at: Moment, is_own_in_the_way: bool, now: Moment) -> Verdict {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| now.since(at) * 2 < now.since(since));
-        let patience = since + FIRST_ANSWER.min(op_timeout);
+        // A lost race is an answer, so the wait does not go on for longer than usual.
+        let decides_at = match self.present {
+            Answer::Outrun => silent_at.min(since + FIRST_ANSWER),
+            _ => silent_at,
+        };
         match (&self.present, &self.last_failure) {
             (Answer::FailingSince(_), Some(cause)) if !cause.is_retryable() => Verdict::Failed(cause.clone()),
             (Answer::FailingSince(since), Some(cause)) => {
@@ -95,7 +100,7 @@ impl Evidence {
             }
             (Answer::Queued, _) => Verdict::Busy,
             (_, None) if is_own_in_the_way || is_recent(self.blocked_at) => Verdict::Busy,
-            _ if now < patience => Verdict::Undecided(patience),
+            _ if now < decides_at => Verdict::Undecided(decides_at),
             (Answer::Outrun, _) => Verdict::Outrun,
             _ => Verdict::Silent,
         }

@@ -19,6 +19,7 @@ pub(crate) use evidence::{FIRST_ANSWER, timed_out};
 pub(crate) use leases::Renewal;
 
 use super::hold::{Hold, LeaseId};
+use super::queue::Terms;
 use super::runtime::runtime_is_stalled;
 use crate::{Cancel, Effect, Error, LockInfo, LostCause, Mode, Moment};
 use evidence::{Evidence, Verdict};
@@ -57,6 +58,7 @@ struct Waiter<T> {
     label: Arc<str>,
     since: Moment,
     has_limit: bool,
+    first_answer_by: Moment,
 }
 
 struct PendingRequest {
@@ -119,10 +121,11 @@ impl<T, L: Clone> Machine<T, L> {
     }
 
     /// A task begins to wait.
-    pub(crate) fn arrive(&mut self, reply: T, label: Arc<str>, has_limit: bool, now: Moment) -> TaskId {
+    pub(crate) fn arrive(&mut self, reply: T, terms: &Terms, has_limit: bool, now: Moment) -> TaskId {
         let task = self.next_task;
         self.next_task += 1;
-        self.waiters.insert(task, Waiter { reply, label, since: now, has_limit });
+        let Terms { label, first_answer_by, .. } = terms.clone();
+        self.waiters.insert(task, Waiter { reply, label, since: now, has_limit, first_answer_by });
         self.settle(now);
         task
     }
@@ -363,8 +366,9 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// Ends the wait of a task whose time is up, unless the store still has time to answer. Returns when to judge the task again.
     fn judge(&mut self, task: TaskId, now: Moment) -> Moment {
-        let Some(waiter) = self.waiters.get(&task) else { return Moment::MAX };
-        let verdict = self.evidence.verdict(waiter.since, self.is_own_in_the_way(), self.rules.op_timeout, now);
+        let Some(&Waiter { since, first_answer_by, .. }) = self.waiters.get(&task) else { return Moment::MAX };
+        let silent_at = first_answer_by.max(since + FIRST_ANSWER).min(since + self.rules.op_timeout);
+        let verdict = self.evidence.verdict(since, silent_at, self.is_own_in_the_way(), now);
         let is_silent = matches!(verdict, Verdict::Silent);
         let error = match verdict {
             Verdict::Undecided(until) => {

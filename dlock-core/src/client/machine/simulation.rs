@@ -149,11 +149,13 @@ impl World {
     fn arrive(&mut self, client: usize) {
         let limit = self.random.random_bool(0.3).then(|| Duration::from_millis(self.random.random_range(1..2_000)));
         let time_up = limit.map_or(Moment::MAX, |limit| self.now + limit);
-        let answer_by = time_up.max(self.now + FIRST_ANSWER) + GRACE;
+        let first_answer_by = if self.random.random_bool(0.2) { self.now + FIRST_ANSWER * 8 } else { Moment::MIN };
+        let answer_by = time_up.max(self.now + FIRST_ANSWER).max(first_answer_by) + GRACE;
         let earlier_token = self.started_tokens.last().copied().unwrap_or_default();
         let task = self.tasks.len();
         self.tasks.push(Task { client, id: 0, earlier_token, time_up, answer_by, stage: Stage::Waiting });
-        self.tasks[task].id = self.handle(client, |machine, now| machine.arrive(task, "".into(), limit.is_some(), now));
+        let terms = Terms { label: "".into(), max_hold: None, is_bulk: false, first_answer_by };
+        self.tasks[task].id = self.handle(client, |machine, now| machine.arrive(task, &terms, limit.is_some(), now));
     }
 
     /// Lets a task receive its guard or release it. A task that is dropped gives up instead.
