@@ -111,7 +111,9 @@ async fn only_the_first_write_waits_for_a_row_that_is_selected_for_update() {
     let updates: Vec<_> =
         sent.split("lock_timeout = ").filter(|request| request.contains("(UPDATE dlock_locks")).collect();
     assert!(updates.len() > 1, "[delay] the client has sent {} updates", updates.len());
-    assert_eq!(updates.iter().filter(|request| request.starts_with("1000;")).count(), 1);
+    let waiting = updates.iter().filter(|request| request.starts_with("1000;")).count();
+    assert!(waiting <= 1, "{waiting} updates have waited for the row");
+    assert_eq!(waiting, 1, "[delay] a slow insertion has marked the row as locked");
 }
 
 /// While one client waits for the row, the others find its gate closed.

@@ -4,7 +4,7 @@
 mod support;
 
 use async_trait::async_trait;
-use dlock_conformance::proxy::Framing;
+use dlock_conformance::proxy::{Framing, wire};
 use dlock_conformance::{Fault, Harness, Proxy, run};
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_fixtures::ZooKeeperServer;
@@ -54,6 +54,12 @@ impl Zk {
         Client::connector().connect(self.address()).await.unwrap()
     }
 
+    fn lead_clients_to(&self, address: &str) {
+        for made in self.clients.lock().unwrap().iter() {
+            wire::lead_to(&made.line, address.to_owned());
+        }
+    }
+
     fn made<T>(&self, client: &Arc<dyn LockBackend>, with: impl FnOnce(&Made) -> T) -> T {
         let clients = self.clients.lock().unwrap();
         let made = clients.iter().find(|made| std::ptr::addr_eq(made.backend.as_ptr(), Arc::as_ptr(client)));
@@ -92,7 +98,11 @@ impl Harness for Zk {
     }
 
     async fn restart(&self) -> Result<()> {
+        // A starting server may leave a connection unanswered, which costs more time than the cases allow. So the clients are refused
+        // until it is ready.
+        self.lead_clients_to("127.0.0.1:0");
         tokio::task::block_in_place(|| self.server.as_ref().unwrap().lock().unwrap().restart());
+        self.lead_clients_to(self.address());
         Ok(())
     }
 

@@ -264,6 +264,6 @@ def test_leader_whose_work_returns_leaves_with_a_warning(memory, caplog):
 
 def test_job_of_the_manual_runs(python):
     recipe = examples("docs/guides/run-a-job.md")[0].replace("time.sleep(3)", "sys.stdin.read()")
-    process = python(recipe.replace("0 3 * * *", "* * * * * *"))
+    process = python(recipe.replace("0 3 * * *", "*/4 * * * * *"))
     assert re.fullmatch(r"sending the report for .* \d\d:\d\d:\d\d\+0[12]:00\n", process.stdout.readline())
     finish(process)
