@@ -303,6 +303,9 @@ impl<V> Drop for Turn<V> {
                 state.writes_until_gap -= 1;
                 if leaves_gap {
                     gap = MAX_PAUSE.min(took * 2);
+                } else if state.is_joint && !state.gives_up {
+                    // The members' next changes may come from other threads. If they miss the next round, each takes two round trips.
+                    gap = took / 16;
                 }
             }
         }

@@ -3,7 +3,7 @@
 use super::assert_seconds;
 use super::store::Faulty;
 use crate::support::{SECOND, poll_once};
-use dlock_core::{Attempt, Effect, ErrorKind, Lock, LockGuard, LockKey, Mode, Request, Result};
+use dlock_core::{Attempt, Effect, ErrorKind, Lock, LockGuard, LockKey, Locks, Mode, Request, Result};
 use futures_util::future::join_all;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -47,6 +47,20 @@ async fn sixty_tries_and_their_releases_take_few_writes() {
         assert!(time <= 6 * round_trip && store.writes() <= 14, "{time:?}, {} writes", store.writes());
         assert_eq!(holders(&store).await, 0);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_of_a_round_stay_together_if_some_are_a_moment_late() {
+    let store = remote(10 * ROUND_TRIP);
+    let locks = store.new_client();
+    let work = async |locks: Locks, number: u32| {
+        let guard = locks.lock("a").permits(10).try_acquire().await?.expect("a permit is free");
+        locks.clock().sleep(Duration::from_millis(20) * (number % 2)).await;
+        guard.release().await
+    };
+    together(&store, (0..10).map(|number| work(locks.clone(), number))).await;
+    // The first task goes alone, and releases together with the grants of the others.
+    assert_eq!(store.writes(), 3);
 }
 
 #[tokio::test(start_paused = true)]
