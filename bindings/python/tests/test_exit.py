@@ -1,6 +1,6 @@
 import pytest
 
-from support import eventually, finish, is_unused
+from support import PATIENCE, eventually, finish, is_unused
 
 
 def test_unused_guard_keeps_its_lock_with_a_warning_until_the_exit(locks, python):
@@ -109,6 +109,34 @@ def test_neither_the_log_thread_nor_a_greenlet_keeps_a_guard_at_the_exit(locks, 
             threading.Thread(target=time.sleep, args=[3600], daemon=True).start()
     """
     finish(python(code, first))
+    assert is_unused(locks, "k")
+
+
+def test_exit_waits_for_a_warning_that_is_being_written(python):
+    code = """
+        import logging
+        taken = threading.Event()
+        def stall(record):
+            taken.set()
+            time.sleep(0.5)
+            return True
+        logging.getLogger("dlocks").addFilter(stall)
+        lost = locks.lock("k", max_hold=0.01).acquire()
+        taken.wait()
+    """
+    assert "max_hold" in python(code).communicate(timeout=PATIENCE)[1]
+
+
+def test_thread_of_a_stopped_job_keeps_no_guard_at_the_exit(locks, python):
+    code = """
+        served = threading.Event()
+        run = threading.Thread.run
+        threading.Thread.run = lambda thread: (run(thread), served.set(), time.sleep(3600))
+        guard = locks.lock("k", ttl=3600).acquire()
+        locks.job("job", schedule="0 0 29 2 *").spawn(repr).stop()
+        served.wait()
+    """
+    finish(python(code))
     assert is_unused(locks, "k")
 
 

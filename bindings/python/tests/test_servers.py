@@ -93,7 +93,9 @@ def uwsgi(start, tmp_path):
 
 def is_idle(folder):
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.connect(str(folder / "stats"))
+        # The master opens this socket only after it has started the worker.
+        if connection.connect_ex(str(folder / "stats")):
+            return False
         with connection.makefile() as stats:
             return json.load(stats)["workers"][0]["status"] == "idle"
 

@@ -151,7 +151,7 @@ def _close_at_exit() -> None:
     for slot, kept in _kept.copy().items():
         _kept[slot] = kept._replace(guard=None)
         _native.leak(slot)
-    _log.flush()
+    _log.flush_at_exit()
 
 
 os.register_at_fork(after_in_child=_forget_parents_clients)

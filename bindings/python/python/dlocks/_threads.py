@@ -4,6 +4,10 @@ import os
 import sys
 import threading
 from collections.abc import Iterable
+from weakref import WeakSet
+
+# The package's own threads that run no more code. `threading` may still list them for a moment.
+finished: WeakSet[threading.Thread] = WeakSet()
 
 
 def _is_from_program(thread: threading.Thread) -> bool:
@@ -18,7 +22,8 @@ def _exists(native_id: int) -> bool:
 
 def has_other_threads(guard_takers: Iterable[int]) -> bool:
     """`guard_takers` are the native ids of the threads that have taken guards, even if `threading` lists none."""
-    threads = {thread.native_id for thread in threading.enumerate() if _is_from_program(thread)}
+    listed = [thread for thread in threading.enumerate() if thread not in finished]
+    threads = {thread.native_id for thread in listed if _is_from_program(thread)}
     # uWSGI runs the exit handlers only while none of its own threads serves a request.
     if "uwsgi" not in sys.modules:
         threads.update(guard_takers)

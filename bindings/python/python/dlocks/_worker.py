@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeAlias
 
-from . import _body, _deadlock, _django
+from . import _body, _deadlock, _django, _threads
 from ._block import Block
 from ._context import Context
 from ._errors import Closed, Deadlock, Error
@@ -125,6 +125,7 @@ class Worker:
                     self._work_on_new_thread()
                     self._is_working = False
         finally:
+            _threads.finished.add(threading.current_thread())
             self._end()
 
     def _work_on_new_thread(self) -> None:
