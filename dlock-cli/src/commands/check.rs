@@ -2,6 +2,7 @@
 
 use crate::cli::StoreArgs;
 use crate::exit::{Failure, SOFTWARE, USAGE, print_message};
+use crate::signals::Signals;
 use crate::{store, text};
 use async_trait::async_trait;
 use dlock_conformance::{Harness, Outcome, Report};
@@ -42,6 +43,8 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
     std::panic::set_hook(Box::new(|_| {}));
     let part_of_name = filter.clone();
     let is_unfiltered = filter.is_empty();
+    // The handlers must be there before the first test takes a lock.
+    let mut signals = Signals::new()?;
     let stop = Cancel::new();
     let stopped = stop.clone();
     let mut checked = tokio::task::spawn_blocking(move || {
@@ -61,13 +64,13 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
     });
     let signal = tokio::select! {
         report = &mut checked => return print_report(&report.map_err(std::io::Error::from)?, &filter, json),
-        signal = super::stop_signal() => signal?,
+        signal = signals.terminated() => signal,
     };
     stop.fire();
     print_message("waiting for the running tests, to remove their locks; a second signal leaves the locks to expire");
     tokio::select! {
         _ = checked => {}
-        _ = super::stop_signal() => {}
+        _ = signals.terminated() => {}
     }
     // Returning would wait for the threads of the tests.
     std::process::exit(crate::exit::of_signal(signal).into())

@@ -95,7 +95,7 @@ fn print_warnings(command: &Command) {
 }
 
 /// Whether a signal could leave a lock or a queue entry behind. A signal ends the other commands at once, even if they are blocked on
-/// their output, unless they wait for [`stop_signal`].
+/// their output, unless they handle signals themselves.
 fn must_clean_up(command: &Command) -> bool {
     use Command::{Acquire, Bench, Doctor, Forget, Init, Release, Renew, Run};
     matches!(command, Command::Cron(args) if !args.check)

@@ -58,9 +58,9 @@ fn refused_run_names_the_holder(store: TestStore) {
     assert_eq!(refused.status.code(), Some(75));
     assert!(stderr(&refused).contains("the nightly job"), "{}", stderr(&refused));
     assert_eq!(store.output(&["run", "--wait", "0", "k", "--", "true"]).status.code(), Some(75));
-    let late = store.output(&["run", "--wait", "200ms", "k", "--", "true"]);
+    let late = store.output(&["run", "--wait", "2s", "k", "--", "true"]);
     assert_eq!(late.status.code(), Some(75));
-    assert!(stderr(&late).contains("within 200ms"), "{}", stderr(&late));
+    assert!(stderr(&late).contains("within 2s"), "{}", stderr(&late));
     assert!(stderr(&late).contains("the nightly job"), "{}", stderr(&late));
     let skipped = store.output(&["run", "--try", "--skip-code", "0", "k", "--", "sh", "-c", "echo never >> $J"]);
     assert_eq!((skipped.status.code(), stderr(&skipped)), (Some(0), String::new()));

@@ -84,7 +84,7 @@ pub(crate) const CASES: &[Case] = &[
     // The options of flock.
     case("-c", "$TOOL $KEY -c 'echo {1..2} | tr 1 x; exit 4'", "x 2|exit 4"),
     case("-n and -E", "$LOCK env -u DLOCK_SCOPE $TOOL -n -E 9 $KEY $DASHES echo both; echo $?", "9|exit 0").says("could not get"),
-    case("long options", "$LOCK env -u DLOCK_SCOPE $TOOL --exclusive --timeout 0.1 --conflict-exit-code 8 $KEY --command 'echo both'; echo $?", "8|exit 0")
+    case("long options", "$LOCK env -u DLOCK_SCOPE $TOOL --exclusive --timeout 1.5 --conflict-exit-code 8 $KEY --command 'echo both'; echo $?", "8|exit 0")
         .says("could not get"),
     case("--nonblock", "$LOCK env -u DLOCK_SCOPE $TOOL --nonblock $KEY $DASHES echo both; echo $?", "1|exit 0")
         .differs("75|exit 0", "The exit status for a held lock is 75").says("could not get"),
