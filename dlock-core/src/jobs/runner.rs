@@ -210,14 +210,8 @@ impl Runner {
             Some(period) => call.moment_at(period.end),
             None => clock.now() + WAIT_FOR_ID,
         };
-        match self
-            .job
-            .clone()
-            .wait()
-            .first_answer_by(Moment::MAX)
-            .take_while_polled(call, ledger, Some(time_up))
-            .await?
-        {
+        let job = self.job.clone().wait().first_answer_by(Moment::MAX);
+        match job.take_while_polled(call, ledger, Some(time_up)).await? {
             // The lock may have come from a broken run, which the next look notices.
             Try::Skipped(Skip::Paused(_)) => Ok(Try::Again),
             tried => Ok(tried),
