@@ -4,13 +4,14 @@ mod api;
 pub mod backend;
 pub mod blocking;
 mod client;
+mod compat;
 mod connect;
 pub mod fence;
+mod flow;
 mod jobs;
 pub mod memory;
 mod moving;
-mod pieces;
-mod reading;
+mod patterns;
 // `backend` documents these two modules. They are hidden only from this crate's rustdoc, because the docs of `dlocks` could not
 // show them otherwise.
 #[cfg_attr(doc, doc(hidden))]
@@ -23,6 +24,7 @@ mod time;
 mod tls;
 mod types;
 mod url;
+mod user_input;
 
 // What applications use. The front page of `dlocks` lists the same names.
 pub use api::acquire::{Acquire, TryAcquire};
@@ -30,9 +32,7 @@ pub use api::body::Finished;
 pub use api::guard::{Held, LockGuard, ReleaseLock};
 pub use api::lock::Lock;
 pub use api::locks::{BreakLock, Close, Locks, LocksBuilder};
-pub use backend::lease::LostCause;
 pub use connect::config::Config;
-pub use connect::diagnosis::{Diagnosis, Finding, Severity};
 pub use connect::registry::Registry;
 pub use fence::FencingToken;
 pub use jobs::guard::JobGuard;
@@ -40,22 +40,24 @@ pub use jobs::job::{Job, JobOutcome};
 pub use jobs::period::Period;
 pub use jobs::spawn::SpawnedJob;
 pub use moving::plan::{StoreMove, Switch};
-pub use pieces::all::AllLocks;
-pub use pieces::all_guard::{AllGuard, AllHeld};
-pub use pieces::any::AnyLock;
-pub use pieces::candidate::Candidate;
-pub use pieces::deadlock::{Deadlock, ScopeWait};
-pub use pieces::election::{Election, Leader, Leadership};
-pub use pieces::into_lock::IntoLock;
-pub use pieces::scope::{Scope, ScopedGuard};
-pub use pieces::ticket::Ticket;
+pub use patterns::all::AllLocks;
+pub use patterns::all_guard::{AllGuard, AllHeld};
+pub use patterns::any::AnyLock;
+pub use patterns::candidate::Candidate;
+pub use patterns::deadlock::{Deadlock, ScopeWait};
+pub use patterns::election::{Election, Leader, Leadership};
+pub use patterns::into_lock::IntoLock;
+pub use patterns::scope::{Scope, ScopedGuard};
+pub use patterns::ticket::Ticket;
 pub use time::clock::Clock;
 pub use time::moment::Moment;
+pub use types::diagnosis::{Diagnosis, Finding, Severity};
 pub use types::error::{Effect, Error, ErrorKind, Result};
 pub use types::holder_id::HolderId;
 pub use types::info::{HolderInfo, LockInfo, WaiterInfo};
 pub use types::job_run::{JobHistory, JobPause, JobRun, RunState};
 pub use types::key::LockKey;
+pub use types::lost_cause::LostCause;
 pub use types::mode::Mode;
 pub use types::ttl::Ttl;
 pub use url::StoreUrl;
@@ -66,7 +68,7 @@ pub use jobs::internal;
 /// What only dlock's own crates use. It is no API, and any release may change it, so those crates require exactly this version.
 #[doc(hidden)]
 pub mod __private {
-    pub use crate::backend::batcher::{Batchable, Batcher, Batching};
+    pub use crate::flow::batcher::{Batchable, Batcher, Batching};
     pub use crate::jobs::crontab::{Gate, LineOptions, OpenTime, Retired, crontab_line, open_time, reinstate, retire};
     pub use crate::time::once_a_minute::OnceAMinute;
     pub use crate::types::job_run::{JobState, JobStatus, status};
@@ -81,11 +83,7 @@ pub use backend::{
 };
 
 #[doc(hidden)]
-#[deprecated(note = "use `backend::InspectFields`")]
-pub type Shows = InspectFields;
-
-#[doc(hidden)]
-#[deprecated(note = "use `ReleaseLock`")]
-pub type ReleaseGuard = ReleaseLock;
+#[allow(deprecated)]
+pub use compat::{ReleaseGuard, Shows};
 
 pub(crate) type BoxFuture<T> = std::pin::Pin<Box<dyn Future<Output = T> + Send>>;

@@ -1,5 +1,9 @@
 //! [`Memory`]: locks within one process.
 
+#[doc(hidden)]
+#[allow(deprecated)]
+pub use crate::compat::Store;
+
 use crate::backend::{Note, NoteStore};
 use crate::record::{Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome, WaiterNotifier};
 use crate::types::mutex::locked;
@@ -103,10 +107,6 @@ pub struct MemoryStore {
     table: Arc<Mutex<Table>>,
     notifier: WaiterNotifier,
 }
-
-#[doc(hidden)]
-#[deprecated(note = "use `MemoryStore`")]
-pub type Store = MemoryStore;
 
 #[derive(Debug, Default)]
 struct Table {

@@ -4,9 +4,9 @@ use super::guard::LockGuard;
 use super::options::{CheckedLock, LockOptions};
 use crate::client::call::Call;
 use crate::client::machine::timed_out;
-use crate::client::queue::Queue;
-pub(crate) use crate::client::retry::MAX_EXPIRED;
-use crate::client::retry::Stake;
+use crate::client::queue::LocalQueue;
+pub(crate) use crate::flow::retry::MAX_EXPIRED;
+use crate::flow::retry::Stake;
 use crate::{BoxFuture, Error, ErrorKind, LockInfo, LostCause, Moment, Result};
 use std::fmt;
 use std::pin::Pin;
@@ -24,13 +24,13 @@ pub struct Acquire {
 
 enum QueueOfCall {
     /// `None` if a setting is invalid.
-    Known(Option<Arc<Queue>>),
+    Known(Option<Arc<LocalQueue>>),
     /// Empty until the lazy client has connected.
-    Later(Arc<OnceLock<Arc<Queue>>>),
+    Later(Arc<OnceLock<Arc<LocalQueue>>>),
 }
 
 impl QueueOfCall {
-    fn get(&self) -> Option<&Arc<Queue>> {
+    fn get(&self) -> Option<&Arc<LocalQueue>> {
         match self {
             Self::Known(queue) => queue.as_ref(),
             Self::Later(queue) => queue.get(),
@@ -119,7 +119,7 @@ pub(super) fn acquire(options: &LockOptions) -> Acquire {
     }
 }
 
-async fn connect_and_wait(options: LockOptions, queue: Arc<OnceLock<Arc<Queue>>>) -> Result<LockGuard> {
+async fn connect_and_wait(options: LockOptions, queue: Arc<OnceLock<Arc<LocalQueue>>>) -> Result<LockGuard> {
     let clock = &options.client.store.clock;
     let asked = clock.now();
     options.client.connect_within(options.wait_at_most).await?;

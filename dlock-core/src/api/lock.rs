@@ -217,12 +217,6 @@ impl Lock {
         self.0.queue_settings().map(|settings| settings.ttl.get())
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "use `requested_ttl`")]
-    pub fn granted_ttl(&self) -> Result<Duration> {
-        self.requested_ttl()
-    }
-
     /// Waits for the lock.
     ///
     /// If the lock is granted but the future is not polled for a second, the client releases the lock, so that others can use it.

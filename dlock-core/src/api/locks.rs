@@ -293,7 +293,7 @@ pub struct LocksBuilder {
 
 impl LocksBuilder {
     /// The default of [`LocksBuilder::op_timeout`]: 5 seconds.
-    pub const OP_TIMEOUT: Duration = Duration::from_secs(5);
+    pub const OP_TIMEOUT: Duration = crate::types::op_timeout::OP_TIMEOUT;
     /// The default of [`LocksBuilder::local_window`]: 10 milliseconds.
     pub const LOCAL_WINDOW: Duration = Duration::from_millis(10);
     /// The maximum length of a prefix, in bytes.
@@ -359,22 +359,6 @@ impl LocksBuilder {
         self
     }
 
-    /// Has no effect: the tasks of one client always queue in the process.
-    #[doc(hidden)]
-    #[deprecated(note = "has no effect; see `local_window`")]
-    pub fn local_queue(self, _: bool) -> Self {
-        self
-    }
-
-    pub(crate) fn checked_op_timeout(op_timeout: Duration) -> Result<Duration> {
-        if (Duration::from_millis(10)..=Duration::from_secs(600)).contains(&op_timeout) {
-            return Ok(op_timeout);
-        }
-        let given = humantime::format_duration(op_timeout);
-        let message = format!("an op_timeout of {given} is out of range; use 10ms to 10m");
-        Err(Error::new(ErrorKind::InvalidConfig, message))
-    }
-
     /// Creates the client on the current tokio runtime, or on [its own thread](Self::own_thread).
     ///
     /// # Errors
@@ -389,7 +373,7 @@ impl LocksBuilder {
     pub(crate) fn build_on(self, runtime: ClientRuntime, lazy: Option<LazyBackend>) -> Result<Locks> {
         let Settings { ttl, op_timeout, prefix, .. } = &self.settings;
         Ttl::new(*ttl)?;
-        Self::checked_op_timeout(*op_timeout)?;
+        crate::types::op_timeout::checked(*op_timeout)?;
         if prefix.len() > Self::MAX_PREFIX_BYTES || prefix.contains(|c: char| c == '/' || c.is_control()) {
             let message = format!(
                 "the prefix {prefix:?} is invalid; use at most 64 bytes without slashes and control characters"

@@ -3,7 +3,7 @@
 use crate::backend::Parked;
 use crate::backend::parked::cannot_park;
 use crate::client::Client;
-use crate::client::queue::{Queue, QueueSettings, Terms};
+use crate::client::queue::{LocalQueue, QueueSettings, Terms};
 use crate::{Capabilities, Error, ErrorKind, Lease, LockBackend, LockGuard, Mode, Moment, Result, Ttl};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(crate) struct LockOptions {
 /// A lock whose settings have been checked.
 #[derive(Clone)]
 pub(crate) struct CheckedLock {
-    pub(crate) queue: Arc<Queue>,
+    pub(crate) queue: Arc<LocalQueue>,
     pub(crate) terms: Terms,
 }
 

@@ -1,10 +1,9 @@
 //! A [`Lease`] is the store's grant of a lock. Its [`Deadline`] says how long the holder may treat it as valid.
 
 use super::parked::{Parked, cannot_park};
-use crate::{BoxFuture, Clock, Effect, Error, FencingToken, HolderId, Moment, Request, Result};
+use crate::{BoxFuture, Clock, Effect, Error, FencingToken, HolderId, LostCause, Moment, Request, Result};
 use async_trait::async_trait;
 use futures_util::future::select_all;
-use serde::Serialize;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -122,56 +121,17 @@ pub enum Release {
     AlreadyLost,
 }
 
-/// Why a lock was lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum LostCause {
-    /// The lease expired before it was renewed, because the store was unreachable or this process was paused.
-    Expired,
-    /// Another client broke the lock or took it over.
-    Revoked,
-    /// The lease's session has ended.
-    SessionEnded,
-    /// The lock reached its `max_hold` time limit.
-    MaxHold,
-    /// The holder released the lock, or the client was closed.
-    Released,
-    /// The guard is a copy in a forked process. The lock belongs to the parent.
-    Forked,
-}
-
-impl LostCause {
-    /// The cause as one word, for logs and metrics.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            LostCause::Expired => "expired",
-            LostCause::Revoked => "revoked",
-            LostCause::SessionEnded => "session_ended",
-            LostCause::MaxHold => "max_hold",
-            LostCause::Released => "released",
-            LostCause::Forked => "forked",
-        }
-    }
-}
-
-impl fmt::Display for LostCause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            LostCause::Expired => "it could not be renewed before its deadline",
-            LostCause::Revoked => "it was broken or taken by another client",
-            LostCause::SessionEnded => "the store ended its session",
-            LostCause::MaxHold => "it was held for as long as max_hold allows",
-            LostCause::Released => "it was released, or its client was closed",
-            LostCause::Forked => "it belongs to the process from which this one was forked",
-        })
-    }
-}
-
 /// The time at which a holder must treat a lease as expired: `sent + ttl - drift(ttl)` (rule V1). `sent` is the moment when the
 /// client sent the request.
 pub fn valid_until(sent: Moment, ttl: Duration) -> Moment {
     sent + ttl.saturating_sub(drift(ttl))
+}
+
+const MAX_QUEUE_TTL: Duration = Duration::from_secs(15);
+
+/// How long a queue entry is valid without a refresh (rule E5).
+pub(crate) fn queue_ttl(ttl: Duration) -> Duration {
+    ttl.min(MAX_QUEUE_TTL)
 }
 
 /// How long a renewal waits for the reply to one request, while further attempts begin (rule K1). Many drivers replace a dead connection
@@ -198,10 +158,10 @@ pub fn drift(ttl: Duration) -> Duration {
 
 /// The time at which a holder must treat its lease as expired. All clones share one deadline.
 #[derive(Clone, Debug)]
-pub struct Deadline(Arc<Inner>);
+pub struct Deadline(Arc<DeadlineState>);
 
 #[derive(Debug)]
-struct Inner {
+struct DeadlineState {
     at: AtomicU64,
     moved: Notify,
     cause: SetOnce<LostCause>,
@@ -244,13 +204,13 @@ impl Deadline {
     }
 
     /// This deadline, and all those with which it ends.
-    fn all(&self) -> Vec<&Inner> {
+    fn all(&self) -> Vec<&DeadlineState> {
         std::iter::once(&*self.0).chain(self.0.others.iter().flat_map(Self::all)).collect()
     }
 
     fn with(at: Moment, others: Box<[Deadline]>) -> Self {
         let at = AtomicU64::new(at.as_nanos());
-        Self(Arc::new(Inner {
+        Self(Arc::new(DeadlineState {
             at,
             moved: Notify::new(),
             cause: SetOnce::new(),
@@ -295,12 +255,6 @@ impl Deadline {
         if self.cause().is_none() {
             self.end(if now < self.at() { LostCause::Revoked } else { LostCause::Expired });
         }
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `mark_gone`")]
-    pub fn is_gone(&self, now: Moment) {
-        self.mark_gone(now);
     }
 
     /// Why the lease ended. `None` if [`Deadline::end`] was not called for the lease or its session.

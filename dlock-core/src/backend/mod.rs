@@ -9,15 +9,11 @@
 //! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The `dlock-conformance`
 //! crate tests the backend. `docs/internals/BACKENDS.md` in the repository is the guide.
 
-pub(crate) mod admission;
 mod arc;
-pub(crate) mod batcher;
 pub(crate) mod cancel;
 pub(crate) mod capabilities;
-pub(crate) mod fork;
 pub mod input;
 pub(crate) mod lease;
-mod line;
 pub(crate) mod listing;
 pub(crate) mod notes;
 pub(crate) mod notifier;
@@ -26,21 +22,20 @@ pub(crate) mod release_state;
 pub(crate) mod request;
 pub(crate) mod shared_attempt;
 pub(crate) mod standing;
-pub(crate) mod urgency;
 
 pub use crate::connect::hosts::{first_success, healthier_host};
 pub use crate::connect::registry::Driver;
 pub use crate::connect::retry::retry_connect;
 pub use crate::time::backoff::backoff;
+pub use crate::types::fork::{Process, random_id};
+pub use crate::types::host::Host;
 pub use crate::types::mutex::locked;
 pub use crate::types::note::Note;
-pub use crate::url::Host;
 pub use crate::url::table::{Parameter, PathKind, Property, StoreTable};
 #[doc(inline)]
 pub use crate::{record, session};
 pub use cancel::Cancel;
 pub use capabilities::{Capabilities, InspectFields, Lifetime, TokenSurvives, TtlRange, Wake};
-pub use fork::{Process, random_id};
 pub use lease::{Deadline, Lease, Release, drift, valid_until};
 #[doc(hidden)]
 pub use listing::in_groups;
@@ -269,15 +264,6 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     #[cfg(unix)]
     fn liveness_fd(&self) -> Option<std::os::fd::OwnedFd> {
         None
-    }
-}
-
-#[cfg(unix)]
-impl dyn LockBackend {
-    #[doc(hidden)]
-    #[deprecated(note = "use `liveness_fd`")]
-    pub fn sign_of_life(&self) -> Option<std::os::fd::OwnedFd> {
-        self.liveness_fd()
     }
 }
 

@@ -6,10 +6,10 @@ use std::sync::Mutex;
 
 /// Remembers the result of releasing a lease, so that a repeated release returns the same result (rule R4).
 #[derive(Debug, Default)]
-pub struct ReleaseState(Mutex<State>);
+pub struct ReleaseState(Mutex<ReleaseProgress>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum ReleaseProgress {
     #[default]
     Held,
     /// The release was sent, but its reply has not arrived.
@@ -20,7 +20,7 @@ enum State {
 impl ReleaseState {
     /// Returns `true` until the first release is sent. If an unreleased lease disappears from the store, the lock was lost.
     pub fn is_held(&self) -> bool {
-        *locked(&self.0) == State::Held
+        *locked(&self.0) == ReleaseProgress::Held
     }
 
     /// Releases the lease. `remove` deletes the lease from the store, and returns whether the store still had it.
@@ -41,20 +41,20 @@ impl ReleaseState {
     ) -> Result<Release> {
         let before = {
             let mut state = locked(&self.0);
-            if let State::Ended(release) = *state {
+            if let ReleaseProgress::Ended(release) = *state {
                 return Ok(release);
             }
-            std::mem::replace(&mut *state, State::Unknown)
+            std::mem::replace(&mut *state, ReleaseProgress::Unknown)
         };
         let was_there = remove.await?;
         let now = clock.now();
-        let release = if was_there || (before == State::Unknown && now < deadline.at()) {
+        let release = if was_there || (before == ReleaseProgress::Unknown && now < deadline.at()) {
             Release::Released
         } else {
             deadline.mark_gone(now);
             Release::AlreadyLost
         };
-        *locked(&self.0) = State::Ended(release);
+        *locked(&self.0) = ReleaseProgress::Ended(release);
         Ok(release)
     }
 }

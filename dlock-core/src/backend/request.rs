@@ -24,12 +24,12 @@ pub struct Request {
     /// Whether a ticket is over as soon as any client could take it for expired (rule M5).
     pub(crate) refuses_late_ticket: bool,
     cancel: Cancel,
-    progress: Arc<Mutex<Progress>>,
+    progress: Arc<Mutex<RequestState>>,
 }
 
 /// The state of an acquisition, shared by all clones of its request.
 #[derive(Clone, Debug)]
-struct Progress {
+struct RequestState {
     holder: HolderId,
     seen: Option<LockInfo>,
     was_queued: bool,
@@ -57,7 +57,7 @@ impl Request {
 
     /// Creates a request for an exclusive lock with the default TTL, an empty label and an operation timeout of 5 s.
     pub fn new(key: LockKey) -> Self {
-        let progress = Progress {
+        let progress = RequestState {
             holder: HolderId::random(),
             seen: None,
             was_queued: false,
@@ -165,21 +165,9 @@ impl Request {
         progress.holder.clone()
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "use `restart_with_new_id`")]
-    pub fn start_anew(&self) -> HolderId {
-        self.restart_with_new_id()
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "use `report_queued`")]
-    pub fn is_waiting(&self, info: Option<LockInfo>) {
-        self.report_queued(info);
-    }
-
     /// Returns a copy that has the given holder id and does not share its state with the original.
     pub(crate) fn snapshot(&self, holder: HolderId) -> Self {
-        let progress = Progress { holder, old_ids: Vec::new(), carried: None, ..locked(&self.progress).clone() };
+        let progress = RequestState { holder, old_ids: Vec::new(), carried: None, ..locked(&self.progress).clone() };
         Self { progress: Arc::new(Mutex::new(progress)), ..self.clone() }
     }
 

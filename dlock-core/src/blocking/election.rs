@@ -2,7 +2,7 @@
 
 use super::{Items, LockGuard, Locks, block_on};
 use crate::client::runtime::ClientRuntime;
-use crate::pieces::election::{Term, log_resignation};
+use crate::patterns::election::{Term, log_resignation};
 use crate::{Held, Leader, Result};
 use std::fmt;
 use std::ops::Deref;

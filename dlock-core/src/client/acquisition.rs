@@ -2,10 +2,10 @@
 
 use super::machine::Progress;
 use super::metrics::ClientMetrics;
-use super::retry::{Stake, Verdict};
 use super::store::{Granted, Store};
-use crate::backend::admission::Slot;
-use crate::record::queue_ttl;
+use crate::backend::lease::queue_ttl;
+use crate::flow::admission::Slot;
+use crate::flow::retry::{Stake, Verdict};
 use crate::{Attempt, Error, ErrorKind, Lease, Lifetime, Moment, Request, Result};
 use std::convert::Infallible;
 use std::future::poll_fn;

@@ -2,7 +2,7 @@
 
 use super::ending::{Ending, Parking};
 use super::hold::Hold;
-use super::queue::{Queue, Terms};
+use super::queue::{LocalQueue, Terms};
 use super::store::Granted;
 use crate::types::label;
 use crate::{Deadline, LostCause, Moment, Ttl};
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A task's hold on a lease, together with its queue. All handles of one guard share it.
 pub(crate) struct HoldRef {
-    pub(crate) queue: Arc<Queue>,
+    pub(crate) queue: Arc<LocalQueue>,
     pub(crate) hold: Arc<Hold>,
     pub(crate) granted: Granted,
     is_released: AtomicBool,
@@ -43,7 +43,7 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    pub(super) fn new(queue: &Arc<Queue>, hold: Arc<Hold>, granted: Granted) -> Self {
+    pub(super) fn new(queue: &Arc<LocalQueue>, hold: Arc<Hold>, granted: Granted) -> Self {
         let (is_released, was_loss_seen, purpose) = Default::default();
         Self { shared: Arc::new(HoldRef { queue: queue.clone(), hold, granted, is_released, was_loss_seen, purpose }) }
     }
@@ -92,7 +92,7 @@ impl Drop for Claim {
 ///
 /// Returns the cause if the hold was already over, and what the caller must do in the store unless another task uses the lease.
 pub(super) fn end_hold(
-    queue: &Arc<Queue>,
+    queue: &Arc<LocalQueue>,
     hold: &Arc<Hold>,
     ticket: Option<Ttl>,
 ) -> (Option<LostCause>, Option<Ending>) {

@@ -1,9 +1,9 @@
 //! [`Ending`]: releases or parks a lease whose hold is over, and decides what the holder is told (rules K4 and P3).
 
-use super::retry::Stake;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::backend::admission::Lane;
+use crate::flow::admission::Lane;
+use crate::flow::retry::Stake;
 use crate::{Effect, Error, ErrorKind, FencingToken, LockKey, LostCause, Moment, Release, Request, Result};
 use std::convert::identity;
 use std::sync::Arc;

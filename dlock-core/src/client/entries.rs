@@ -23,7 +23,7 @@ struct Blocked {
 }
 
 /// The right of one request to join the store's queue.
-pub(super) struct Entry<'a> {
+pub(super) struct EntrySlot<'a> {
     entries: &'a Entries,
     clock: &'a Clock,
     is_blocked: AtomicBool,
@@ -37,12 +37,12 @@ impl Entries {
     }
 
     /// The semaphore is never closed, so this always returns an entry.
-    pub(super) async fn enter<'a>(&'a self, clock: &'a Clock) -> Option<Entry<'a>> {
+    pub(super) async fn enter<'a>(&'a self, clock: &'a Clock) -> Option<EntrySlot<'a>> {
         let (_room, has_waited) = match self.room.try_acquire() {
             Ok(room) => (room, false),
             Err(_) => (self.room.acquire().await.ok()?, true),
         };
-        Some(Entry { entries: self, clock, is_blocked: AtomicBool::new(false), has_waited, _room })
+        Some(EntrySlot { entries: self, clock, is_blocked: AtomicBool::new(false), has_waited, _room })
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -56,7 +56,7 @@ impl Entries {
     }
 }
 
-impl Entry<'_> {
+impl EntrySlot<'_> {
     pub(super) fn observe(&self, progress: &Progress, mode: Mode) {
         match progress {
             Progress::Queued(_) => self.set_blocked(true),
@@ -81,7 +81,7 @@ impl Entry<'_> {
     }
 }
 
-impl Drop for Entry<'_> {
+impl Drop for EntrySlot<'_> {
     fn drop(&mut self) {
         self.set_blocked(false);
     }

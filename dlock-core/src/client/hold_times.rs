@@ -19,13 +19,13 @@ const FACTOR: u32 = 10;
 /// Shorter holds count as this long, so that no hold is stuck within a second.
 const SHORTEST: Duration = Duration::from_millis(100);
 
-pub(crate) struct HoldTimes(Mutex<LruCache<Kind, Usual>>);
+pub(crate) struct HoldTimes(Mutex<LruCache<HoldKind, Usual>>);
 
 /// The hash of a group's name, or of a key without its ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Kind(u64);
+pub(crate) struct HoldKind(u64);
 
-impl Kind {
+impl HoldKind {
     pub(crate) fn of(key: &LockKey, group: Option<&str>) -> Self {
         let mut hasher = FixedState::default().build_hasher();
         match group {
@@ -48,7 +48,7 @@ impl HoldTimes {
     }
 
     /// Learns from a hold that has ended. Every release comes here, so it rather loses a sample than waits for another thread.
-    pub(crate) fn record(&self, kind: Kind, held: Duration) {
+    pub(crate) fn record(&self, kind: HoldKind, held: Duration) {
         let Ok(mut kinds) = self.0.try_lock() else { return };
         let Usual { samples, time } = kinds.get_or_insert_mut(kind, Usual::default);
         let held = held.max(SHORTEST);
@@ -62,7 +62,7 @@ impl HoldTimes {
     }
 
     /// How long a hold of this kind usually lasts at most, and after how long it is stuck. `None` if too few holds have ended.
-    pub(crate) fn usual_and_limit(&self, kind: Kind) -> Option<(Duration, Duration)> {
+    pub(crate) fn usual_and_limit(&self, kind: HoldKind) -> Option<(Duration, Duration)> {
         let usual = locked(&self.0).get(&kind).filter(|usual| usual.samples >= LEAST_SAMPLES)?.time;
         Some((usual, usual * FACTOR))
     }
@@ -74,8 +74,8 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn kind(key: &str) -> Kind {
-        Kind::of(&LockKey::new(key).unwrap(), None)
+    fn kind(key: &str) -> HoldKind {
+        HoldKind::of(&LockKey::new(key).unwrap(), None)
     }
 
     fn limit(hold_times: &HoldTimes, key: &str) -> Option<Duration> {

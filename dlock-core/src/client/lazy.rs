@@ -17,9 +17,9 @@ type Connected = Result<Arc<dyn LockBackend>>;
 
 /// Clones refer to the same connection.
 #[derive(Clone)]
-pub(crate) struct LazyBackend(Arc<Inner>);
+pub(crate) struct LazyBackend(Arc<LazyState>);
 
-struct Inner {
+struct LazyState {
     name: &'static str,
     connect: Box<dyn Fn() -> BoxFuture<Connected> + Send + Sync>,
     attempt: SharedAttempt<Connected>,
@@ -32,7 +32,13 @@ impl LazyBackend {
     pub(crate) fn new(name: &'static str, connect: impl Fn() -> BoxFuture<Connected> + Send + Sync + 'static) -> Self {
         let connect = Box::new(connect);
         let is_closed = AtomicBool::new(false);
-        Self(Arc::new(Inner { name, connect, attempt: SharedAttempt::default(), backend: OnceLock::new(), is_closed }))
+        Self(Arc::new(LazyState {
+            name,
+            connect,
+            attempt: SharedAttempt::default(),
+            backend: OnceLock::new(),
+            is_closed,
+        }))
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -41,7 +47,7 @@ impl LazyBackend {
 
     /// Returns the backend, and connects if necessary. After a failure, the next call tries again.
     pub(crate) async fn connected(&self) -> Result<&Arc<dyn LockBackend>> {
-        let Inner { connect, attempt, backend, is_closed, .. } = &*self.0;
+        let LazyState { connect, attempt, backend, is_closed, .. } = &*self.0;
         if let Some(backend) = backend.get() {
             return Ok(backend);
         }

@@ -14,7 +14,7 @@ pub(crate) struct ClientMetrics {
 }
 
 /// Adds one to the `dlock_waiting` metric until this value is dropped.
-pub(crate) struct Waiting(ClientMetrics);
+pub(crate) struct WaitingGauge(ClientMetrics);
 
 macro_rules! update {
     ($kind:ident($name:literal, $this:expr $(, $label:literal => $value:expr)?).$update:ident($by:expr)) => {
@@ -61,9 +61,9 @@ impl ClientMetrics {
         update!(counter("dlock_stuck_total", self).increment(1));
     }
 
-    pub(crate) fn waiting(self) -> Waiting {
+    pub(crate) fn waiting(self) -> WaitingGauge {
         update!(gauge("dlock_waiting", self).increment(1));
-        Waiting(self)
+        WaitingGauge(self)
     }
 
     pub(crate) fn acquired(self, waited: Duration) {
@@ -103,7 +103,7 @@ impl ClientMetrics {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaitingGauge {
     fn drop(&mut self) {
         update!(gauge("dlock_waiting", self.0).decrement(1));
     }

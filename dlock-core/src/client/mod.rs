@@ -10,7 +10,6 @@
 //! | `entries` | limits the requests for one key |
 //! | `acquisition` | waits in the store's queue for one lease |
 //! | `store` | sends each request in its turn |
-//! | `retry` | decides whether a call tries again after an error |
 //! | `lazy` | connects the backend at its first use |
 //!
 //! The other modules end a hold, or serve several steps:
@@ -23,7 +22,7 @@
 //! | `call`, `runtime` | where requests run |
 //! | `watchdog` | drops an attempt whose task has stopped polling it |
 //! | `scopes` | what the scopes of a client share |
-//! | `hold_times`, `metrics`, `outage_log` | how long locks are usually held, and what the client reports |
+//! | `hold_times`, `metrics` | how long locks are usually held, and what the client reports |
 //! | `settings` | the client's settings |
 
 mod acquisition;
@@ -36,10 +35,8 @@ mod hold_times;
 pub(crate) mod lazy;
 pub(crate) mod machine;
 pub(crate) mod metrics;
-pub(crate) mod outage_log;
 mod parking;
 pub(crate) mod queue;
-pub(crate) mod retry;
 pub(crate) mod runtime;
 pub(crate) mod scopes;
 #[cfg(test)]
@@ -49,14 +46,14 @@ pub(crate) mod store;
 mod waiting_task;
 pub(crate) mod watchdog;
 
+use crate::flow::retry::Stake;
 use crate::{Capabilities, Error, ErrorKind, LockBackend, LockInfo, LockKey, Result};
 use call::{Call, Calls};
 use futures_core::stream::BoxStream;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use lazy::LazyBackend;
-use queue::{Queue, QueueSettings, Queues};
-use retry::Stake;
+use queue::{LocalQueue, QueueSettings, Queues};
 use runtime::ClientRuntime;
 use scopes::Scopes;
 use settings::Settings;
@@ -140,7 +137,7 @@ impl Client {
     }
 
     /// Returns the queue for all tasks that want the same lock with the same settings.
-    pub(crate) fn queue(&self, settings: QueueSettings) -> Result<Arc<Queue>> {
+    pub(crate) fn queue(&self, settings: QueueSettings) -> Result<Arc<LocalQueue>> {
         if !self.store.runtime().is_in_this_process() {
             // A forked child may have inherited a locked mutex.
             self.store.runtime().check()?;
@@ -197,7 +194,7 @@ impl Client {
         // `close` waits for all calls in the client's tracker, so it must not be one of them.
         let calls = Calls { tracker: TaskTracker::new(), ..store.calls.clone() };
         calls.call(async move {
-            store.mark_closed();
+            store.status.closed.set();
             let store = &store;
             // A job keeps its lock until its outcome is recorded, and an adopter keeps the steps out until the store has answered (rules N2 and P6).
             store.before_close.close();
@@ -242,7 +239,7 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.store.mark_abandoned();
+        self.store.status.abandoned.set();
     }
 }
 

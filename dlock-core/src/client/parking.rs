@@ -1,9 +1,9 @@
 //! The requests for parked locks, including retries. The store keeps a parked lock although no process renews it.
 
-use super::retry::Stake;
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::backend::admission::Lane;
+use crate::flow::admission::Lane;
+use crate::flow::retry::Stake;
 use crate::{Effect, Error, Lease, LockKey, Moment, Request, Result, Ttl};
 use std::convert::identity;
 use std::sync::Arc;

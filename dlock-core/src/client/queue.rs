@@ -1,10 +1,10 @@
-//! [`Queue`]: runs the [`Machine`] of one lock. It reads the clock, sets the timer, and carries out the machine's actions.
+//! [`LocalQueue`]: runs the [`Machine`] of one lock. It reads the clock, sets the timer, and carries out the machine's actions.
 
 use super::acquisition::Acquisition;
 use super::claim::Claim;
 use super::entries::Entries;
 use super::hold::{Hold, LeaseId};
-use super::hold_times::Kind;
+use super::hold_times::HoldKind;
 use super::machine::{Action, ExtraId, Grant, Machine, Progress, Renewal, Rules, TaskId, Wanted};
 use super::metrics::ClientMetrics;
 use super::runtime::runtime_is_gone;
@@ -56,31 +56,36 @@ pub(crate) struct Terms {
 pub(crate) struct Queues(Mutex<FastMap<LockKey, QueuesOfKey>>);
 
 struct QueuesOfKey {
-    queues: FastMap<QueueSettings, Weak<Queue>>,
+    queues: FastMap<QueueSettings, Weak<LocalQueue>>,
     entries: Arc<Entries>,
 }
 
-pub(crate) struct Queue {
+pub(crate) struct LocalQueue {
     pub(crate) store: Arc<Store>,
     pub(crate) settings: QueueSettings,
     pub(crate) lifetime: Lifetime,
-    kind: Kind,
-    state: Mutex<State>,
+    kind: HoldKind,
+    state: Mutex<QueueState>,
     /// All queues of the key share these.
     entries: Arc<Entries>,
     was_queued: AtomicBool,
     queues: Arc<Queues>,
 }
 
-struct State {
-    machine: Machine<Reply, Granted>,
+struct QueueState {
+    machine: Machine<ClaimSender, Granted>,
     timer: Option<Timer>,
 }
 
-pub(super) type Reply = oneshot::Sender<Result<Claim>>;
+pub(super) type ClaimSender = oneshot::Sender<Result<Claim>>;
 
 impl Queues {
-    pub(super) fn get(self: &Arc<Self>, store: &Arc<Store>, settings: QueueSettings, lifetime: Lifetime) -> Arc<Queue> {
+    pub(super) fn get(
+        self: &Arc<Self>,
+        store: &Arc<Store>,
+        settings: QueueSettings,
+        lifetime: Lifetime,
+    ) -> Arc<LocalQueue> {
         let mut keys = locked(&self.0);
         if let Some(queue) = keys.get(&settings.key).and_then(|of_key| of_key.queues.get(&settings)?.upgrade()) {
             return queue;
@@ -95,12 +100,12 @@ impl Queues {
             op_timeout: store.settings.op_timeout,
             lifetime,
         };
-        let queue = Arc::new(Queue {
+        let queue = Arc::new(LocalQueue {
             store: store.clone(),
             settings: settings.clone(),
             lifetime,
-            kind: Kind::of(&settings.key, settings.group),
-            state: Mutex::new(State { machine: Machine::new(rules), timer: None }),
+            kind: HoldKind::of(&settings.key, settings.group),
+            state: Mutex::new(QueueState { machine: Machine::new(rules), timer: None }),
             entries: of_key.entries.clone(),
             was_queued: AtomicBool::new(false),
             queues: self.clone(),
@@ -109,12 +114,12 @@ impl Queues {
         queue
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Queue>> {
+    pub(super) fn all(&self) -> Vec<Arc<LocalQueue>> {
         locked(&self.0).values().flat_map(|of_key| of_key.queues.values()).filter_map(Weak::upgrade).collect()
     }
 }
 
-impl Drop for Queue {
+impl Drop for LocalQueue {
     fn drop(&mut self) {
         if !self.store.runtime().is_in_this_process() {
             // The timer and the connections belong to the parent of this forked process.
@@ -135,9 +140,12 @@ impl Drop for Queue {
     }
 }
 
-impl Queue {
+impl LocalQueue {
     /// Gives the machine an event, and carries out its actions.
-    pub(super) fn handle<R>(self: &Arc<Self>, event: impl FnOnce(&mut Machine<Reply, Granted>, Moment) -> R) -> R {
+    pub(super) fn handle<R>(
+        self: &Arc<Self>,
+        event: impl FnOnce(&mut Machine<ClaimSender, Granted>, Moment) -> R,
+    ) -> R {
         let (result, actions, _in_flight) = self.step(event);
         actions.into_iter().for_each(|action| self.carry_out(action));
         result
@@ -147,8 +155,8 @@ impl Queue {
     /// It keeps the token until then, so that `close` waits for a lease that the machine no longer has (rule K4).
     pub(super) fn step<R>(
         self: &Arc<Self>,
-        event: impl FnOnce(&mut Machine<Reply, Granted>, Moment) -> R,
-    ) -> (R, Vec<Action<Reply, Granted>>, Option<TaskTrackerToken>) {
+        event: impl FnOnce(&mut Machine<ClaimSender, Granted>, Moment) -> R,
+    ) -> (R, Vec<Action<ClaimSender, Granted>>, Option<TaskTrackerToken>) {
         let mut state = locked(&self.state);
         // Waiting for the mutex can take time, so read the clock afterwards.
         let now = self.store.clock.now();
@@ -170,7 +178,7 @@ impl Queue {
         (result, actions, needs_store.then(|| self.store.calls.tracker.token()))
     }
 
-    pub(super) fn carry_out(self: &Arc<Self>, action: Action<Reply, Granted>) {
+    pub(super) fn carry_out(self: &Arc<Self>, action: Action<ClaimSender, Granted>) {
         let store = &self.store;
         match action {
             Action::Request(wanted) => self.spawn_request(self.run_request(wanted)),
@@ -291,7 +299,7 @@ impl Queue {
         })
     }
 
-    fn hear_of_other_entries(&self, machine: &mut Machine<Reply, Granted>, now: Moment) {
+    fn hear_of_other_entries(&self, machine: &mut Machine<ClaimSender, Granted>, now: Moment) {
         if let Some(until) = self.entries.blocked_until(now) {
             machine.blocked_until(until);
         }
@@ -435,7 +443,7 @@ fn grant(granted: Granted, label: Arc<str>) -> Grant<Granted> {
 }
 
 /// Gives the machine its timer event. This runs on the timer thread, which only starts tasks on the client's runtime.
-struct Tick(Weak<Queue>);
+struct Tick(Weak<LocalQueue>);
 
 impl Wake for Tick {
     fn wake(self: Arc<Self>) {
@@ -447,7 +455,7 @@ impl Wake for Tick {
 
 /// Tells the machine if the runtime drops a request before its end.
 struct PendingEnd {
-    queue: Option<Arc<Queue>>,
+    queue: Option<Arc<LocalQueue>>,
     /// `close` waits for the request.
     _in_flight: TaskTrackerToken,
 }

@@ -1,6 +1,6 @@
 //! [`ClientRuntime`]: the tokio runtime that runs a client's requests.
 
-use crate::backend::fork::Process;
+use crate::types::fork::Process;
 use crate::{Clock, Effect, Error, ErrorKind, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use tokio::task::JoinHandle;
 
 /// Clones refer to the same runtime. A runtime of the client's own ends when the last clone is dropped.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientRuntime(Arc<Inner>);
+pub(crate) struct ClientRuntime(Arc<RuntimeState>);
 
 #[derive(Debug)]
-struct Inner {
+struct RuntimeState {
     handle: Handle,
     process: Process,
     /// A task that never ends by itself, and so shows whether the runtime has shut down.
@@ -56,7 +56,7 @@ impl ClientRuntime {
 
     fn new(handle: Handle, own_thread: Option<oneshot::Sender<()>>) -> Self {
         let sentinel = handle.spawn(std::future::pending());
-        Self(Arc::new(Inner { handle, process: Process::current(), sentinel, own_thread }))
+        Self(Arc::new(RuntimeState { handle, process: Process::current(), sentinel, own_thread }))
     }
 
     /// Returns `false` in a forked child. The child must not touch the runtime or the connections, which it shares with its parent.
@@ -120,7 +120,7 @@ impl ClientRuntime {
     }
 }
 
-impl Drop for Inner {
+impl Drop for RuntimeState {
     fn drop(&mut self) {
         if self.process.is_current() {
             self.sentinel.abort();

@@ -20,7 +20,7 @@ pub(crate) const OLDEST_READ: Duration = Duration::from_secs(1);
 
 pub(crate) struct Scopes {
     /// The newest read of each lock, and when it was sent. A read that still waits for its turn is newer than every moment.
-    reads: Mutex<FastMap<LockKey, Read>>,
+    reads: Mutex<FastMap<LockKey, SharedRead>>,
     requests: Arc<Semaphore>,
     /// The announced waits, each with its key and its scope. The store does not show those that wait in the client (rule T5).
     pub(crate) announced: Mutex<BTreeSet<(String, u64)>>,
@@ -28,7 +28,7 @@ pub(crate) struct Scopes {
     pub(crate) settling: Mutex<FastMap<String, Moment>>,
 }
 
-struct Read {
+struct SharedRead {
     sent: Arc<Mutex<Moment>>,
     answer: Shared<BoxFuture<Result<Arc<Seen>>>>,
 }
@@ -91,7 +91,7 @@ impl Scopes {
             }
         };
         let answer = store.runtime().run(inspect).boxed().shared();
-        reads.insert(key, Read { sent, answer: answer.clone() });
+        reads.insert(key, SharedRead { sent, answer: answer.clone() });
         answer
     }
 }

@@ -3,20 +3,20 @@
 use super::call::Calls;
 use super::hold_times::HoldTimes;
 use super::metrics::ClientMetrics;
-use super::outage_log::OutageLog;
-use super::retry::Stake;
 use super::runtime::{ClientRuntime, stall_clock};
 use super::settings::Settings;
-use crate::backend::admission::{Admission, Lane, Slot};
-use crate::jobs::shared::SharedJobs;
+use crate::flow::admission::{Admission, Lane, Slot};
+use crate::flow::outage_log::OutageLog;
+use crate::flow::retry::{Retry, Stake};
+use crate::flow::status::ClientStatus;
 use crate::{
     Attempt, Clock, Effect, Error, ErrorKind, HolderId, Lease, LockBackend, LockInfo, LockKey, LostCause, Moment,
     Release, Request, Result,
 };
 use futures_util::FutureExt;
+use std::any::Any;
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,8 @@ pub(crate) struct Store {
     pub(crate) clock: Clock,
     pub(crate) settings: Settings,
     pub(crate) metrics: ClientMetrics,
-    pub(crate) jobs: SharedJobs,
+    /// What the jobs of this client share. Only `jobs` knows the type.
+    pub(crate) jobs: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(super) hold_times: HoldTimes,
     pub(crate) admission: Admission,
     outage_log: OutageLog,
@@ -40,8 +41,7 @@ pub(crate) struct Store {
     later_tries: TaskTracker,
     no_more_tries: CancellationToken,
     withdrawals: Semaphore,
-    is_closed: AtomicBool,
-    is_abandoned: AtomicBool,
+    pub(crate) status: ClientStatus,
     /// The last field, so that the backend is dropped while its runtime still exists.
     pub(crate) calls: Calls,
 }
@@ -74,7 +74,7 @@ impl Store {
         let op_timeout = settings.op_timeout;
         Self {
             metrics: ClientMetrics::new(backend.name()),
-            jobs: SharedJobs::default(),
+            jobs: OnceLock::new(),
             hold_times: HoldTimes::new(),
             admission: Admission::new(clock.clone(), op_timeout),
             outage_log: OutageLog::default(),
@@ -83,8 +83,7 @@ impl Store {
             later_tries: TaskTracker::new(),
             no_more_tries: CancellationToken::new(),
             withdrawals: Semaphore::new(MAX_WITHDRAWALS),
-            is_closed: AtomicBool::new(false),
-            is_abandoned: AtomicBool::new(false),
+            status: ClientStatus::new(op_timeout),
             calls: Calls { runtime, tracker: TaskTracker::new(), op_timeout, stall_clock: stall_clock(&clock) },
             clock,
             backend,
@@ -97,32 +96,15 @@ impl Store {
     }
 
     pub(crate) fn check_open(&self) -> Result<()> {
-        if self.is_closed() && self.runtime().is_in_this_process() {
+        if self.status.closed.is_set() && self.runtime().is_in_this_process() {
             return Err(Error::closed());
         }
         self.runtime().check()
     }
 
-    pub(super) fn is_closed(&self) -> bool {
-        self.is_closed.load(Ordering::Acquire)
-    }
-
-    pub(super) fn mark_closed(&self) {
-        self.is_closed.store(true, Ordering::Release);
-    }
-
-    /// Whether the program has dropped the client. Its guards and background tasks may still use the store.
-    pub(super) fn is_abandoned(&self) -> bool {
-        self.is_abandoned.load(Ordering::Acquire)
-    }
-
-    pub(super) fn mark_abandoned(&self) {
-        self.is_abandoned.store(true, Ordering::Release);
-    }
-
-    /// Whether the store has ever carried out a request of this client.
-    pub(super) fn was_served(&self) -> bool {
-        self.admission.has_answer()
+    /// Begins the tries of a call whose limit is `until`. In the `Background`, [`Moment::MAX`] means the life of the client.
+    pub(crate) fn retry(&self, stake: Stake, until: Moment) -> Retry<'_> {
+        Retry::without_client(&self.clock, stake, until).of_client(&self.status)
     }
 
     /// The store has carried out a request, which may have had a turn.
@@ -131,6 +113,7 @@ impl Store {
             Some(slot) => slot.answered(),
             None => self.admission.record_answer(),
         }
+        self.status.served.set();
         self.outage_log.count_success();
     }
 

@@ -1,9 +1,9 @@
-//! [`WaitingTask`]: a task that waits in a [`Queue`].
+//! [`WaitingTask`]: a task that waits in a [`LocalQueue`].
 
 use super::call::Calls;
 use super::claim::Claim;
 use super::machine::{Action, TaskId, Wanted};
-use super::queue::{Queue, Terms};
+use super::queue::{LocalQueue, Terms};
 use super::runtime::{runtime_is_gone, runtime_is_stalled};
 use crate::{Error, Moment, Result};
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
 
-impl Queue {
+impl LocalQueue {
     /// Adds a task to the queue. A task with a time limit must call [`WaitingTask::claim_by`].
     pub(crate) fn enter(self: &Arc<Self>, terms: &Terms, has_limit: bool) -> Result<WaitingTask<'_>> {
         let (sender, reply) = oneshot::channel();
@@ -60,12 +60,12 @@ impl Queue {
 
 /// The future of a waiting task. Dropping it removes the task from the queue.
 pub(crate) struct WaitingTask<'a> {
-    queue: &'a Arc<Queue>,
+    queue: &'a Arc<LocalQueue>,
     pub(crate) since: Moment,
     /// `None` once the task has its answer.
     task: Option<TaskId>,
     reply: oneshot::Receiver<Result<Claim>>,
-    /// See [`Queue::stalled`].
+    /// See [`LocalQueue::stalled`].
     stalled: Option<crate::BoxFuture<()>>,
 }
 

@@ -46,18 +46,7 @@ pub struct Config {
 
 impl Config {
     /// The parameters that are allowed in every URL.
-    pub const PARAMETERS: &[&str] = &[
-        "label",
-        "lazy",
-        "local_queue",
-        "local_window",
-        "op_timeout",
-        "outage",
-        "own_thread",
-        "prefix",
-        "ttl",
-        "wait_through_outages",
-    ];
+    pub const PARAMETERS: &[&str] = crate::url::CLIENT_PARAMETERS;
 
     /// A configuration with only a URL.
     pub fn new(url: StoreUrl) -> Self {
@@ -96,7 +85,7 @@ impl Config {
     /// # Errors
     /// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if the value of the URL parameter is invalid.
     pub fn op_timeout_of(url: &StoreUrl) -> Result<Duration> {
-        LocksBuilder::checked_op_timeout(url.duration("op_timeout")?.unwrap_or(LocksBuilder::OP_TIMEOUT))
+        url.op_timeout()
     }
 
     pub(crate) fn builder(self, backend: Arc<dyn LockBackend>) -> LocksBuilder {

@@ -1,6 +1,6 @@
 //! Reads a [`Config`] from a configuration file, as a plain URL or as a table.
 
-use crate::reading::duration::parse_duration;
+use crate::user_input::duration::parse_duration;
 use crate::{Config, StoreUrl};
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{MapAccess, SeqAccess, Visitor};

@@ -1,13 +1,13 @@
 //! [`Driver`]: connects to stores of one kind, and knows the names that other clients use in their URLs.
 
-use crate::reading::files::read_ahead;
-use crate::reading::pipe::Pipe;
 use crate::tls::cause::with_tls_cause;
 use crate::tls::schemes::{Switch, TLS_ALIASES, TLS_PARAMETERS, TlsSchemes};
 use crate::url::display::{Doubt, common_value, fold, is_secret};
 use crate::url::table::{Property, StoreTable, Value};
 use crate::url::two_stores::TOKEN_OFFSET;
 use crate::url::{hints, parse_flag};
+use crate::user_input::files::read_ahead;
+use crate::user_input::pipe::Pipe;
 use crate::{Clock, Config, Error, LockBackend, LocksBuilder, Moment, Result, StoreUrl};
 use futures_util::future::BoxFuture;
 use std::fmt;

@@ -2,7 +2,6 @@
 
 pub(crate) mod config;
 mod config_file;
-pub(crate) mod diagnosis;
 mod driver;
 pub(crate) mod hosts;
 pub(crate) mod registry;

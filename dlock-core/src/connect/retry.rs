@@ -1,6 +1,6 @@
 //! [`retry_connect`]: repeats a first connection that fails for a passing reason.
 
-use crate::client::retry::{Retry, Stake};
+use crate::flow::retry::{Retry, Stake};
 use crate::{Clock, Error, Moment, Result};
 
 /// Repeats `attempt` after an [`Unavailable`](crate::ErrorKind::Unavailable) error. If `is_temporary` holds for the error, for example
@@ -37,7 +37,7 @@ pub async fn retry_connect<T, F: Future<Output = Result<T>>>(
 mod tests {
     use super::*;
     use crate::ErrorKind;
-    use crate::client::retry::QUICK_TRIES;
+    use crate::flow::retry::QUICK_TRIES;
     use std::time::Duration;
 
     #[tokio::test]

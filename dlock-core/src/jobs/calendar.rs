@@ -1,8 +1,8 @@
 //! The periods of the calendar, in a time zone.
 
-use crate::reading::bare;
 use crate::types::ledger::Millis;
 use crate::types::span::Span;
+use crate::user_input::bare;
 use crate::{Error, Result};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan, ZonedDateTime};

@@ -3,14 +3,25 @@
 use super::call::{JobCall, Skip};
 use super::outlook;
 use super::start::{is_for_other_work, running};
-use crate::client::retry::Stake;
+use crate::flow::retry::{Retry, Stake};
 use crate::types::ledger::{USUAL_SKEW, millis, millis_at};
 use crate::types::span::Span;
-use crate::{Error, ErrorKind, Job, JobGuard, JobRun, Moment, Result};
+use crate::{Clock, Error, ErrorKind, Job, JobGuard, JobRun, Locks, Moment, Result};
 use std::time::Duration;
 
 /// How long a command whose time is up waits to learn why.
 const LAST_LOOK: Duration = Duration::from_secs(2);
+
+impl<'a> Retry<'a> {
+    /// Begins the tries of a request of the command. `locks` is `None` while the command connects.
+    pub fn for_command(clock: &'a Clock, locks: Option<&'a Locks>, until: Moment) -> Self {
+        let retry = Self::without_client(clock, Stake::Command, until);
+        match locks {
+            Some(locks) => retry.of_client(&locks.0.store.status),
+            None => retry,
+        }
+    }
+}
 
 impl Job {
     /// Never waits longer than it was told to, and warns about each skip that looks wrong.

@@ -6,7 +6,7 @@ use super::notes::{Decision, JobNotes};
 use super::outlook;
 use super::report::Report;
 use crate::client::call::Call;
-use crate::client::retry::Stake;
+use crate::flow::retry::Stake;
 use crate::types::label;
 use crate::types::ledger::{Ledger, Run, millis, time_at};
 use crate::types::orders::Orders;
@@ -370,7 +370,7 @@ impl Unrecorded {
         let key = self.held.key();
         let error = self.why.as_ref().map(Error::chain);
         tracing::warn!(%key, token = %success.token, error, "the outcome of the job was not recorded yet, so it may run again; still trying");
-        self.held.store().jobs.remember(key, success);
+        self.held.store().jobs().remember(key, success);
         self.success = Some(success.clone());
     }
 }
@@ -378,7 +378,7 @@ impl Unrecorded {
 impl Drop for Unrecorded {
     fn drop(&mut self) {
         if let Some(success) = &self.success {
-            self.held.store().jobs.forget(self.held.key(), success);
+            self.held.store().jobs().forget(self.held.key(), success);
         }
         if let Some(error) = &self.why {
             let key = self.held.key();

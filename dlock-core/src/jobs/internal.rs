@@ -1,11 +1,11 @@
 //! What the command and the Python package need. These names are released, so they stay. New ones go into `__private`.
 
-pub use crate::client::retry::{Retry, Stake, Verdict};
-pub use crate::pieces::background::End;
+pub use crate::flow::retry::{Retry, Stake, Verdict};
+pub use crate::patterns::background::End;
 
 use super::crontab::{self, LineOptions};
 use super::job::Caller;
-use crate::pieces::background::Work;
+use crate::patterns::background::Work;
 use crate::types::ledger::{millis_at, time_at};
 use crate::{Held, HolderId, Job, JobGuard, LockGuard, Period, Result, RunState, SpawnedJob};
 use std::fmt::Display;

@@ -8,12 +8,12 @@ use super::report::Report;
 use super::rules::{Replica, Rules};
 use crate::api::body::until_lost;
 use crate::backend::{Note, random_id};
-use crate::pieces::into_lock::check_client;
-use crate::reading::bare;
+use crate::patterns::into_lock::check_client;
 use crate::types::label;
 use crate::types::ledger::{self, Millis, Occasion, millis, millis_at};
 use crate::types::note::MOVE_KEYS;
 use crate::types::span::Span;
+use crate::user_input::bare;
 use crate::{
     BoxFuture, Error, ErrorKind, Held, HolderId, IntoLock, JobGuard, JobRun, Lock, LockInfo, LockKey, Locks, Mode,
     Moment, Period, Request, Result, RunState,

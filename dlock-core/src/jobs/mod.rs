@@ -48,7 +48,7 @@ mod rules;
 mod runner;
 #[cfg(feature = "calendar")]
 mod schedule;
-pub(crate) mod shared;
+mod shared;
 pub(crate) mod spawn;
 mod start;
 mod steer;

@@ -1,9 +1,9 @@
 //! [`JobNotes`]: reads and changes the two notes of one job: its runs, and its orders.
 
-use crate::backend::admission::Lane;
 use crate::backend::{Note, NoteStore};
-use crate::client::retry::Stake;
 use crate::client::store::Store;
+use crate::flow::admission::Lane;
+use crate::flow::retry::Stake;
 use crate::types::ledger::Ledger;
 use crate::types::orders::Orders;
 use crate::{Effect, Error, ErrorKind, LockKey, Moment, Result};
@@ -73,7 +73,7 @@ impl JobNotes {
     async fn try_read(&self) -> Result<(Option<Note>, Ledger)> {
         let note = self.ask(Effect::NotApplied, notes_of(&self.store)?.read_note(&self.name)).await?;
         let mut ledger = Ledger::of(note.as_ref())?;
-        self.store.jobs.complete(&self.name, &mut ledger);
+        self.store.jobs().complete(&self.name, &mut ledger);
         Ok((note, ledger))
     }
 

@@ -5,9 +5,9 @@ use super::calendar::{self, Unit};
 #[cfg(feature = "calendar")]
 use super::schedule::Schedule;
 use crate::input::parse_duration;
-use crate::reading::bare;
 use crate::types::ledger::{Millis, Occasion, millis};
 use crate::types::span::Span;
+use crate::user_input::bare;
 use crate::{Error, Result};
 use std::str::FromStr;
 use std::time::Duration;

@@ -7,8 +7,8 @@ use super::notes::JobNotes;
 use super::plan::Check;
 use super::rules::{Replica, Seen};
 use super::timetable::{State, Wait};
-use crate::client::retry::{Stake, Verdict};
-use crate::pieces::background::{Control, Ended, Work};
+use crate::flow::retry::{Stake, Verdict};
+use crate::patterns::background::{Control, Ended, Work};
 use crate::time::backoff::jitter;
 use crate::types::ledger::{Millis, Occasion, millis_at, time_at};
 use crate::{Error, ErrorKind, Job, JobGuard, Moment, Result, RunState};
@@ -91,7 +91,7 @@ enum Next {
 impl Runner {
     pub(super) fn new(job: Job, notes: JobNotes, work: Work, control: Control, since: Millis) -> Self {
         Self {
-            bell: notes.store.jobs.listen(&notes.name),
+            bell: notes.store.jobs().listen(&notes.name),
             line: if let Caller::CrontabLine(line) = &job.caller { Some(line.clone()) } else { None },
             job,
             notes,

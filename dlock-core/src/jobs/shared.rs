@@ -1,6 +1,7 @@
 //! [`SharedJobs`]: what the jobs of one client tell each other.
 
 use crate::LockKey;
+use crate::client::store::Store;
 use crate::types::ledger::{Ledger, Run};
 use crate::types::mutex::locked;
 use std::collections::HashMap;
@@ -8,10 +9,17 @@ use std::sync::Mutex;
 use tokio::sync::watch;
 
 #[derive(Default)]
-pub(crate) struct SharedJobs {
+pub(super) struct SharedJobs {
     /// The successes that the client is still trying to record.
     unrecorded: Mutex<HashMap<LockKey, Run>>,
     bells: Mutex<HashMap<LockKey, watch::Sender<u64>>>,
+}
+
+impl Store {
+    pub(super) fn jobs(&self) -> &SharedJobs {
+        let shared = self.jobs.get_or_init(|| Box::new(SharedJobs::default()));
+        shared.downcast_ref().expect("only this function fills the slot")
+    }
 }
 
 impl SharedJobs {

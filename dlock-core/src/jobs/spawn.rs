@@ -2,7 +2,7 @@
 
 use super::notes::notes_of;
 use super::runner::Runner;
-use crate::pieces::background::{Task, Work};
+use crate::patterns::background::{Task, Work};
 use crate::types::ledger::millis_at;
 use crate::{Error, ErrorKind, Held, Job, Result};
 use std::fmt::Display;

@@ -2,8 +2,8 @@
 
 use super::call::{JobCall, Skip, Try};
 use super::job::Caller;
-use crate::client::retry::{Retry, Stake, Verdict};
 use crate::client::watchdog::while_polled;
+use crate::flow::retry::{Retry, Stake, Verdict};
 use crate::types::ledger::{Ledger, Run};
 use crate::types::orders::Orders;
 use crate::{ErrorKind, Job, JobGuard, LockGuard, LockInfo, Moment, Result, backoff};

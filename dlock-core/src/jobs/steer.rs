@@ -114,7 +114,7 @@ impl Job {
                 Ok(has_plan)
             };
             let had_plan = give_order(&notes, retire).await;
-            notes.store.jobs.start_afresh(&notes.name);
+            notes.store.jobs().start_afresh(&notes.name);
             Ok(had_plan? || had_runs.into_inner())
         })
         .await
@@ -144,7 +144,7 @@ impl Job {
         let change = change(notes.clone());
         let steer = async move {
             let changed = change.await;
-            notes.store.jobs.wake(&notes.name);
+            notes.store.jobs().wake(&notes.name);
             changed.map_err(|error| notes.store.in_context(error, operation, &notes.name).with_operation(operation))
         };
         self.locks.0.store.calls.call(steer).await

@@ -1,4 +1,4 @@
-//! [`Acquisition`]: takes a lock in the old store, and then in the new one (rule M1).
+//! [`PairAcquisition`]: takes a lock in the old store, and then in the new one (rule M1).
 
 use super::half::Half;
 use super::lease::DoubleLease;
@@ -19,7 +19,7 @@ pub(super) struct Halfway {
 }
 
 /// One call of `try_acquire` or `acquire`.
-pub(super) struct Acquisition<'a> {
+pub(super) struct PairAcquisition<'a> {
     pair: &'a Arc<Pair>,
     request: &'a Request,
     knew_switch: bool,
@@ -34,7 +34,7 @@ enum Kind {
 /// How often one call starts again because it has lost one store while it asked the other.
 const MAX_ROUNDS: usize = 3;
 
-impl<'a> Acquisition<'a> {
+impl<'a> PairAcquisition<'a> {
     pub(super) fn new(pair: &'a Arc<Pair>, request: &'a Request) -> Self {
         Self { pair, request, knew_switch: pair.seen_switch().is_some() }
     }

@@ -1,6 +1,6 @@
 //! [`MovingBackend`]: holds each lock in two stores.
 
-use super::acquisition::{Acquisition, Halfway};
+use super::acquisition::{Halfway, PairAcquisition};
 use super::adopted::AdoptedLease;
 use super::half::Half;
 use super::pair::{Pair, Side, both, both_changed};
@@ -8,8 +8,8 @@ use super::view::merge;
 use crate::backend::{InspectFields, NoteStore, Parked, TokenSurvives, TtlRange, Wake};
 use crate::types::note::MOVE_KEYS;
 use crate::{
-    Attempt, Capabilities, Clock, Config, Diagnosis, Error, HolderId, Lease, Lifetime, LockBackend, LockInfo, LockKey,
-    Mode, Registry, Request, Result, StoreUrl,
+    Attempt, Capabilities, Clock, Diagnosis, Error, HolderId, Lease, Lifetime, LockBackend, LockInfo, LockKey, Mode,
+    Request, Result,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -26,26 +26,6 @@ pub(crate) struct MovingBackend(pub(super) Arc<Pair>);
 pub(crate) const NAME: &str = "move";
 
 impl MovingBackend {
-    /// `url` has the settings that both stores share.
-    pub(crate) async fn connect(registry: &Registry, url: &StoreUrl, urls: [StoreUrl; 2]) -> Result<Self> {
-        let op_timeout = Config::op_timeout_of(url)?;
-        let offsets = [urls[0].token_offset()?, urls[1].token_offset()?];
-        let [old, new] = connect_sides(registry, &urls).await?;
-        let pair = Pair::new(old, new, offsets, op_timeout)?;
-        // A client that may not read the switch fails now, and not at its first lock.
-        let checked = async {
-            pair.is_switched(pair.read_by()).await?;
-            check_different(&pair.old, &pair.new, op_timeout).await
-        };
-        match checked.await {
-            Ok(()) => Ok(Self(Arc::new(pair))),
-            Err(error) => {
-                let _ = pair.close().await;
-                Err(error.during("connect", None))
-            }
-        }
-    }
-
     /// The store that has a parked lock.
     fn side_of(&self, parked: &Parked) -> &Side {
         if parked.token.0 >= self.0.boundary { &self.0.new } else { &self.0.old }
@@ -56,14 +36,6 @@ impl MovingBackend {
         let mut request = request.clone();
         request.refuses_late_ticket = parked.token.0 < self.0.boundary;
         request
-    }
-}
-
-pub(super) async fn connect_sides(registry: &Registry, [old, new]: &[StoreUrl; 2]) -> Result<[Side; 2]> {
-    match join(registry.connect_store(old), registry.connect_store(new)).await {
-        (Ok(old), Ok(new)) => Ok([Side::old(old), Side::new(new)]),
-        (Err(error), _) => Err(error.in_store("old")),
-        (_, Err(error)) => Err(error.in_store("new")),
     }
 }
 
@@ -106,11 +78,11 @@ impl LockBackend for MovingBackend {
     }
 
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
-        Acquisition::new(&self.0, request).try_once().await
+        PairAcquisition::new(&self.0, request).try_once().await
     }
 
     async fn acquire(&self, request: &Request) -> Result<Attempt> {
-        Acquisition::new(&self.0, request).wait().await
+        PairAcquisition::new(&self.0, request).wait().await
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {

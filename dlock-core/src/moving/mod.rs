@@ -2,7 +2,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `plan` | chooses the token offset, and makes the switch |
+//! | `plan` | connects both stores, chooses the token offset, and makes the switch |
 //! | `left_behind` | finds the locks that only the old store has |
 //! | `backend` | the backend of a `move:` URL |
 //! | `acquisition`, `lease`, `adopted`, `half` | take a lock in both stores, and keep it |

@@ -1,7 +1,7 @@
 //! [`Pair`]: the two stores of a move, and whether the switch was made.
 
 use super::switches::{Mark, Switches};
-use crate::client::outage_log::OutageLog;
+use crate::flow::outage_log::OutageLog;
 use crate::types::note::MOVE_KEYS;
 use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result};
 use futures_util::future::join;

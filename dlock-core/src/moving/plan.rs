@@ -1,6 +1,6 @@
 //! [`StoreMove`]: what an operator does to move locks to another store.
 
-use super::backend::{MovingBackend, check_different, connect_sides, own_request};
+use super::backend::{MovingBackend, check_different, own_request};
 use super::pair::{Pair, SWITCH_LABEL, Side, both, switch_in};
 use super::switches::{Mark, StoredSwitch, Switches};
 use crate::types::note::MOVE_KEYS;
@@ -262,4 +262,34 @@ async fn next_token(side: &Side, op_timeout: Duration) -> Result<FencingToken> {
         lease.release(side.backend.clock().now() + op_timeout).await.map(|_| lease.last_token())
     };
     side.call(token).await.map_err(|error| error.during("take a lock", None))
+}
+
+impl MovingBackend {
+    /// `url` has the settings that both stores share.
+    pub(crate) async fn connect(registry: &Registry, url: &StoreUrl, urls: [StoreUrl; 2]) -> Result<Self> {
+        let op_timeout = url.op_timeout()?;
+        let offsets = [urls[0].token_offset()?, urls[1].token_offset()?];
+        let [old, new] = connect_sides(registry, &urls).await?;
+        let pair = Pair::new(old, new, offsets, op_timeout)?;
+        // A client that may not read the switch fails now, and not at its first lock.
+        let checked = async {
+            pair.is_switched(pair.read_by()).await?;
+            check_different(&pair.old, &pair.new, op_timeout).await
+        };
+        match checked.await {
+            Ok(()) => Ok(Self(Arc::new(pair))),
+            Err(error) => {
+                let _ = pair.close().await;
+                Err(error.during("connect", None))
+            }
+        }
+    }
+}
+
+async fn connect_sides(registry: &Registry, [old, new]: &[StoreUrl; 2]) -> Result<[Side; 2]> {
+    match join(registry.connect_store(old), registry.connect_store(new)).await {
+        (Ok(old), Ok(new)) => Ok([Side::old(old), Side::new(new)]),
+        (Err(error), _) => Err(error.in_store("old")),
+        (_, Err(error)) => Err(error.in_store("new")),
+    }
 }

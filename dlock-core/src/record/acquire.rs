@@ -4,10 +4,10 @@ use super::backend::{RecordBackend, lock_info};
 use super::entrance::{Entrance, PassedGate, Taken, time_to_keep};
 use super::gate::Then;
 use super::planner::{QueueSpeed, refresh_interval};
-use super::retry::Purpose;
-use super::transitions::queue_ttl;
+use super::retry::ChangeKind;
 use super::update::{Update, Updated, crowded};
 use super::{AcquireKind, AcquireOutcome, Entry, ExpiryView, MAX_ENTRIES, Record, RecordStore, time_to_next_read};
+use crate::backend::lease::queue_ttl;
 use crate::{Attempt, Error, ErrorKind, Lease, LockInfo, Mode, Moment, Request, Result, Subscription};
 use futures_util::future::join;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(super) const MIN_TOKENS_WHEN_QUEUED: u32 = 64;
 
 /// What a request knows about its own entry in the record.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum EntryState {
     /// The store has confirmed no entry during this call.
     Unconfirmed,
     /// The entry is in the queue, and counts from this moment.
@@ -30,7 +30,7 @@ enum Standing {
 impl<S: RecordStore> RecordBackend<S> {
     pub(super) async fn try_once(&self, request: &Request) -> Result<Attempt> {
         let Updated { answer, snapshot, view, sent, .. } =
-            self.request(request, AcquireKind::Try, Standing::Unconfirmed, None, 0).await?.ok_or_else(crowded)?;
+            self.request(request, AcquireKind::Try, EntryState::Unconfirmed, None, 0).await?.ok_or_else(crowded)?;
         Ok(match answer {
             AcquireOutcome::Granted(holder) => {
                 Attempt::Acquired(self.lease(request, &holder, sent, holder.entry.ttl(), None))
@@ -47,7 +47,7 @@ impl<S: RecordStore> RecordBackend<S> {
             request.report_outrun();
         }
         let entrance = Box::pin(self.0.enter(request)).await?;
-        let mut standing = Standing::Unconfirmed;
+        let mut standing = EntryState::Unconfirmed;
         let mut gate = match entrance {
             Entrance::Taken(taken, mut gate) => match self.lease_after_wait(request, &taken, &mut gate) {
                 Some(lease) => return Ok(Attempt::Acquired(lease)),
@@ -55,7 +55,7 @@ impl<S: RecordStore> RecordBackend<S> {
                     // From now on, the record has an entry that must be removed after a failure.
                     request.report_queued(None);
                     kind = AcquireKind::Refresh;
-                    standing = Standing::Granted;
+                    standing = EntryState::Granted;
                     gate
                 }
             },
@@ -71,7 +71,7 @@ impl<S: RecordStore> RecordBackend<S> {
             // The first request has had its turn in the client.
             let mut turn = None;
             if request.was_queued() {
-                let is_granted = standing == Standing::Granted;
+                let is_granted = standing == EntryState::Granted;
                 tokio::select! {
                     biased;
                     slot = Box::pin(self.0.waiter_turns.wait(request, &subscription, is_granted)) => turn = Some(slot),
@@ -98,22 +98,22 @@ impl<S: RecordStore> RecordBackend<S> {
                 AcquireOutcome::NotFound => {
                     subscription = self.0.notifier.subscribe(request.restart_with_new_id());
                     kind = AcquireKind::Enqueue;
-                    standing = Standing::Unconfirmed;
+                    standing = EntryState::Unconfirmed;
                     continue;
                 }
                 AcquireOutcome::Queued => {
                     // A round applies removals first, so its record still has the holder that the refresh has found.
                     if let Some(holder) = updated.snapshot.record.holder(&request.holder()) {
-                        if let Standing::RefreshedAt(sent) = standing {
+                        if let EntryState::RefreshedAt(sent) = standing {
                             let taken = Taken { holder: holder.clone(), sent, ttl: queue_ttl(request.ttl().get()) };
                             if let Some(lease) = self.lease_after_wait(request, &taken, &mut gate) {
                                 return Ok(Attempt::Acquired(lease));
                             }
                         }
-                        standing = Standing::Granted;
+                        standing = EntryState::Granted;
                         continue;
                     }
-                    standing = Standing::RefreshedAt(updated.sent);
+                    standing = EntryState::RefreshedAt(updated.sent);
                     AcquireKind::Refresh
                 }
                 // `Held` means that the queue is full, so try again after a pause. `ModeConflict` never reaches this point, because
@@ -149,12 +149,12 @@ impl<S: RecordStore> RecordBackend<S> {
             if let Some(taken) = taken {
                 match self.lease_after_wait(request, &taken, &mut gate) {
                     Some(lease) => return Ok(Attempt::Acquired(lease)),
-                    None => standing = Standing::Granted,
+                    None => standing = EntryState::Granted,
                 }
             }
         }
         if request.was_queued() {
-            self.remove(request.key(), &request.holder(), request.op_timeout(), Purpose::Remove).await?;
+            self.remove(request.key(), &request.holder(), request.op_timeout(), ChangeKind::Remove).await?;
         }
         Ok(held())
     }
@@ -167,15 +167,15 @@ impl<S: RecordStore> RecordBackend<S> {
         &self,
         request: &Request,
         kind: AcquireKind,
-        standing: Standing,
+        standing: EntryState,
         gate: Option<&PassedGate<S>>,
         grants: usize,
     ) -> Result<Option<Updated<AcquireOutcome, S::Version>>> {
         let entry = Entry::of(request, self.0.store.origin());
         let purpose = match standing {
             // The whole queue waits for this write, so it must not pause like that of a waiter (rule E7).
-            Standing::Granted => Purpose::Renew(entry.ttl()),
-            _ => Purpose::Acquire(entry.ttl()),
+            EntryState::Granted => ChangeKind::Renew(entry.ttl()),
+            _ => ChangeKind::Acquire(entry.ttl()),
         };
         let answer_by = self.0.clock.now() + request.op_timeout();
         let refresh_interval = queue_ttl(entry.ttl()) / 3;
@@ -183,7 +183,7 @@ impl<S: RecordStore> RecordBackend<S> {
         let acquire = move |record: &mut Record, view: &ExpiryView| {
             // The writes of other waiters could defeat this one until the unused lease has expired (rule E6).
             if kind == AcquireKind::Refresh
-                && standing != Standing::Granted
+                && standing != EntryState::Granted
                 && record.holder(&entry.id).is_some_and(|holder| !view.is_expired(&entry.id, holder.expires))
             {
                 return AcquireOutcome::Queued;
@@ -201,7 +201,7 @@ impl<S: RecordStore> RecordBackend<S> {
             record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
         };
         let mut update = Update::new(&self.0, request.key(), purpose, answer_by);
-        update.terms.is_bulk = request.is_bulk && standing != Standing::Granted;
+        update.terms.is_bulk = request.is_bulk && standing != EntryState::Granted;
         update.gate = gate.map(|gate| (&**gate, Then::Keep));
         update.acquisition = Some(request);
         if kind != AcquireKind::Try {

@@ -2,15 +2,16 @@
 
 use super::entrance::PassedGate;
 use super::gate::LONGEST_HOLD;
-use super::lease::{Hold, RecordLease};
-use super::retry::Purpose;
+use super::lease::{RecordLease, UnreleasedLease};
+use super::retry::ChangeKind;
 use super::update::{Transition, removal};
 use super::updater::RecordUpdater;
 use super::{Entry, ExpiryView, Holder, RecordStore, Snapshot};
 use crate::backend::{NoteStore, Parked};
+use crate::types::op_timeout::OP_TIMEOUT;
 use crate::{
     Attempt, Capabilities, Clock, Deadline, FencingToken, HolderId, HolderInfo, Lease, LockBackend, LockInfo, LockKey,
-    LocksBuilder, Moment, Request, Result, WaiterInfo,
+    Moment, Request, Result, WaiterInfo,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -64,7 +65,7 @@ impl<S: RecordStore> RecordBackend<S> {
             deadline,
             op_timeout: request.op_timeout(),
             state: Arc::default(),
-            hold: Mutex::new(Some(Hold { since, gate, _counted: self.0.leases.clone() })),
+            hold: Mutex::new(Some(UnreleasedLease { since, gate, _counted: self.0.leases.clone() })),
         })
     }
 
@@ -73,7 +74,7 @@ impl<S: RecordStore> RecordBackend<S> {
         key: &LockKey,
         id: &HolderId,
         op_timeout: Duration,
-        purpose: Purpose,
+        purpose: ChangeKind,
     ) -> Result<bool> {
         let answer_by = self.0.clock.now() + op_timeout;
         Ok(self.0.update(key, purpose, answer_by, removal(id.clone())).await?.answer)
@@ -93,7 +94,7 @@ impl<S: RecordStore> RecordBackend<S> {
         let change = move |record: &mut super::Record, view: &ExpiryView| {
             !(refuses_late_ticket && record.is_late(&id, view)) && change(record, view)
         };
-        Ok(self.0.update(request.key(), Purpose::Renew(request.ttl().get()), answer_by, change).await?.answer)
+        Ok(self.0.update(request.key(), ChangeKind::Renew(request.ttl().get()), answer_by, change).await?.answer)
     }
 }
 
@@ -120,7 +121,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
-        self.remove(request.key(), &request.holder(), request.op_timeout(), Purpose::Withdraw).await.map(drop)
+        self.remove(request.key(), &request.holder(), request.op_timeout(), ChangeKind::Withdraw).await.map(drop)
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
@@ -143,7 +144,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
-        let is_removed = self.remove(key, holder, LocksBuilder::OP_TIMEOUT, Purpose::Remove).await?;
+        let is_removed = self.remove(key, holder, OP_TIMEOUT, ChangeKind::Remove).await?;
         if is_removed {
             self.0.notifier.revoke(holder, self.0.clock.now());
         }
@@ -191,7 +192,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     async fn diagnose(&self) -> Result<crate::Diagnosis> {
         let mut diagnosis = self.0.store.diagnose().await?;
         // Every read reports the store's time. The user may lack the right to read this key.
-        let answer_by = self.0.clock.now() + LocksBuilder::OP_TIMEOUT;
+        let answer_by = self.0.clock.now() + OP_TIMEOUT;
         let read = self.0.store.read(&LockKey::new("dlock-doctor")?, answer_by).await;
         if let Some(reading) = read.ok().and_then(|snapshot| snapshot.reading) {
             diagnosis.compare_clock(SystemTime::UNIX_EPOCH + Duration::from_micros(reading.unix_micros));

@@ -2,7 +2,7 @@
 
 use super::gate::{Entered, Take, Visit};
 use super::{Change, RecordStore, Snapshot, SwapOutcome};
-use crate::backend::batcher::{Batchable, Batcher};
+use crate::flow::batcher::{Batchable, Batcher};
 use crate::{Effect, Error, ErrorKind, LockKey, Moment, Result};
 use futures_util::future::join_all;
 use std::sync::Arc;

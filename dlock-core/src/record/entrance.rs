@@ -2,12 +2,13 @@
 
 use super::backend::lock_info;
 use super::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Visit};
-use super::retry::Purpose;
+use super::retry::ChangeKind;
 use super::update::removal;
 use super::updater::RecordUpdater;
 use super::writer::Patience;
-use super::{Entry, ExpiryView, Holder, MAX_TOKEN_LEAD, Record, RecordStore, Snapshot, queue_ttl};
-use crate::backend::batcher::Batching;
+use super::{Entry, ExpiryView, Holder, MAX_TOKEN_LEAD, Record, RecordStore, Snapshot};
+use crate::backend::lease::queue_ttl;
+use crate::flow::batcher::Batching;
 use crate::{Effect, Mode, Moment, Request, Result, drift};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,14 +44,14 @@ pub(super) struct Taken {
 }
 
 /// An answered request.
-struct Reply<S: RecordStore> {
+struct GateReply<S: RecordStore> {
     entered: Entered<S::Version>,
     view: ExpiryView,
     sent: Moment,
     ttl: Duration,
 }
 
-impl<S: RecordStore> Reply<S> {
+impl<S: RecordStore> GateReply<S> {
     /// Whether a take has failed outside an open gate, and the lock changes hands quickly. If the record allowed the take, another client
     /// has just used the lock (rule G2).
     fn shows_contention(&self, request: &Request) -> bool {
@@ -169,7 +170,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             let Some(waited) = waited else { return Ok(Visited::Entered(Entrance::Record(None))) };
             reply = waited;
         }
-        let Reply { entered: Entered { gate, snapshot, .. }, sent, ttl, .. } = reply;
+        let GateReply { entered: Entered { gate, snapshot, .. }, sent, ttl, .. } = reply;
         let holder = snapshot.record.holder(&request.holder()).cloned();
         self.cache(key, snapshot);
         Ok(Visited::Entered(match holder {
@@ -187,7 +188,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         visit: &Visit,
         tokens: u32,
         ttl: Duration,
-    ) -> Result<Option<Reply<S>>> {
+    ) -> Result<Option<GateReply<S>>> {
         // Read the local clock first (rule E3).
         let sent = self.clock.now();
         let now = self.view(request.key(), &Snapshot::new(None, None))?.now;
@@ -200,13 +201,13 @@ impl<S: RecordStore> RecordUpdater<S> {
         };
         let Some(entered) = entered else { return Ok(None) };
         self.observe_write(entered.snapshot.reading.as_ref());
-        Ok(Some(Reply { view: self.view(request.key(), &entered.snapshot)?, entered, sent, ttl }))
+        Ok(Some(GateReply { view: self.view(request.key(), &entered.snapshot)?, entered, sent, ttl }))
     }
 
     /// The request may still wait in the store. A write without the gate stops it (rule G2).
     async fn leave(self: &Arc<Self>, request: &Request) -> Result<Entrance<S>> {
         let answer_by = self.clock.now() + request.op_timeout();
-        let left = self.update(request.key(), Purpose::Withdraw, answer_by, removal(request.holder()));
+        let left = self.update(request.key(), ChangeKind::Withdraw, answer_by, removal(request.holder()));
         left.await.map(|_| Entrance::Cancelled).map_err(|error| error.with_effect(Effect::Unknown))
     }
 }

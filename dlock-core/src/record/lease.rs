@@ -2,16 +2,16 @@
 
 use super::entrance::PassedGate;
 use super::gate::Then;
-use super::retry::Purpose;
+use super::retry::ChangeKind;
 use super::update::{Update, crowded, removal};
 use super::updater::RecordUpdater;
-use super::{ExpiryView, Holder, Record, RecordStore, queue_ttl};
+use super::{ExpiryView, Holder, Record, RecordStore};
 use crate::backend::Parked;
+use crate::backend::lease::queue_ttl;
 use crate::backend::lease::{renew_by, slowest_reply};
 use crate::types::mutex::locked;
-use crate::{
-    Deadline, FencingToken, HolderId, Lease, LockKey, LocksBuilder, Moment, Release, ReleaseState, Request, Result,
-};
+use crate::types::op_timeout::OP_TIMEOUT;
+use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result};
 use async_trait::async_trait;
 use std::fmt;
 use std::pin::pin;
@@ -35,11 +35,11 @@ pub(super) struct RecordLease<S: RecordStore> {
     pub(super) op_timeout: Duration,
     pub(super) state: Arc<ReleaseState>,
     /// `None` once the release has begun.
-    pub(super) hold: Mutex<Option<Hold<S>>>,
+    pub(super) hold: Mutex<Option<UnreleasedLease<S>>>,
 }
 
 /// What the first attempt to release a lease needs.
-pub(super) struct Hold<S: RecordStore> {
+pub(super) struct UnreleasedLease<S: RecordStore> {
     pub(super) since: Moment,
     pub(super) gate: Option<PassedGate<S>>,
     pub(super) _counted: Arc<()>,
@@ -57,12 +57,12 @@ impl<S: RecordStore> RecordLease<S> {
         let now = updater.clock.now();
         let slowest_reply = slowest_reply(ttl, self.op_timeout).max(answer_by.since(now));
         // A batch counts as hanging when a first attempt would end (rule K1).
-        let hangs_after = (ttl / 9 * 2).min(self.op_timeout).min(LocksBuilder::OP_TIMEOUT).min(before.since(now) / 2);
+        let hangs_after = (ttl / 9 * 2).min(self.op_timeout).min(OP_TIMEOUT).min(before.since(now) / 2);
         let id = self.holder();
         let renew = move |record: &mut Record, view: &ExpiryView| record.renew(&id, view);
         async move {
             let last = before.min(updater.clock.now() + slowest_reply.saturating_mul(REQUESTS_PER_RENEWAL));
-            let mut update = Update::new(&updater, &key, Purpose::Renew(ttl), answer_by.max(last));
+            let mut update = Update::new(&updater, &key, ChangeKind::Renew(ttl), answer_by.max(last));
             update.terms.slowest_reply = slowest_reply;
             update.terms.batch_hangs_after = hangs_after;
             let is_renewed_by_another_attempt = async {
@@ -93,7 +93,7 @@ impl<S: RecordStore> RecordLease<S> {
     /// Prepares the release, and returns the gate that it opens.
     async fn end_hold(&self, answer_by: Moment) -> Option<(PassedGate<S>, Then)> {
         let clock = &self.updater.clock;
-        let Hold { since, gate, .. } = locked(&self.hold).take()?;
+        let UnreleasedLease { since, gate, .. } = locked(&self.hold).take()?;
         let now = clock.now();
         let stretch = (since + self.updater.shortest_hold(&self.key)).since(now);
         if !stretch.is_zero() && !self.is_bulk {
@@ -150,7 +150,7 @@ impl<S: RecordStore> Lease for RecordLease<S> {
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let updater = &self.updater;
-        let purpose = Purpose::Release { is_still_wanted: self.is_for_several_tasks && !self.is_bulk };
+        let purpose = ChangeKind::Release { is_still_wanted: self.is_for_several_tasks && !self.is_bulk };
         let remove = pin!(async {
             let gate = self.end_hold(answer_by).await;
             let mut update = Update::new(updater, &self.key, purpose, answer_by);

@@ -67,7 +67,6 @@ mod acquire;
 mod backend;
 mod batches;
 mod connect;
-mod deprecated;
 mod document;
 mod entrance;
 mod expiry;
@@ -89,14 +88,14 @@ mod waiter_turns;
 mod writer;
 
 pub use crate::backend::notifier::WaiterNotifier;
-#[doc(hidden)]
-pub use crate::backend::urgency::is_urgent;
-pub use backend::RecordBackend;
-pub use connect::Connect;
-pub use deprecated::HandOver;
+pub use crate::compat::HandOver;
 #[doc(hidden)]
 #[allow(deprecated)]
-pub use deprecated::{HasNew, HasOpen, StoreReading};
+pub use crate::compat::{HasNew, HasOpen, StoreReading};
+#[doc(hidden)]
+pub use crate::flow::urgency::is_urgent;
+pub use backend::RecordBackend;
+pub use connect::Connect;
 pub use document::{Entry, Holder, Record, Waiter};
 pub use expiry::{ExpiryTracker, ExpiryView};
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};
@@ -107,5 +106,4 @@ pub use store_clock::{ClockReading, StoreClock, StoreNow, StoreTime};
 #[doc(hidden)]
 pub use transitions::MAX_TOKEN_LEAD;
 
-pub(crate) use transitions::queue_ttl;
 pub use transitions::{AcquireKind, AcquireOutcome, MAX_ENTRIES, MAX_QUEUE};

@@ -3,7 +3,8 @@
 
 use super::{Entry, ExpiryView, Holder, Record, StoreTime};
 use crate::types::label;
-use crate::{HolderId, LocksBuilder, Moment, drift};
+use crate::types::op_timeout::OP_TIMEOUT;
+use crate::{HolderId, Moment, drift};
 use std::time::Duration;
 
 /// What to do next when updating a record.
@@ -80,7 +81,7 @@ pub(super) fn refresh_interval(record: &Record, view: &ExpiryView, ttl: Duration
         let is_parked = [label::TICKET, label::FINISHED].iter().any(|mark| holder.entry.label.starts_with(mark));
         !is_parked && holder.expires.since(view.now.earliest) < holder.entry.ttl() / 2
     };
-    if record.holders.iter().any(is_late) { ttl.saturating_sub(LocksBuilder::OP_TIMEOUT).max(ttl / 3) } else { ttl / 3 }
+    if record.holders.iter().any(is_late) { ttl.saturating_sub(OP_TIMEOUT).max(ttl / 3) } else { ttl / 3 }
 }
 
 /// Estimates how fast a queue moves. A polling waiter uses the estimate to read the record soon after it is granted the lock.

@@ -26,7 +26,7 @@ const THROTTLED_PAUSE: Duration = Duration::from_millis(250);
 const SHARED_ATTEMPTS: u32 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum ChangeKind {
     /// Acquire the lock with this TTL, or refresh a queue entry.
     Acquire(Duration),
     /// Renew a lease that has this TTL.
@@ -42,7 +42,7 @@ pub(super) enum Purpose {
     Withdraw,
 }
 
-impl Purpose {
+impl ChangeKind {
     /// The TTL that the update writes. `None` if it only removes an entry.
     pub(super) fn ttl(self) -> Option<Duration> {
         match self {
@@ -65,7 +65,7 @@ pub(super) struct Basis<V> {
 
 /// What one update has met so far. `V` is the version of a record.
 pub(super) struct Retries<V> {
-    purpose: Purpose,
+    purpose: ChangeKind,
     begun: Moment,
     /// No attempt begins after this moment.
     last_try: Moment,
@@ -81,7 +81,7 @@ pub(super) struct Retries<V> {
 }
 
 impl<V: Clone + PartialEq> Retries<V> {
-    pub(super) fn new(purpose: Purpose, begun: Moment, last_try: Moment, answer_by: Moment) -> Self {
+    pub(super) fn new(purpose: ChangeKind, begun: Moment, last_try: Moment, answer_by: Moment) -> Self {
         Self {
             purpose,
             begun,
@@ -117,7 +117,7 @@ impl<V: Clone + PartialEq> Retries<V> {
         self.conflicts += 1;
         self.refused = was_read.then_some(expected);
         // Renewals and releases retry immediately, so that they usually win against competing updates (rule E7).
-        let may_pause = !matches!(self.purpose, Purpose::Renew(_) | Purpose::Release { .. });
+        let may_pause = !matches!(self.purpose, ChangeKind::Renew(_) | ChangeKind::Release { .. });
         // Measure from the last hand-over. A recent hand-over shows that holders can still write, so this client need not pause.
         let elapsed = now.since(self.last_holder.1);
         let longest = MAX_PAUSE.max(now.since(sent) * SLOW_PAUSE);
@@ -153,19 +153,19 @@ mod tests {
 
     #[test]
     fn only_an_acquire_request_pauses_and_only_while_the_lock_stands_still() {
-        let mut acquire = Retries::new(Purpose::Acquire(Duration::MAX), at(0), at(4_000), at(5_000));
+        let mut acquire = Retries::new(ChangeKind::Acquire(Duration::MAX), at(0), at(4_000), at(5_000));
         let pauses =
             [(1, 0), (1, 29), (2, 60), (2, 999), (2, 4_959)].map(|(token, millis)| pause(&mut acquire, token, millis));
         assert_eq!(pauses, [None, Some(30), None, Some(100), Some(10)]);
         assert!(acquire.others_write && acquire.is_over(at(4_000)) && !acquire.may_share());
-        let mut renewal = Retries::new(Purpose::Renew(Duration::MAX), at(0), at(5_000), at(5_000));
+        let mut renewal = Retries::new(ChangeKind::Renew(Duration::MAX), at(0), at(5_000), at(5_000));
         assert_eq!([0, 999].map(|millis| pause(&mut renewal, 1, millis)), [None, None]);
         assert!(!renewal.others_write, "the version has not changed");
     }
 
     #[test]
     fn throttled_update_stops_before_its_time_limit() {
-        let mut retries = Retries::<u64>::new(Purpose::Remove, at(0), at(4_000), at(4_000));
+        let mut retries = Retries::<u64>::new(ChangeKind::Remove, at(0), at(4_000), at(4_000));
         let millis = Duration::from_millis;
         assert_eq!(retries.throttled(millis(10), at(0)), Some((millis(10), true)));
         assert_eq!(retries.throttled(millis(900), at(2_000)), Some((THROTTLED_PAUSE, false)));

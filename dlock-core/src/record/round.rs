@@ -2,12 +2,12 @@
 
 use super::batches::Write;
 use super::gate::{Gate, Then};
-use super::retry::{Basis, MAX_PAUSE, Purpose};
+use super::retry::{Basis, ChangeKind, MAX_PAUSE};
 use super::updater::RecordUpdater;
 use super::writer::{End, JointRound, Member, Turn};
 use super::{Change, ExpiryView, Record, RecordStore, Snapshot, SwapOutcome, UpdatePlan, plan_update};
-use crate::backend::batcher::{Batcher, Batching};
-use crate::backend::urgency::with_urgency;
+use crate::flow::batcher::{Batcher, Batching};
+use crate::flow::urgency::with_urgency;
 use crate::{Error, FencingToken, Moment, Result};
 use futures_util::FutureExt;
 use std::sync::{Arc, Weak};
@@ -22,7 +22,7 @@ pub(super) type Through<'a, V> = Option<(&'a dyn Gate<V>, Then)>;
 
 /// What an update needs from its round.
 #[derive(Clone, Copy)]
-pub(super) struct Terms {
+pub(super) struct WriteOptions {
     pub(super) answer_by: Moment,
     /// The time limit of each single request.
     pub(super) slowest_reply: Duration,
@@ -44,15 +44,15 @@ pub(super) struct Terms {
     pub(super) has_paused: bool,
 }
 
-impl Terms {
-    pub(super) fn new(purpose: Purpose, first_round: u64, answer_by: Moment) -> Self {
+impl WriteOptions {
+    pub(super) fn new(purpose: ChangeKind, first_round: u64, answer_by: Moment) -> Self {
         Self {
             answer_by,
             slowest_reply: Duration::MAX,
             batch_hangs_after: Duration::ZERO,
             ttl: purpose.ttl(),
-            is_renewal: matches!(purpose, Purpose::Renew(_)),
-            is_withdrawal: purpose == Purpose::Withdraw,
+            is_renewal: matches!(purpose, ChangeKind::Renew(_)),
+            is_withdrawal: purpose == ChangeKind::Withdraw,
             is_bulk: false,
             may_share: true,
             leaves_gap: false,
@@ -121,7 +121,7 @@ pub(super) enum Swapped<V> {
 pub(super) struct Round<'a, S: RecordStore> {
     pub(super) updater: &'a Arc<RecordUpdater<S>>,
     pub(super) turn: Turn<S::Version>,
-    pub(super) terms: Terms,
+    pub(super) terms: WriteOptions,
     pub(super) gate: Through<'a, S::Version>,
 }
 
@@ -130,10 +130,10 @@ impl<S: RecordStore> Round<'_, S> {
     pub(super) fn share(
         updater: Arc<RecordUpdater<S>>,
         turn: Turn<S::Version>,
-        own: Terms,
+        own: WriteOptions,
         mut members: Vec<Member<S::Version>>,
     ) {
-        let terms = members.iter().map(|member| member.terms).fold(own, Terms::with);
+        let terms = members.iter().map(|member| member.terms).fold(own, WriteOptions::with);
         // Removals go first, so that the requests of the same round find their room.
         members.sort_by_key(|member| member.terms.ttl.is_some());
         let changes: Vec<_> = members.iter().map(|member| member.apply.clone()).collect();
@@ -252,7 +252,7 @@ impl<S: RecordStore> Round<'_, S> {
         if let Some(batcher) = self.batcher(change) {
             let goes_alone = is_guess && self.updater.batches.reads.is_usable();
             let batching = if goes_alone { Batching::Unwanted } else { self.terms.batching() };
-            let Terms { answer_by, batch_hangs_after, slowest_reply, .. } = self.terms;
+            let WriteOptions { answer_by, batch_hangs_after, slowest_reply, .. } = self.terms;
             let change = Change { answer_by: answer_by.min(change.answer_by + batch_hangs_after), ..change.clone() };
             return Box::pin(batcher.send(Write { change, batch_hangs_after, slowest_reply }, batching)).await;
         }

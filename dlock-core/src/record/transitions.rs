@@ -4,6 +4,7 @@
 //! grants the lock to the next waiters.
 
 use super::{Entry, ExpiryView, Holder, Record, StoreTime, Waiter};
+use crate::backend::lease::queue_ttl;
 use crate::{HolderId, Mode};
 use std::time::Duration;
 
@@ -15,13 +16,6 @@ pub const MAX_ENTRIES: usize = 512;
 
 /// How far a range of fencing tokens may reach beyond the store's clock, in microseconds (rule T2).
 pub const MAX_TOKEN_LEAD: u64 = 2048;
-
-const MAX_QUEUE_TTL: Duration = Duration::from_secs(15);
-
-/// How long a queue entry is valid without a refresh (rule E5).
-pub(crate) fn queue_ttl(ttl: Duration) -> Duration {
-    ttl.min(MAX_QUEUE_TTL)
-}
 
 /// The kind of an acquire request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

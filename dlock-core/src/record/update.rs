@@ -1,11 +1,11 @@
 //! [`Update`]: one call's change of a record, which starts over after each conflict.
 
-use super::retry::{Basis, Purpose, Retries};
-use super::round::{Outcome, Round, Swapped, Terms, Through};
+use super::retry::{Basis, ChangeKind, Retries};
+use super::round::{Outcome, Round, Swapped, Through, WriteOptions};
 use super::updater::RecordUpdater;
 use super::writer::{Apply, Member, Patience, Writer};
 use super::{Entry, ExpiryView, Holder, Record, RecordStore, Snapshot};
-use crate::backend::batcher::yield_once;
+use crate::flow::batcher::yield_once;
 use crate::time::backoff::jitter;
 use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Request, Result, backoff, locked};
 use std::sync::{Arc, Mutex};
@@ -32,8 +32,8 @@ impl<T, F: Fn(&mut Record, &ExpiryView) -> T + Clone + Send + Sync + 'static> Tr
 pub(super) struct Update<'a, S: RecordStore> {
     updater: &'a Arc<RecordUpdater<S>>,
     writer: Arc<Writer<S::Version>>,
-    purpose: Purpose,
-    pub(super) terms: Terms,
+    purpose: ChangeKind,
+    pub(super) terms: WriteOptions,
     pub(super) gate: Through<'a, S::Version>,
     /// The request on whose behalf the update asks for the lock.
     pub(super) acquisition: Option<&'a Request>,
@@ -46,14 +46,19 @@ pub(super) struct Update<'a, S: RecordStore> {
 type Attempted<T, V> = Option<(Outcome<V>, T)>;
 
 impl<'a, S: RecordStore> Update<'a, S> {
-    pub(super) fn new(updater: &'a Arc<RecordUpdater<S>>, key: &LockKey, purpose: Purpose, answer_by: Moment) -> Self {
+    pub(super) fn new(
+        updater: &'a Arc<RecordUpdater<S>>,
+        key: &LockKey,
+        purpose: ChangeKind,
+        answer_by: Moment,
+    ) -> Self {
         let (writer, first_round) = updater.writers.of(key);
         match purpose {
-            Purpose::Remove | Purpose::Withdraw => writer.set_gives_up(true),
-            Purpose::Release { .. } => writer.set_gives_up(false),
-            Purpose::Acquire(_) | Purpose::Renew(_) => {}
+            ChangeKind::Remove | ChangeKind::Withdraw => writer.set_gives_up(true),
+            ChangeKind::Release { .. } => writer.set_gives_up(false),
+            ChangeKind::Acquire(_) | ChangeKind::Renew(_) => {}
         }
-        let terms = Terms::new(purpose, first_round, answer_by);
+        let terms = WriteOptions::new(purpose, first_round, answer_by);
         Self { updater, writer, purpose, terms, gate: None, acquisition: None, cancel: None, is_repeated: false }
     }
 
@@ -64,7 +69,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
         transition: impl Transition<T>,
     ) -> Result<Option<Updated<T, S::Version>>> {
         let clock = &self.updater.clock;
-        if self.purpose == (Purpose::Release { is_still_wanted: true }) {
+        if self.purpose == (ChangeKind::Release { is_still_wanted: true }) {
             if self.updater.may_have_waiters(&self.writer.key) {
                 // Let the client's next request join the queue first. After the release, it would have to compete with the next holder.
                 yield_once().await;
@@ -96,7 +101,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
                 Swapped::Throttled(error) => {
                     now = clock.now();
                     // If the store has carried out a release, the release must not report a loss (rule R4).
-                    self.is_repeated |= matches!(self.purpose, Purpose::Release { .. });
+                    self.is_repeated |= matches!(self.purpose, ChangeKind::Release { .. });
                     let throttled = retries.throttled(throttled_pauses.next().unwrap_or_default(), now);
                     let (time, is_current) = throttled.ok_or_else(|| self.failed(error))?;
                     pause = time;
@@ -227,7 +232,7 @@ impl<S: RecordStore> RecordUpdater<S> {
     pub(super) async fn update<T: Send + 'static>(
         self: &Arc<Self>,
         key: &LockKey,
-        purpose: Purpose,
+        purpose: ChangeKind,
         answer_by: Moment,
         transition: impl Transition<T>,
     ) -> Result<Updated<T, S::Version>> {
@@ -242,7 +247,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         origin: Option<String>,
     ) -> Result<Option<(Holder, Moment)>> {
         let entry = Entry::of(request, origin);
-        let purpose = Purpose::Acquire(entry.ttl());
+        let purpose = ChangeKind::Acquire(entry.ttl());
         let answer_by = self.clock.now() + request.op_timeout();
         let Request { refuses_late_ticket, job_ends, .. } = *request;
         let from = from.clone();

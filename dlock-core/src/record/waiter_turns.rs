@@ -3,15 +3,16 @@
 //! Each waiter reads and refreshes its entry every few seconds. A thousand standbys can ask for more than the store serves, and would then
 //! fill the connections in front of the renewals. With turns, the waiters only get slower.
 
-use crate::backend::admission::{Admission, Lane, Slot};
-use crate::{Clock, LocksBuilder, Request, Subscription};
+use crate::flow::admission::{Admission, Lane, Slot};
+use crate::types::op_timeout::OP_TIMEOUT;
+use crate::{Clock, Request, Subscription};
 
 #[derive(Debug)]
 pub(super) struct WaiterTurns(Admission);
 
 impl WaiterTurns {
     pub(super) fn new(clock: Clock) -> Self {
-        Self(Admission::new(clock, LocksBuilder::OP_TIMEOUT))
+        Self(Admission::new(clock, OP_TIMEOUT))
     }
 
     /// Leaves enough room for the renewals of this request's lease.

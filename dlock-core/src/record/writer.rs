@@ -4,9 +4,9 @@
 //! Waiting only avoids conflicts. It is always safe to overtake a round, because each write is a compare-and-swap.
 
 use super::retry::MAX_PAUSE;
-use super::round::{Known, Outcome, Terms};
+use super::round::{Known, Outcome, WriteOptions};
 use super::{ExpiryView, Record};
-use crate::backend::batcher::yield_once;
+use crate::flow::batcher::yield_once;
 use crate::types::FastMap;
 use crate::{BoxFuture, Clock, LockKey, Moment, Result, locked};
 use futures_util::future::Shared;
@@ -40,7 +40,7 @@ pub(super) struct JointRound<V> {
 
 /// A change that waits for a round.
 pub(super) struct Member<V> {
-    pub(super) terms: Terms,
+    pub(super) terms: WriteOptions,
     /// Ends when the caller stops waiting.
     pub(super) apply: Weak<Apply>,
     pub(super) round: oneshot::Sender<JointRound<V>>,
@@ -55,17 +55,17 @@ pub(super) struct Writers<V> {
 struct Keys<V> {
     in_use: FastMap<LockKey, Weak<Writer<V>>>,
     /// The states of the writers that have ended, although their next change may follow without a break: see `is_joint` and `gives_up`.
-    resting: LruCache<LockKey, State<V>>,
+    resting: LruCache<LockKey, WriterState<V>>,
 }
 
 pub(super) struct Writer<V> {
     pub(super) key: LockKey,
     writers: Arc<Writers<V>>,
-    state: Mutex<State<V>>,
+    state: Mutex<WriterState<V>>,
     round_ended: Notify,
 }
 
-struct State<V> {
+struct WriterState<V> {
     /// The number of the newest round. The first round has the number 1.
     newest: u64,
     phase: Phase,
@@ -131,7 +131,7 @@ impl<V> Writers<V> {
     /// Whether a loop of short waits is leaving a gap right now.
     pub(super) fn is_between_waits(&self, key: &LockKey) -> bool {
         let keys = locked(&self.keys);
-        let Some(State { gives_up: true, phase: Phase::FreeFrom(free), .. }) = keys.resting.peek(key) else {
+        let Some(WriterState { gives_up: true, phase: Phase::FreeFrom(free), .. }) = keys.resting.peek(key) else {
             return false;
         };
         self.clock.now() < *free
@@ -147,7 +147,7 @@ impl<V> Writers<V> {
             let next = locked(&writer.state).newest + 1;
             return (writer, next);
         }
-        let state = resting.pop(key).unwrap_or_else(State::new);
+        let state = resting.pop(key).unwrap_or_else(WriterState::new);
         let next = state.newest + 1;
         let state = Mutex::new(state);
         let writer = Arc::new(Writer { key: key.clone(), writers: self.clone(), state, round_ended: Notify::new() });
@@ -156,7 +156,7 @@ impl<V> Writers<V> {
     }
 }
 
-impl<V> State<V> {
+impl<V> WriterState<V> {
     fn new() -> Self {
         Self {
             newest: 0,
@@ -192,7 +192,7 @@ impl<V> State<V> {
 }
 
 impl<V: Send + Sync> Writer<V> {
-    fn begin(self: &Arc<Self>, state: &mut State<V>, now: Moment) -> Turn<V> {
+    fn begin(self: &Arc<Self>, state: &mut WriterState<V>, now: Moment) -> Turn<V> {
         match std::mem::replace(&mut state.phase, Phase::InFlightSince(now)) {
             // The store may only be slow, so the next caller waits longer.
             Phase::InFlightSince(begun) => state.usual = now.since(begun).min(state.usual.max(MAX_PAUSE) * 3),
@@ -246,7 +246,7 @@ impl<V: Send + Sync> Writer<V> {
         patience: Patience,
         start: impl FnOnce(Turn<V>, Vec<Member<V>>) + Send,
     ) {
-        let lead = |state: &mut State<V>, now| {
+        let lead = |state: &mut WriterState<V>, now| {
             if state.waiting.iter().any(|member| member.apply.ptr_eq(own)) {
                 let turn = self.begin(state, now);
                 state.waiting.retain(|member| !member.round.is_closed());
@@ -261,7 +261,7 @@ impl<V: Send + Sync> Writer<V> {
         self.when_free(patience, lead).await;
     }
 
-    async fn when_free<T>(&self, patience: Patience, then: impl FnOnce(&mut State<V>, Moment) -> T + Send) -> T {
+    async fn when_free<T>(&self, patience: Patience, then: impl FnOnce(&mut WriterState<V>, Moment) -> T + Send) -> T {
         let clock = &self.writers.clock;
         loop {
             let round_ended = self.round_ended.notified();
@@ -326,7 +326,7 @@ impl<V> Drop for Writer<V> {
         if let Ok(state) = self.state.get_mut()
             && (state.is_joint || state.gives_up)
         {
-            keys.resting.put(self.key.clone(), State { known: None, waiting: Vec::new(), ..*state });
+            keys.resting.put(self.key.clone(), WriterState { known: None, waiting: Vec::new(), ..*state });
             if keys.resting.len() > MAX_RESTING {
                 keys.resting.pop_lru();
             }

@@ -5,12 +5,12 @@ use super::lease::SessionLease;
 use super::open_session::{EntryRef, OpenSession};
 use super::parking::{Mover, NewTime};
 use super::pool::SessionPool;
-use super::watching::{News, Waiter};
+use super::watching::{News, Watcher};
 use super::{Queue, QueueEntry, SessionStore, TryEnqueue};
 use crate::backend::{Lease, NoteStore, Parked, in_groups};
 use crate::{
-    Attempt, Capabilities, Clock, Config, Effect, Error, ErrorKind, HolderId, LockBackend, LockInfo, LockKey, Mode,
-    Moment, Request, Result, Standing, StoreUrl, backoff,
+    Attempt, Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockBackend, LockInfo, LockKey, Mode, Moment,
+    Request, Result, Standing, StoreUrl, backoff,
 };
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
@@ -65,7 +65,7 @@ impl<S: SessionStore> SessionBackend<S> {
     /// Panics outside a tokio runtime.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         let clock = Clock::system();
-        let op_timeout = Config::op_timeout_of(url)?;
+        let op_timeout = url.op_timeout()?;
         let store = clock.timeout_at(clock.now() + op_timeout, S::connect(url)).await;
         let store = store.unwrap_or_else(|| {
             Err(Error::new(ErrorKind::Unavailable, "no server answered in time; check the hosts in the URL"))
@@ -83,6 +83,10 @@ impl<S: SessionStore> SessionBackend<S> {
 
     pub(crate) fn new(store: S, clock: Clock, op_timeout: Duration) -> Self {
         Self(Arc::new(SessionPool::new(store, clock, op_timeout)))
+    }
+
+    pub(crate) fn map_sessions<T>(&self, map: impl Fn(&S::Session) -> T) -> Vec<T> {
+        self.0.all().iter().map(|session| map(&session.handle)).collect()
     }
 
     /// Chooses a session for the request, and protects the request's queue entry from clean-up.
@@ -162,7 +166,7 @@ impl<S: SessionStore> SessionBackend<S> {
             let has_details = info.holders.iter().all(|holder| holder.label.is_some());
             let (job, job_ends) = finished_job::holding(&info, &self.0.clock).unzip();
             request.report_queued(Some(info));
-            let waiter = Waiter { session, request, own: &own, queue: &queue };
+            let waiter = Watcher { session, request, own: &own, queue: &queue };
             queue = tokio::select! {
                 biased;
                 () = request.cancel().fired() => {

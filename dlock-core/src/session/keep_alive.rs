@@ -3,8 +3,8 @@
 use super::SessionStore;
 use super::open_session::OpenSession;
 use crate::backend::lease::slowest_reply;
-use crate::client::outage_log::OutageLog;
-use crate::client::retry::{Retry, Stake};
+use crate::flow::outage_log::OutageLog;
+use crate::flow::retry::{Retry, Stake};
 use crate::{Cancel, LostCause, Moment, backoff};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;

@@ -18,7 +18,6 @@
 //! [`LockBackend`](crate::LockBackend).
 
 mod backend;
-mod deprecated;
 mod finished_job;
 mod keep_alive;
 mod lease;
@@ -29,9 +28,9 @@ mod pool;
 mod queue;
 mod watching;
 
-pub use backend::SessionBackend;
 #[doc(hidden)]
-pub use deprecated::HasSessionIds;
+pub use crate::compat::HasSessionIds;
+pub use backend::SessionBackend;
 pub use names::EntryNames;
 pub use parking::EntryMove;
 pub use queue::{EntryMetadata, Queue, QueueEntry};

@@ -4,7 +4,7 @@ use super::SessionStore;
 use super::keep_alive::{WhenEmpty, keep_alive};
 use super::open_session::{EntryRef, OpenSession};
 use crate::backend::SharedAttempt;
-use crate::client::outage_log::OutageLog;
+use crate::flow::outage_log::OutageLog;
 use crate::types::mutex::locked;
 use crate::{BoxFuture, Cancel, Clock, Effect, Error, ErrorKind, HolderId, Moment, Request, Result, Ttl};
 use futures_util::FutureExt;
@@ -28,11 +28,11 @@ pub(super) struct SessionPool<S: SessionStore> {
     /// An outage may outlast the session that has reported its beginning.
     log: Arc<OutageLog>,
     /// The sessions by their TTL and their number. A number above zero is needed only while the sessions before it are full.
-    slots: Mutex<BTreeMap<(Duration, usize), Slot<S>>>,
+    slots: Mutex<BTreeMap<(Duration, usize), SessionSlot<S>>>,
 }
 
 type Opened<S> = Result<Arc<OpenSession<S>>>;
-type Slot<S> = SharedAttempt<Opened<S>>;
+type SessionSlot<S> = SharedAttempt<Opened<S>>;
 
 /// The TTLs of sessions, in seconds. The TTL of a lock is rounded up to one of these values, so that a client needs only a few
 /// sessions.
@@ -161,7 +161,7 @@ impl<S: SessionStore> SessionPool<S> {
     }
 }
 
-fn open_session<S: SessionStore>(slot: &Slot<S>) -> Option<Arc<OpenSession<S>>> {
+fn open_session<S: SessionStore>(slot: &SessionSlot<S>) -> Option<Arc<OpenSession<S>>> {
     slot.latest()?.peek()?.as_ref().ok().filter(|session| !session.has_ended()).cloned()
 }
 

@@ -1,11 +1,11 @@
-//! [`Waiter`]: which entries a waiter watches, and what it learns from an event (rule Q2).
+//! [`Watcher`]: which entries a waiter watches, and what it learns from an event (rule Q2).
 
 use super::open_session::OpenSession;
 use super::{Queue, QueueEntry, SessionStore};
 use crate::{Mode, Request, Result};
 
 /// A request whose entry `own` must wait in this queue.
-pub(super) struct Waiter<'a, S: SessionStore> {
+pub(super) struct Watcher<'a, S: SessionStore> {
     pub(super) session: &'a OpenSession<S>,
     pub(super) request: &'a Request,
     pub(super) own: &'a QueueEntry,
@@ -18,7 +18,7 @@ pub(super) enum News {
     Queue(Queue),
 }
 
-impl<S: SessionStore> Waiter<'_, S> {
+impl<S: SessionStore> Watcher<'_, S> {
     /// Resolves when the waiter's standing may have changed.
     pub(super) async fn news(&self) -> Result<News> {
         let Self { session, own, queue, .. } = *self;

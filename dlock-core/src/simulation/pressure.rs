@@ -7,7 +7,7 @@ use super::chance::{one_in, pick, up_to};
 use super::model::Rule;
 use super::network::Condition;
 use super::world::{Process, World};
-use crate::backend::admission::Lane;
+use crate::flow::admission::Lane;
 use crate::{ErrorKind, Lock, Locks, Moment, Result};
 use futures_util::FutureExt;
 use futures_util::future::join_all;

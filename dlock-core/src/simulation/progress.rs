@@ -5,7 +5,7 @@ use super::settings::Stores;
 use super::tickets::Issued;
 use super::work::number_of;
 use super::world::{Process, World};
-use crate::record::queue_ttl;
+use crate::backend::lease::queue_ttl;
 use crate::types::label;
 use crate::{LockKey, LostCause, Moment, locked};
 use std::time::Duration;

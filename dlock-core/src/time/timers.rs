@@ -4,7 +4,7 @@
 //! not depend on that, so one thread per process runs the timers of the system clock.
 
 use super::moment::{Moment, system_now};
-use crate::backend::fork::Process;
+use crate::types::fork::Process;
 use crate::types::mutex::locked;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

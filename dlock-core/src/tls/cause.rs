@@ -4,8 +4,8 @@
 //! that is being restarted with a new certificate, and the client must keep trying.
 
 use super::schemes::TlsSchemes;
+use crate::types::tls_mismatch::TlsMismatch;
 use crate::{Error, ErrorKind, StoreUrl};
-use std::fmt;
 
 /// Phrases in the errors of rustls and of servers, each with the message for it. The drivers pass many of these errors on only as text.
 const TLS_CAUSES: &[(&[&str], &str)] = &[
@@ -57,24 +57,6 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
         "the server refused the TLS handshake; check that it offers TLS 1.2 or 1.3, and whether it needs cert= and key=",
     ),
 ];
-
-/// Whether the first connection failed because the client's and the server's TLS settings don't fit. Such an error has the kind
-/// [`ErrorKind::Unavailable`], but a retry helps only after somebody has changed a setting or a certificate.
-pub fn is_tls_mismatch(error: &Error) -> bool {
-    std::error::Error::source(error).is_some_and(|source| source.is::<TlsMismatch>())
-}
-
-/// The source of an error for which [`is_tls_mismatch`] holds.
-#[derive(Debug)]
-struct TlsMismatch(String);
-
-impl fmt::Display for TlsMismatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for TlsMismatch {}
 
 fn mismatch(message: String, source: Option<String>) -> Error {
     // `Error::chain` leaves out a source that repeats the message.

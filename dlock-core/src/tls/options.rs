@@ -1,6 +1,6 @@
 //! [`TlsOptions`]: the TLS settings of every store.
 
-use crate::reading::files::{describe, read_file};
+use crate::user_input::files::{describe, read_file};
 use crate::{Error, Result, StoreUrl};
 use dlock_tls::{Authorities, Identity, Invalid};
 use rustls::ClientConfig;

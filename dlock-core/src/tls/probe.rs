@@ -4,7 +4,8 @@
 use super::cause::Probed;
 use super::options::TlsOptions;
 use super::schemes::TlsSchemes;
-use crate::{Config, ErrorKind, LocksBuilder, Result, StoreUrl};
+use crate::types::op_timeout::OP_TIMEOUT;
+use crate::{ErrorKind, Result, StoreUrl};
 use dlock_tls::probe::needs_other_scheme;
 use std::pin::pin;
 use std::time::Duration;
@@ -23,7 +24,7 @@ pub(crate) async fn with_probe<T>(
     let Some(host) = url.hosts().first() else { return (connect.await, None) };
     let host = (host.name.as_str(), host.port.unwrap_or(schemes.port));
     let is_secure = url.scheme() == schemes.secure;
-    let op_timeout = Config::op_timeout_of(url).unwrap_or(LocksBuilder::OP_TIMEOUT);
+    let op_timeout = url.op_timeout().unwrap_or(OP_TIMEOUT);
     let started = Instant::now();
     let probe = async |was_closed: bool| {
         let probes = async {

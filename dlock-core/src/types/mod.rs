@@ -1,17 +1,23 @@
 //! The value types that all modules share.
 
+pub(crate) mod diagnosis;
 pub(crate) mod error;
+pub(crate) mod fork;
 pub(crate) mod holder_id;
+pub(crate) mod host;
 pub(crate) mod info;
 pub(crate) mod job_run;
 pub(crate) mod key;
 pub(crate) mod label;
 pub(crate) mod ledger;
+pub(crate) mod lost_cause;
 pub(crate) mod mode;
 pub(crate) mod mutex;
 pub(crate) mod note;
+pub(crate) mod op_timeout;
 pub(crate) mod orders;
 pub(crate) mod span;
+pub(crate) mod tls_mismatch;
 pub(crate) mod ttl;
 
 /// A hash map with a faster hash function than the standard one. Each acquisition uses several such maps.

@@ -4,7 +4,7 @@
 //! which no released client could connect.
 
 use super::hints::{self, Tables};
-use crate::reading::files::is_blank;
+use crate::user_input::files::is_blank;
 use crate::{Error, Result};
 
 const FORM: &str = "write scheme://host:port/path?parameter=value, or scheme:path";

@@ -1,9 +1,10 @@
 //! Decides which parts of a URL a message may show. Users put secrets anywhere, so a part is hidden unless it is known to be harmless.
 
+use super::CLIENT_PARAMETERS;
 use super::clean::is_name;
 use super::table::{PathKind, Property, Value};
-use crate::reading::files::is_file_name;
-use crate::{Config, Error, ErrorKind, StoreUrl};
+use crate::user_input::files::is_file_name;
+use crate::{Error, ErrorKind, StoreUrl};
 use std::fmt;
 
 const HIDDEN: &str = "***";
@@ -20,7 +21,7 @@ pub(crate) fn common_value(name: &str) -> Option<Value> {
         "ca" | "cert" | "key" | "passwordfile" => Some(Value::File),
         "password" | "token" => Some(Value::Secret),
         "tokenoffset" | "domain" | "create" | "clockmargin" | "poll" | "purgeafter" => Some(Value::Setting),
-        name => Config::PARAMETERS.iter().any(|known| fold(known) == name).then_some(Value::Setting),
+        name => CLIENT_PARAMETERS.iter().any(|known| fold(known) == name).then_some(Value::Setting),
     }
 }
 

@@ -8,9 +8,10 @@ mod spelling;
 pub(crate) mod table;
 pub(crate) mod two_stores;
 
-use crate::reading::duration::parse_duration;
-use crate::reading::files::{self, Secret};
-use crate::{Error, Result};
+use crate::types::op_timeout;
+use crate::user_input::duration::parse_duration;
+use crate::user_input::files::{self, Secret};
+use crate::{Error, Host, Result};
 use serde::Deserialize;
 use spelling::Spelling;
 use std::fmt;
@@ -21,6 +22,20 @@ use table::{PathKind, Property};
 
 /// The start of an Amazon Resource Name. Such a name has colons, so it is read as the path, even after `//`.
 const ARN: &str = "arn:aws";
+
+/// The parameters that are allowed in every URL.
+pub(crate) const CLIENT_PARAMETERS: &[&str] = &[
+    "label",
+    "lazy",
+    "local_queue",
+    "local_window",
+    "op_timeout",
+    "outage",
+    "own_thread",
+    "prefix",
+    "ttl",
+    "wait_through_outages",
+];
 
 /// The URL of a store: `scheme://user:password@host:port,host:port/path?parameter=value`, or `scheme:path?parameter=value` for a
 /// store without hosts. `move:OLD|NEW` names two stores: see [`StoreMove`](crate::StoreMove).
@@ -53,26 +68,6 @@ pub struct StoreUrl {
     pub(crate) stores: Option<Box<[StoreUrl; 2]>>,
 }
 
-/// One host of a [`StoreUrl`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Host {
-    /// The host name or IP address, without the brackets of an IPv6 address.
-    pub name: String,
-    /// The port, if the URL has one.
-    pub port: Option<u16>,
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.name.contains(':') {
-            write!(f, "[{}]", self.name)?
-        } else {
-            f.write_str(&self.name)?
-        }
-        self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
-    }
-}
-
 impl StoreUrl {
     /// The maximum length of a URL in bytes.
     pub const MAX_LENGTH: usize = 64 * 1024;
@@ -100,6 +95,10 @@ impl StoreUrl {
     /// Whether the driver must connect without creating or writing anything: see [`read_only`](Self::read_only).
     pub fn is_read_only(&self) -> bool {
         self.spelling.is_read_only
+    }
+
+    pub(crate) fn op_timeout(&self) -> Result<Duration> {
+        op_timeout::checked(self.duration("op_timeout")?.unwrap_or(op_timeout::OP_TIMEOUT))
     }
 
     /// Whether the URL began with `jdbc:`. Java's drivers give some parameters another meaning.

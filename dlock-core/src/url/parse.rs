@@ -1,11 +1,12 @@
 //! Parses a [`StoreUrl`]. No error message repeats a part of the URL, unless [`display`] finds the part harmless.
 
+use super::CLIENT_PARAMETERS;
 use super::display::{self, Doubt};
 use super::hints::{self, Tables};
 use super::spelling::Part;
 use super::{ARN, clean, two_stores};
-use crate::reading::files::{self, is_blank};
-use crate::{Config, Error, Host, Result, StoreUrl};
+use crate::user_input::files::{self, is_blank};
+use crate::{Error, Host, Result, StoreUrl};
 use percent_encoding::percent_decode_str;
 use std::path::Path;
 use std::str::FromStr;
@@ -53,7 +54,7 @@ impl StoreUrl {
         if has_only_blanks_added && given.len() > text.len() {
             url.spelling.blank_after = match url.params.last() {
                 Some((name, _)) if name == "prefix" => return Err(url.ends_with_blank()),
-                Some((name, _)) => (!Config::PARAMETERS.contains(&name.as_str())).then_some(Part::Parameter),
+                Some((name, _)) => (!CLIENT_PARAMETERS.contains(&name.as_str())).then_some(Part::Parameter),
                 None if text.contains('?') || (url.path.is_empty() && !url.hosts.is_empty()) => None,
                 None => Some(Part::Path),
             };

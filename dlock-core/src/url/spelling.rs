@@ -3,10 +3,11 @@
 //! Clients in use may hold locks under such a spelling, so dlock never corrects it. It refuses the spelling or warns about it. A
 //! percent-escape says that a character is meant, and selects the same locks as the plain character.
 
+use super::CLIENT_PARAMETERS;
 use super::display::Doubt;
 use super::table::{PathKind, Property, StoreTable, Value};
-use crate::reading::files::{is_blank, is_file_name};
-use crate::{Config, Error, Result, StoreUrl};
+use crate::user_input::files::{is_blank, is_file_name};
+use crate::{Error, Result, StoreUrl};
 use std::collections::BTreeMap;
 
 /// How a URL was written, and what its driver knows about it.
@@ -97,7 +98,7 @@ impl StoreUrl {
                          set it, but that changes the names of the locks, so stop all clients before you mend the URL"
                             .to_owned(),
                     );
-                } else if Config::PARAMETERS.contains(&name) {
+                } else if CLIENT_PARAMETERS.contains(&name) {
                     warnings.push(format!(
                         "the store URL does not set {name}, because ?{name}= is a part of the value before it; write &{name}="
                     ));

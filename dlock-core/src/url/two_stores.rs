@@ -1,7 +1,8 @@
 //! The URL `move:OLD|NEW`, and the parameter `token_offset`.
 
+use super::CLIENT_PARAMETERS;
 use super::hints::Tables;
-use crate::{Config, Error, Result, StoreUrl};
+use crate::{Error, Result, StoreUrl};
 
 pub(crate) const SCHEME: &str = "move";
 pub(crate) const TOKEN_OFFSET: &str = "token_offset";
@@ -43,7 +44,7 @@ impl StoreUrl {
             ));
         }
         let mut url = Self { scheme: SCHEME.to_owned(), ..Self::default() };
-        for name in Config::PARAMETERS {
+        for name in CLIENT_PARAMETERS {
             if let Some(value) = new.param(name).or(old.param(name)) {
                 url.set_param(name, value.to_owned());
             }

@@ -8,6 +8,7 @@ mod bursts;
 mod crowds;
 mod encodings;
 mod faults;
+mod floors;
 mod local_queue;
 mod locks;
 mod outages;

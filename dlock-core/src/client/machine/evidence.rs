@@ -27,7 +27,7 @@ enum Answer {
     FailingSince(Moment),
 }
 
-pub(super) enum Verdict {
+pub(super) enum WaitResult {
     /// Others held the lock.
     Busy,
     /// The writes or leases of other clients have kept the request out.
@@ -85,7 +85,7 @@ impl Evidence {
 
     /// Judges a wait that began at `since`, and needs a first answer by `silent_at`. `is_own_in_the_way` says whether the client's own leases
     /// block the task.
-    pub(super) fn verdict(&self, since: Moment, silent_at: Moment, is_own_in_the_way: bool, now: Moment) -> Verdict {
+    pub(super) fn verdict(&self, since: Moment, silent_at: Moment, is_own_in_the_way: bool, now: Moment) -> WaitResult {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| now.since(at) * 2 < now.since(since));
         // A lost race is an answer, so the wait does not go on for longer than usual.
         let decides_at = match self.present {
@@ -93,16 +93,16 @@ impl Evidence {
             _ => silent_at,
         };
         match (&self.present, &self.last_failure) {
-            (Answer::FailingSince(_), Some(cause)) if !cause.is_retryable() => Verdict::Failed(cause.clone()),
+            (Answer::FailingSince(_), Some(cause)) if !cause.is_retryable() => WaitResult::Failed(cause.clone()),
             (Answer::FailingSince(since), Some(cause)) => {
                 let message = format!("every request to the store has failed for {:.0?}", now.since(*since));
-                Verdict::Failed(Error::new(ErrorKind::Unavailable, message).with_source(cause.clone()))
+                WaitResult::Failed(Error::new(ErrorKind::Unavailable, message).with_source(cause.clone()))
             }
-            (Answer::Queued, _) => Verdict::Busy,
-            (_, None) if is_own_in_the_way || is_recent(self.blocked_at) => Verdict::Busy,
-            _ if now < decides_at => Verdict::Undecided(decides_at),
-            (Answer::Outrun, _) => Verdict::Outrun,
-            _ => Verdict::Silent,
+            (Answer::Queued, _) => WaitResult::Busy,
+            (_, None) if is_own_in_the_way || is_recent(self.blocked_at) => WaitResult::Busy,
+            _ if now < decides_at => WaitResult::Undecided(decides_at),
+            (Answer::Outrun, _) => WaitResult::Outrun,
+            _ => WaitResult::Silent,
         }
     }
 

@@ -22,7 +22,7 @@ use super::hold::{Hold, LeaseId};
 use super::queue::Terms;
 use super::runtime::runtime_is_stalled;
 use crate::{Cancel, Effect, Error, LockInfo, LostCause, Mode, Moment};
-use evidence::{Evidence, Verdict};
+use evidence::{Evidence, WaitResult};
 use extras::Extra;
 use leases::Leases;
 use std::collections::btree_map::Entry;
@@ -33,7 +33,7 @@ use std::time::Duration;
 /// `T` is a task's reply channel, and `L` a lease.
 pub(crate) struct Machine<T, L> {
     rules: Rules,
-    waiters: BTreeMap<TaskId, Waiter<T>>,
+    waiters: BTreeMap<TaskId, LocalWaiter<T>>,
     /// The id that the next task will get.
     next_task: TaskId,
     /// Waiters whose time is up, but which still wait for the store's first answer.
@@ -53,7 +53,7 @@ pub(crate) struct Machine<T, L> {
     actions: Vec<Action<T, L>>,
 }
 
-struct Waiter<T> {
+struct LocalWaiter<T> {
     reply: T,
     label: Arc<str>,
     since: Moment,
@@ -125,7 +125,7 @@ impl<T, L: Clone> Machine<T, L> {
         let task = self.next_task;
         self.next_task += 1;
         let Terms { label, first_answer_by, .. } = terms.clone();
-        self.waiters.insert(task, Waiter { reply, label, since: now, has_limit, first_answer_by });
+        self.waiters.insert(task, LocalWaiter { reply, label, since: now, has_limit, first_answer_by });
         self.settle(now);
         task
     }
@@ -357,7 +357,7 @@ impl<T, L: Clone> Machine<T, L> {
         true
     }
 
-    fn refuse(&mut self, error: &Error, which: impl Fn(&Waiter<T>) -> bool) {
+    fn refuse(&mut self, error: &Error, which: impl Fn(&LocalWaiter<T>) -> bool) {
         let (refused, staying): (BTreeMap<_, _>, _) =
             std::mem::take(&mut self.waiters).into_iter().partition(|(_, waiter)| which(waiter));
         self.waiters = staying;
@@ -366,23 +366,23 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// Ends the wait of a task whose time is up, unless the store still has time to answer. Returns when to judge the task again.
     fn judge(&mut self, task: TaskId, now: Moment) -> Moment {
-        let Some(&Waiter { since, first_answer_by, .. }) = self.waiters.get(&task) else { return Moment::MAX };
+        let Some(&LocalWaiter { since, first_answer_by, .. }) = self.waiters.get(&task) else { return Moment::MAX };
         let silent_at = first_answer_by.max(since + FIRST_ANSWER).min(since + self.rules.op_timeout);
         let verdict = self.evidence.verdict(since, silent_at, self.is_own_in_the_way(), now);
-        let is_silent = matches!(verdict, Verdict::Silent);
+        let is_silent = matches!(verdict, WaitResult::Silent);
         let error = match verdict {
-            Verdict::Undecided(until) => {
+            WaitResult::Undecided(until) => {
                 self.overdue.insert(task);
                 return until;
             }
             // The writes of other readers or permits don't show that the lock had no room.
-            Verdict::Outrun if self.rules.mode != Mode::Exclusive => evidence::outrun(),
-            Verdict::Busy | Verdict::Outrun => timed_out(self.last_seen()),
-            Verdict::Failed(error) => error,
-            Verdict::Silent if self.waits_for_runtime() => runtime_is_stalled(),
-            Verdict::Silent => self.evidence.no_answer(),
+            WaitResult::Outrun if self.rules.mode != Mode::Exclusive => evidence::outrun(),
+            WaitResult::Busy | WaitResult::Outrun => timed_out(self.last_seen()),
+            WaitResult::Failed(error) => error,
+            WaitResult::Silent if self.waits_for_runtime() => runtime_is_stalled(),
+            WaitResult::Silent => self.evidence.no_answer(),
         };
-        let Some(Waiter { reply, .. }) = self.waiters.remove(&task) else { return Moment::MAX };
+        let Some(LocalWaiter { reply, .. }) = self.waiters.remove(&task) else { return Moment::MAX };
         let was_last = self.request.as_ref().is_some_and(|request| !self.is_wanted(request));
         if !(was_last && self.cancel_request(now)) {
             self.actions.push(Action::Refuse(reply, error));

@@ -1,10 +1,10 @@
 //! [`Election`]: one leader among many processes.
 
 use crate::api::body::until_lost;
-use crate::backend::fork::Process;
 use crate::backend::random_id;
 use crate::client::metrics::ClientMetrics;
-use crate::client::retry::{Stake, Verdict};
+use crate::flow::retry::{Stake, Verdict};
+use crate::types::fork::Process;
 use crate::types::label;
 use crate::{
     Error, ErrorKind, FencingToken, Held, HolderId, Lock, LockGuard, LockKey, Locks, Moment, ReleaseLock, Request,

@@ -1,6 +1,6 @@
 //! [`Retry`]: decides whether a call tries again after an error, and how long it pauses first.
 //!
-//! The answer depends on the error, on the call's limit, and on what is at [`Stake`]. There are three sorts of errors:
+//! The answer depends on the error, on the call's limit, and on what is at [`Stake`]. There are three categories of errors:
 //!
 //! - An **outage** is `Unavailable` or `Unexpected`. Gateways report their own outages with codes that no backend knows.
 //! - A **refusal** is an answer that looks final, such as a missing right. Stores also give such answers by mistake, or during
@@ -23,10 +23,10 @@
 //! Renewals and keep-alives don't ask this type. They go on after every error until the lease has ended, and their pauses shrink with the
 //! time that the lease has left (rule K1).
 
-use super::store::Store;
+use super::status::ClientStatus;
 use crate::time::backoff::{LONGEST_PAUSE, pause_after};
-use crate::tls::cause::is_tls_mismatch;
-use crate::{Clock, Effect, Error, ErrorKind, Locks, LostCause, Moment, Result};
+use crate::types::tls_mismatch::is_tls_mismatch;
+use crate::{Clock, Effect, Error, ErrorKind, LostCause, Moment, Result};
 use std::fmt;
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ pub enum Verdict {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Sort {
+enum Category {
     Outage,
     Refusal,
     Loss,
@@ -91,21 +91,21 @@ enum Sort {
 }
 
 impl ErrorKind {
-    fn sort(self) -> Sort {
+    fn category(self) -> Category {
         match self {
-            Self::Unavailable | Self::Unexpected => Sort::Outage,
+            Self::Unavailable | Self::Unexpected => Category::Outage,
             Self::Unauthorized | Self::InvalidConfig | Self::InvalidKey | Self::Unsupported | Self::Corrupt => {
-                Sort::Refusal
+                Category::Refusal
             }
-            Self::LeaseLost => Sort::Loss,
-            Self::Closed => Sort::Closed,
-            Self::TimedOut | Self::Deadlock | Self::OutOfAttempts | Self::Paused => Sort::Other,
+            Self::LeaseLost => Category::Loss,
+            Self::Closed => Category::Closed,
+            Self::TimedOut | Self::Deadlock | Self::OutOfAttempts | Self::Paused => Category::Other,
         }
     }
 
     /// Whether this is an outage.
     pub(crate) fn may_pass(self) -> bool {
-        self.sort() == Sort::Outage
+        self.category() == Category::Outage
     }
 }
 
@@ -117,7 +117,7 @@ impl Error {
 
     /// Whether this is an outage or a refusal.
     pub(crate) fn may_pass_for_a_holder(&self) -> bool {
-        matches!(self.kind().sort(), Sort::Outage | Sort::Refusal)
+        matches!(self.kind().category(), Category::Outage | Category::Refusal)
     }
 }
 
@@ -133,7 +133,7 @@ enum OutageLimit {
 pub struct Retry<'a> {
     clock: &'a Clock,
     /// `None` before the client exists.
-    store: Option<&'a Store>,
+    client: Option<&'a ClientStatus>,
     stake: Stake,
     until: Moment,
     outage: OutageLimit,
@@ -148,18 +148,11 @@ pub struct Retry<'a> {
     next_try: Moment,
 }
 
-impl Store {
-    /// Begins the tries of a call whose limit is `until`. In the `Background`, [`Moment::MAX`] means the life of the client.
-    pub(crate) fn retry(&self, stake: Stake, until: Moment) -> Retry<'_> {
-        Retry { store: Some(self), ..Retry::without_client(&self.clock, stake, until) }
-    }
-}
-
 impl<'a> Retry<'a> {
     pub(crate) fn without_client(clock: &'a Clock, stake: Stake, until: Moment) -> Self {
         Self {
             clock,
-            store: None,
+            client: None,
             stake,
             until,
             outage: OutageLimit::At(Moment::MAX),
@@ -172,9 +165,8 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Begins the tries of a request of the command. `locks` is `None` while the command connects.
-    pub fn for_command(clock: &'a Clock, locks: Option<&'a Locks>, until: Moment) -> Self {
-        Self { store: locks.map(|locks| &*locks.0.store), ..Self::without_client(clock, Stake::Command, until) }
+    pub(crate) fn of_client(self, client: &'a ClientStatus) -> Self {
+        Self { client: Some(client), ..self }
     }
 
     /// Also gives up in an outage that has lasted this long.
@@ -210,20 +202,20 @@ impl<'a> Retry<'a> {
 
     /// Whether such an error deserves another try, if there is time for one.
     pub(crate) fn outlasts(&self, error: &Error) -> bool {
-        match (error.kind().sort(), self.stake) {
-            (Sort::Closed, _) => false,
+        match (error.kind().category(), self.stake) {
+            (Category::Closed, _) => false,
             (_, Stake::Duty) => true,
             (_, Stake::Connection { .. }) => error.is_retryable(),
-            (Sort::Outage, Stake::Command) => !is_tls_mismatch(error),
-            (Sort::Outage, _) => true,
+            (Category::Outage, Stake::Command) => !is_tls_mismatch(error),
+            (Category::Outage, _) => true,
             // A request without a reply may have left an entry, although the client has had no answer yet.
-            (Sort::Refusal, Stake::Background) if self.store.is_some_and(|store| !store.is_closed()) => true,
-            (Sort::Refusal, _) if !self.store.is_some_and(Store::was_served) => false,
+            (Category::Refusal, Stake::Background) if self.client.is_some_and(|client| !client.closed.is_set()) => true,
+            (Category::Refusal, _) if !self.client.is_some_and(|client| client.served.is_set()) => false,
             // To a new request, the other refusals say what is wrong with its settings or with the lock's data.
-            (Sort::Refusal, Stake::Wait | Stake::Command) => error.kind() == ErrorKind::Unauthorized,
-            (Sort::Refusal, Stake::Place | Stake::Hold | Stake::Background) => true,
-            (Sort::Loss, Stake::Wait) => error.lost_cause() != Some(LostCause::MaxHold),
-            (Sort::Refusal | Sort::Loss | Sort::Other, _) => false,
+            (Category::Refusal, Stake::Wait | Stake::Command) => error.kind() == ErrorKind::Unauthorized,
+            (Category::Refusal, Stake::Place | Stake::Hold | Stake::Background) => true,
+            (Category::Loss, Stake::Wait) => error.lost_cause() != Some(LostCause::MaxHold),
+            (Category::Refusal | Category::Loss | Category::Other, _) => false,
         }
     }
 
@@ -236,25 +228,25 @@ impl<'a> Retry<'a> {
     /// Decides whether the call tries again, and chooses the pause.
     pub fn judge(&mut self, error: Error) -> Verdict {
         let now = self.clock.now();
-        let sort = error.kind().sort();
+        let category = error.kind().category();
         if self.has_waited_in_queue(now) {
             self.answered();
         }
         if self.failures == 0 {
             self.failing_since = now;
         }
-        let longest = if sort == Sort::Refusal { self.longest_pause_after_refusal } else { LONGEST_PAUSE };
+        let longest = if category == Category::Refusal { self.longest_pause_after_refusal } else { LONGEST_PAUSE };
         self.next_try = now + pause_after(self.failures, longest);
         self.failures = self.failures.saturating_add(1);
         if !self.outlasts(&error) || self.count_quick_try() {
             return Verdict::Final(error);
         }
-        if sort == Sort::Loss && self.stake == Stake::Wait && self.count_early_loss() {
+        if category == Category::Loss && self.stake == Stake::Wait && self.count_early_loss() {
             self.next_try = now;
             return Verdict::Again(error);
         }
         let verdict =
-            if sort == Sort::Refusal { self.judge_refusal(error, now) } else { self.judge_outage(error, now) };
+            if category == Category::Refusal { self.judge_refusal(error, now) } else { self.judge_outage(error, now) };
         match verdict {
             Verdict::Again(error) => self.judge_limit(error, now),
             verdict => verdict,
@@ -263,8 +255,8 @@ impl<'a> Retry<'a> {
 
     /// Whether the try that ends now has lasted too long for requests that fail. A job's try includes its wait for the lock.
     fn has_waited_in_queue(&self, now: Moment) -> bool {
-        let (OutageLimit::After(outage), Some(store)) = (self.outage, self.store) else { return false };
-        now.since(self.next_try) > outage.max(store.settings.op_timeout * REQUESTS_PER_TRY)
+        let (OutageLimit::After(outage), Some(client)) = (self.outage, self.client) else { return false };
+        now.since(self.next_try) > outage.max(client.op_timeout * REQUESTS_PER_TRY)
     }
 
     /// Returns whether this was the last quick try.
@@ -279,7 +271,7 @@ impl<'a> Retry<'a> {
         self.short_until = Some(short_until);
         let somebody_waits = match self.stake {
             Stake::Duty => false,
-            Stake::Background => self.store.is_some_and(Store::is_closed),
+            Stake::Background => self.client.is_some_and(|client| client.closed.is_set()),
             _ => true,
         };
         if now < short_until {
@@ -309,7 +301,9 @@ impl<'a> Retry<'a> {
 
     fn judge_limit(&mut self, error: Error, now: Moment) -> Verdict {
         let is_too_late = match self.stake {
-            Stake::Background if self.until == Moment::MAX => self.store.is_none_or(Store::is_abandoned),
+            Stake::Background if self.until == Moment::MAX => {
+                self.client.is_none_or(|client| client.abandoned.is_set())
+            }
             // The user has asked for this time, so the last try comes at its end.
             Stake::Wait | Stake::Command | Stake::Connection { .. } if now < self.until => {
                 self.next_try = self.next_try.min(self.until);
@@ -396,6 +390,7 @@ impl fmt::Debug for Retry<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Locks;
     use crate::memory::Memory;
     use ErrorKind::{Closed, Corrupt, LeaseLost, Unauthorized, Unavailable};
 

@@ -54,18 +54,18 @@ pub enum Batching {
 
 /// Combines the requests of one kind.
 #[non_exhaustive]
-pub struct Batcher<S: Send + Sync + 'static, R: Batchable<S>>(Arc<Inner<S, R>>);
+pub struct Batcher<S: Send + Sync + 'static, R: Batchable<S>>(Arc<BatcherState<S, R>>);
 
-struct Inner<S: Send + Sync + 'static, R: Batchable<S>> {
+struct BatcherState<S: Send + Sync + 'static, R: Batchable<S>> {
     store: Arc<S>,
     clock: Clock,
     size: fn(&S) -> usize,
     slots: Arc<Semaphore>,
     all_slots: usize,
-    waiting: Mutex<Waiting<R, R::Reply>>,
+    waiting: Mutex<Backlog<R, R::Reply>>,
 }
 
-struct Waiting<R, T> {
+struct Backlog<R, T> {
     requests: Vec<Queued<R, T>>,
     /// The number of requests so far.
     added: u64,
@@ -95,13 +95,13 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
     }
 
     pub(crate) fn with_slots(store: &Arc<S>, clock: Clock, size: fn(&S) -> usize, slots: usize) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(BatcherState {
             store: store.clone(),
             clock,
             size,
             slots: Arc::new(Semaphore::new(slots)),
             all_slots: slots,
-            waiting: Mutex::new(Waiting { requests: Vec::new(), added: 0, has_sender: false, slot_taken: Moment::MIN }),
+            waiting: Mutex::new(Backlog { requests: Vec::new(), added: 0, has_sender: false, slot_taken: Moment::MIN }),
         }))
     }
 
@@ -176,7 +176,7 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Batcher<S, R> {
 }
 
 /// Sends requests until none waits. If its runtime drops it before that, the next request starts another sender.
-struct Sender<S: Send + Sync + 'static, R: Batchable<S>>(Option<Arc<Inner<S, R>>>);
+struct Sender<S: Send + Sync + 'static, R: Batchable<S>>(Option<Arc<BatcherState<S, R>>>);
 
 impl<S: Send + Sync + 'static, R: Batchable<S>> Sender<S, R> {
     async fn run(mut self) {
@@ -203,7 +203,7 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Drop for Sender<S, R> {
     }
 }
 
-impl<S: Send + Sync + 'static, R: Batchable<S>> Inner<S, R> {
+impl<S: Send + Sync + 'static, R: Batchable<S>> BatcherState<S, R> {
     async fn gather(&self) {
         let size = (self.size)(&self.store);
         let expects_more = {

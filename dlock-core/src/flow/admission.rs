@@ -102,11 +102,6 @@ impl Admission {
         locked(&self.state).lanes[Lane::Usual.index()].give_up(arrived, now);
     }
 
-    /// Whether any request has succeeded.
-    pub(crate) fn has_answer(&self) -> bool {
-        locked(&self.state).last_answer > Moment::MIN
-    }
-
     /// Waits for a turn as long as the store answers other requests.
     ///
     /// If the store is silent, the request goes ahead without a turn, and so reports the outage in time.
@@ -207,7 +202,7 @@ impl Drop for Slot<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::line::NARROWEST;
+    use crate::flow::line::NARROWEST;
     use futures_util::FutureExt;
 
     const OP_TIMEOUT: Duration = Duration::from_secs(5);

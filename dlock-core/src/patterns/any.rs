@@ -2,8 +2,8 @@
 
 use super::into_lock::{IntoLock, add_settings, check_client};
 use crate::client::machine::FIRST_ANSWER;
-use crate::client::retry::Stake;
 use crate::client::watchdog::while_polled;
+use crate::flow::retry::Stake;
 use crate::{Error, ErrorKind, Held, Lock, LockGuard, Locks, Moment, Result};
 use futures_util::future::select_all;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! What teams build on a lock: elections, all or any of several locks, scopes and tickets. The manual calls them patterns.
+//! What teams build on a lock: elections, all or any of several locks, scopes and tickets.
 //!
-//! No piece has code for a particular store. Most of their work goes through the public API, but they also use the client's internals,
+//! No pattern has code for a particular store. Most of their work goes through the public API, but they also use the client's internals,
 //! such as its watchdog, its calls that outlive their caller, and its requests for parked locks.
 
 pub(crate) mod all;

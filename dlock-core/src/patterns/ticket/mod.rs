@@ -8,7 +8,7 @@ use crate::backend::Parked;
 use crate::backend::parked::cannot_park;
 use crate::client::Client;
 use crate::client::store::Store;
-use crate::reading::{bare, is_wrapping};
+use crate::user_input::{bare, is_wrapping};
 use crate::{Error, ErrorKind, FencingToken, HolderId, LockGuard, LockKey, Locks, LostCause, Mode, Result};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
