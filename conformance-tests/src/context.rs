@@ -6,6 +6,7 @@ pub(crate) use crate::waiter::{Granted, Waiting, wait_for, wait_through_faults};
 use crate::delay::{failed, lost};
 use crate::failure::Failure;
 use crate::proxy::Requests;
+use crate::unchecked::does_not_apply;
 use crate::{Fault, Harness, Proxy};
 use dlock_core::{
     Attempt, Capabilities, Clock, HolderId, HolderInfo, Lease, Lifetime, LockBackend, LockInfo, LockKey, Locks,
@@ -130,7 +131,8 @@ impl CaseContext {
         self.builder(self.client_with_timeout(proxy, STEADY).await).op_timeout(STEADY).build().expect("a client")
     }
 
-    /// The shortest supported TTL of at least `millis` milliseconds. A session gets at least [`STEADY`], because its end fails calls.
+    /// The shortest supported TTL of at least `millis` milliseconds, or else the store's longest TTL. A session gets at least
+    /// [`STEADY`], because its end fails calls.
     pub(crate) fn ttl(&self, millis: u64) -> Duration {
         let has_session = self.capabilities.lifetime == Lifetime::Session;
         self.supported_ttl(Duration::from_millis(millis).max(if has_session { STEADY } else { Duration::ZERO }))
@@ -138,7 +140,14 @@ impl CaseContext {
 
     pub(crate) fn supported_ttl(&self, least: Duration) -> Duration {
         let range = self.capabilities.ttl;
-        Ttl::new(least.max(range.min)).expect("a valid TTL").rounded_up_to(range.step).get()
+        Ttl::new(least.max(range.min)).expect("a valid TTL").rounded_up_to(range.step).get().min(range.max)
+    }
+
+    /// Ends the case as not applicable unless the store can keep a lock for `time` without a renewal.
+    pub(crate) fn needs_ttl(&self, time: Duration) {
+        if self.capabilities.ttl.max < time {
+            does_not_apply(&format!("the case needs a TTL of {time:.0?}, which is longer than the store allows"));
+        }
     }
 
     /// The TTL of a lease that must stay valid while it is renewed, and that a case then lets expire.
@@ -151,7 +160,7 @@ impl CaseContext {
         self.ttl(400)
     }
 
-    /// Returns a request whose TTL is long enough to outlast the case.
+    /// Returns a request whose TTL is long enough to outlast the case, if the store allows that.
     pub(crate) fn request(&self, key: &str) -> Request {
         // The server might refuse a longer TTL for a session.
         let has_session = self.capabilities.lifetime == Lifetime::Session;

@@ -4,4 +4,5 @@ mod gaps;
 mod live;
 mod proxy;
 mod relay;
+mod short_ttls;
 mod table;

@@ -403,6 +403,9 @@ const LONG_PAUSE: Duration = Duration::from_secs(32);
 /// A store may keep a lock's entries in a key, a set or an index that has its own TTL. `inspect` does not show this TTL, so the case
 /// has to wait.
 async fn data_of_a_lock_lasts_as_long_as_its_entries(context: CaseContext) {
+    if context.capabilities.lifetime == Lifetime::Lease {
+        context.needs_ttl(LONG_PAUSE + 2 * STALL);
+    }
     let withdrawn_id_lasts = async {
         if context.can(Fault::Proxy)
             && context.can(Fault::LateRequests)

@@ -66,6 +66,7 @@ async fn long_lease_lasts_for_its_whole_ttl(context: CaseContext) {
     let [one, two] = context.clients().await;
     // Expressed in microseconds, this TTL does not fit in 32 bits.
     let hours = Duration::from_secs(2 * 60 * 60).min(context.capabilities.ttl.max);
+    let began = now();
     let long = acquire_now(&one, &context.request_for("hours", hours)).await;
     // This TTL is not a whole number of seconds.
     let sent = now();
@@ -74,7 +75,8 @@ async fn long_lease_lasts_for_its_whole_ttl(context: CaseContext) {
     check_not_early(&lease, sent, &next);
     expect_held(&two, &context.request("hours")).await;
     if let Some(remaining) = remaining_of(&only_holder(&two, &context.key("hours")).await) {
-        assert!(remaining > hours.mul_f64(0.9), "a lease of {hours:?} has {remaining:.1?} left after two seconds");
+        let least = hours.mul_f64(0.9).saturating_sub(now().since(began));
+        assert!(remaining > least, "a lease of {hours:?} has {remaining:.1?} left after two seconds");
     }
     release(&next.lease).await;
     release(&long).await;

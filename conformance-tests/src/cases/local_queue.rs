@@ -192,7 +192,8 @@ async fn tasks_with_different_settings_have_their_own_lease(context: CaseContext
     let holder = context.client().await;
     let lease = acquire_now(&holder, &context.request("a")).await;
     let mut calls = Vec::new();
-    for (count, label, ttl) in [(1, "short", context.ttl(30_000)), (2, "long", context.ttl(60_000))] {
+    let long = context.ttl(60_000);
+    for (count, label, ttl) in [(1, "short", context.supported_ttl(long / 2)), (2, "long", long)] {
         let lock = locks.lock(context.name("a")).label(label).ttl(ttl);
         calls.push((label, ttl, start(&lock).await));
         context.queued(&holder, "a", count).await;

@@ -166,7 +166,7 @@ async fn each_call_sets_the_time_of_its_request(context: CaseContext) {
     let Some([one, two]) = parking_clients(&context).await else { return };
     let capabilities = context.capabilities;
     let key = context.key("a");
-    let request = |seconds: u64| context.request_for("a", context.ttl(1_000 * seconds).min(capabilities.ttl.max));
+    let request = |seconds: u64| context.request_for("a", context.ttl(1_000 * seconds));
     let check = async |call: &str, request: &Request, began| {
         testing(|| Some(format!("`{call}`")), async {
             let remaining = only_holder(&two, &key).await.remaining.expect("inspect shows no remaining time");

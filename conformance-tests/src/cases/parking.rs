@@ -32,8 +32,10 @@ declare! {
     label_does_not_make_a_holder_parked [];
 }
 
-/// Longer than any case.
-const LONG: Duration = Duration::from_secs(600);
+/// Longer than any case, if the store allows that.
+fn long(context: &CaseContext) -> Duration {
+    context.ttl(600_000)
+}
 
 /// Returns a client if the backend parks locks. Otherwise, the case counts as ignored.
 pub(super) async fn parking_client(context: &CaseContext) -> Option<Client> {
@@ -64,7 +66,7 @@ pub(super) async fn parks_behind(context: &CaseContext, proxy: &Proxy, client: &
 async fn finished_job_keeps_the_lock_without_its_client(context: CaseContext) {
     let other = context.client().await;
     let locks = context.locks().await;
-    let job = |key| locks.lock(context.name(key)).at_least(LONG);
+    let job = |key| locks.lock(context.name(key)).at_least(long(&context));
     if !other.can_park() {
         return assert_eq!(job("done").try_acquire().await.expect_err("at_least").kind(), ErrorKind::Unsupported);
     }
@@ -90,6 +92,7 @@ async fn finished_job_keeps_the_lock_for_its_time(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let ttl = context.steady_ttl();
     let least = context.expiry_limit(ttl) + Duration::from_secs(1);
+    context.needs_ttl(least);
     let before = now();
     let lock = context.locks().await.lock(context.name("a")).ttl(ttl).at_least(least);
     let token = lock.run(async |held| held.token()).await.must("run");
@@ -114,7 +117,7 @@ async fn ticket_is_adopted_once_and_waiters_stay_behind(context: CaseContext) {
     let mut used = Vec::new();
     for adopters in [&[0, 0, 1][..], &[0], &[1]] {
         let token = guard.token();
-        let ticket = guard.into_ticket(LONG).await.must("into_ticket");
+        let ticket = guard.into_ticket(long(&context)).await.must("into_ticket");
         for old in &used {
             let error = clients[1].adopt(old).await.expect_err("a used ticket took the lock of a later ticket");
             assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
@@ -126,7 +129,7 @@ async fn ticket_is_adopted_once_and_waiters_stay_behind(context: CaseContext) {
         assert_eq!(won.len(), 1, "the number of clients that have adopted one ticket; the others got {lost:?}");
         guard = won.remove(0).expect("a guard");
         assert!(token <= ticket.token() && ticket.token() < guard.token(), "the token of the adopter is not larger");
-        let error = clients[0].renew_ticket(&ticket, LONG).await.expect_err("a used ticket was renewed");
+        let error = clients[0].renew_ticket(&ticket, long(&context)).await.expect_err("a used ticket was renewed");
         assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
         let holder = only_holder(&other, &context.key("a")).await;
         assert_eq!((holder.id, holder.token.unwrap_or(guard.token())), (guard.holder(), guard.token()));
@@ -144,13 +147,14 @@ async fn renewed_ticket_outlives_its_first_time(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let locks = context.locks().await;
     let short = context.steady_ttl();
+    context.needs_ttl(context.expiry_limit(short) + 2 * STALL);
     let ticket = async |key| {
         let guard = locks.lock(context.name(key)).acquire().await.must("acquire");
         guard.into_ticket(short).await.must("into_ticket")
     };
     let end = now() + short;
     let renewed = ticket("renewed").await;
-    let renewal = locks.renew_ticket(&renewed, LONG).await;
+    let renewal = locks.renew_ticket(&renewed, long(&context)).await;
     let is_used_up = renewal.as_ref().is_err_and(|error| error.kind() == ErrorKind::LeaseLost);
     check_until(end, !is_used_up, "renew_ticket did not find a new ticket");
     renewal.must("renew_ticket");
@@ -211,16 +215,17 @@ async fn dropped_calls_leave_nothing(context: CaseContext) {
     let locks: Locks = context.locks().await;
     let acquire = async |key| locks.lock(context.name(key)).acquire().await.must("acquire");
     // A store in memory answers at the first poll.
-    if let std::task::Poll::Ready(ticket) = poll!(Box::pin(acquire("ticket").await.into_ticket(LONG))) {
+    if let std::task::Poll::Ready(ticket) = poll!(Box::pin(acquire("ticket").await.into_ticket(long(&context)))) {
         drop(locks.adopt(&ticket.must("into_ticket")).await.must("adopt"));
     }
-    let ticket = acquire("adoption").await.into_ticket(LONG).await.must("into_ticket");
+    let ticket = acquire("adoption").await.into_ticket(long(&context)).await.must("into_ticket");
     drop(poll!(Box::pin(locks.adopt(&ticket))));
     // An adopter that is dropped while it waits for the steps leaves the ticket valid.
     if let Err(error) = locks.adopt(&ticket).await {
         assert_eq!(error.kind(), ErrorKind::LeaseLost, "{}", error.chain());
     }
-    if let std::task::Poll::Ready(Ok(Some(guard))) = poll!(locks.lock(context.name("job")).at_least(LONG).try_acquire())
+    if let std::task::Poll::Ready(Ok(Some(guard))) =
+        poll!(locks.lock(context.name("job")).at_least(long(&context)).try_acquire())
     {
         guard.cancel_at_least();
     }
@@ -246,6 +251,7 @@ async fn finished_job_ends_at_its_time(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let locks = context.locks().await;
     let least = Duration::from_secs(4);
+    context.needs_ttl(least);
     let job = async |key| locks.lock(context.name(key)).at_least(least).acquire().await.must("acquire");
     let (tried, awaited) = (job("tried").await, job("awaited").await);
     let over = now() + least;
@@ -271,6 +277,7 @@ async fn finished_job_ends_at_its_time_after_a_restart(context: CaseContext) {
         return;
     }
     let least = Duration::from_secs(6);
+    context.needs_ttl(least);
     let job = context.locks().await.lock(context.name("a")).at_least(least);
     let over = job.run(async |_| now() + least).await.must("run");
     sleep(least * 2 / 3).await;
@@ -284,7 +291,7 @@ async fn finished_job_is_kept_after_a_short_outage(context: CaseContext) {
     let Some(direct) = parking_client(&context).await else { return };
     let proxy = context.proxy().await;
     let locks = context.locks_through(&proxy).await;
-    let guard = guard_of(&locks.lock(context.name("a")).at_least(LONG)).await;
+    let guard = guard_of(&locks.lock(context.name("a")).at_least(long(&context))).await;
     proxy.cut().await;
     let outage = async {
         sleep(2 * OP_TIMEOUT).await;
@@ -326,10 +333,12 @@ async fn failed_ticket_leaves_nothing(context: CaseContext) {
         return ignore("the parked locks are not behind the proxy");
     }
     let ttl = context.steady_ttl();
+    // A shorter ticket would end by itself.
+    context.needs_ttl(context.expiry_limit(ttl) + PATIENCE);
     for_each_request(&context, &proxy, &[Action::LoseReply], async |round| {
         let guard = guard_of(&locks.lock(round.name()).ttl(ttl)).await;
         // The outage outlasts the lease.
-        match with_outage(round, &proxy, ttl + OP_TIMEOUT, guard.into_ticket(LONG)).await {
+        match with_outage(round, &proxy, ttl + OP_TIMEOUT, guard.into_ticket(long(&context))).await {
             // The first call of `locks` after the outage may still meet the broken connection.
             Ok(ticket) => drop(context.locks().await.adopt(&ticket).or_fail("adopt").await),
             Err(error) => round.check_error(&error),
@@ -350,7 +359,7 @@ async fn failed_adoption_leaves_nothing(context: CaseContext) {
     let owner = context.locks().await;
     for_each_request(&context, &proxy, &[Action::LoseReply], async |round| {
         let guard = owner.lock(round.name()).acquire().await.must("acquire");
-        let ticket = guard.into_ticket(LONG).await.must("into_ticket");
+        let ticket = guard.into_ticket(long(&context)).await.must("into_ticket");
         with_outage(round, &proxy, 2 * OP_TIMEOUT, locks.adopt(&ticket))
             .await
             .map_or_else(|error| round.check_error(&error), drop);
@@ -364,13 +373,14 @@ async fn failed_adoption_leaves_nothing(context: CaseContext) {
 async fn ticket_does_not_drop_at_least(context: CaseContext) {
     let Some(other) = parking_client(&context).await else { return };
     let locks = context.locks().await;
-    let job = locks.lock(context.name("a")).at_least(LONG);
-    let error = job.acquire().await.must("acquire").into_ticket(LONG).await.expect_err("a ticket has lost at_least");
+    let job = locks.lock(context.name("a")).at_least(long(&context));
+    let error =
+        job.acquire().await.must("acquire").into_ticket(long(&context)).await.expect_err("a ticket has lost at_least");
     assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{}", error.chain());
     eventually(PATIENCE, "a refused ticket frees the lock", async || is_unused(&other, &context.key("a")).await).await;
     let guard = job.acquire().await.must("acquire");
     guard.cancel_at_least();
-    let ticket = guard.into_ticket(LONG).await.must("into_ticket");
+    let ticket = guard.into_ticket(long(&context)).await.must("into_ticket");
     locks.adopt(&ticket).await.must("adopt").release().await.must("release");
 }
 

@@ -65,7 +65,9 @@ pub(crate) fn work(harness: Result<Arc<dyn Harness>, String>, order: &str) -> Ex
 }
 
 async fn add(harness: &Arc<dyn Harness>, key: &str, rounds: u32, file: &str) -> dlock_core::Result<()> {
-    let locks = Locks::builder(harness.client().await?).op_timeout(PATIENCE).build()?;
+    let client = harness.client().await?;
+    let ttl = PATIENCE.min(client.capabilities().ttl.max);
+    let locks = Locks::builder(client).ttl(ttl).op_timeout(PATIENCE).build()?;
     let failed = |error: std::io::Error| Error::new(ErrorKind::Unexpected, "can't use the file").with_source(error);
     for _ in 0..rounds {
         let guard = locks.lock(key).acquire().await?;
