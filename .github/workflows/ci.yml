@@ -42,6 +42,8 @@ jobs:
             arguments: xtask compat 5c2d6800
           - name: release 9a961fdc
             arguments: xtask compat 9a961fdc
+          - name: release fe7b3852
+            arguments: xtask compat fe7b3852
           - name: minimum Rust versions
             arguments: xtask minimum-rust
           - name: oldest dependencies

@@ -14,7 +14,10 @@ mod commit_9a961fdc;
 mod commit_a3f40433;
 #[rustfmt::skip]
 mod commit_b98f3f50;
+#[rustfmt::skip]
+mod commit_fe7b3852;
 mod hidden_9a961fdc;
+mod hidden_fe7b3852;
 
 /// A type from outside dlock, which implements dlock's traits.
 struct Outside<T>(std::marker::PhantomData<fn() -> T>);
