@@ -161,3 +161,25 @@ async fn finished_job_ends_at_its_time_after_an_election() {
     clock.sleep_until(began + Duration::from_secs(12)).await;
     assert!(job.try_run(async |_| ()).await.unwrap().is_some(), "the next run was skipped");
 }
+
+/// After 10 s of silence, the driver pings the server before the next request, and gives up after 5 s. That ends the
+/// request either just before or just after `op_timeout`, so the test has many clients.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: the clients are idle for 13 s"]
+async fn idle_client_gets_its_lock_after_a_gateway_has_forgotten_the_connection() {
+    let server = EtcdServer::start();
+    let call = async |number: u64| {
+        Clock::system().sleep(Duration::from_millis(50 * number)).await;
+        let gateway = dlock_fixtures::Relay::to(server.port());
+        let locks = Locks::new(EtcdBackend::connect(&gateway.url(&server.url()).parse()?).await?)?;
+        if number % 4 == 0 {
+            locks.lock(format!("first-{number}")).run(async |_| {}).await?;
+        }
+        Clock::system().sleep(Duration::from_secs(13)).await;
+        gateway.forget_connections();
+        locks.lock(format!("k{number}")).run(async |_| {}).await
+    };
+    let results = futures_util::future::join_all((0..24).map(call)).await;
+    let errors: Vec<_> = results.into_iter().filter_map(Result::err).map(|error| error.chain()).collect();
+    assert!(errors.is_empty(), "{errors:#?}");
+}

@@ -92,10 +92,13 @@ impl<S: SessionStore> SessionPool<S> {
     pub(super) async fn get(&self, ttl: Ttl, number: usize, answer_by: Moment) -> Result<Arc<OpenSession<S>>> {
         let opened = self.clock.timeout_at(answer_by, self.get_or_open(ttl, number)).await;
         let ready = async {
-            let session = opened.unwrap_or_else(|| {
-                // Only this connection may be dead (rule K7).
-                Err(Error::new(ErrorKind::Unavailable, "the store did not open a session in time").of_read())
-            })?;
+            let too_late = || Error::new(ErrorKind::Unavailable, "the store did not open a session in time");
+            // Whether the time limit or the driver has ended the wait, only this connection may be dead (rule K7).
+            let session = match opened {
+                None => Err(too_late().of_read()),
+                Some(Err(error)) if error.effect() == Effect::Unknown => Err(error.of_read()),
+                Some(opened) => opened,
+            }?;
             session.ensure_time_left(answer_by).await?;
             Ok(session)
         };
