@@ -299,7 +299,8 @@ impl LocksBuilder {
     /// The maximum length of a prefix, in bytes.
     pub const MAX_PREFIX_BYTES: usize = 64;
 
-    /// Sets the TTL of locks that do not set their own. The default is 30 s.
+    /// Sets the TTL of locks that do not set their own. The default is 30 s. If the store allows less, as ZooKeeper
+    /// may, the client uses the store's longest TTL, and logs one warning.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.settings.ttl = ttl;
         self

@@ -128,7 +128,7 @@ impl LockOptions {
             let message = format!("the store does not support locks in the mode \"{mode}\"; use an exclusive lock");
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
-        let ttl = Ttl::new(self.ttl.unwrap_or(self.client.store.settings.ttl))?;
+        let ttl = Ttl::new(self.ttl.unwrap_or_else(|| self.client.default_ttl()))?;
         if ttl.get() > capabilities.ttl.max {
             let longest = humantime::format_duration(capabilities.ttl.max);
             return invalid(format!("a TTL of {ttl} is too long for this store; use at most {longest}"));
@@ -146,7 +146,12 @@ impl LockOptions {
         }
         if !self.margin.is_zero() && self.margin > ttl.get() / 3 {
             let margin = humantime::format_duration(self.margin);
-            return invalid(format!("a margin of {margin} is more than a third of the TTL of {ttl}; use a longer TTL"));
+            let advice = if ttl.get() < capabilities.ttl.max {
+                "use a longer TTL"
+            } else {
+                "this store allows no longer TTL, so use a shorter margin"
+            };
+            return invalid(format!("a margin of {margin} is more than a third of the TTL of {ttl}; {advice}"));
         }
         Ok((mode, ttl))
     }

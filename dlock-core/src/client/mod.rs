@@ -58,6 +58,7 @@ use runtime::ClientRuntime;
 use scopes::Scopes;
 use settings::Settings;
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use store::Store;
@@ -78,6 +79,7 @@ pub(crate) struct Client {
     lazy: Option<LazyBackend>,
     /// Set as soon as the backend is connected.
     capabilities: OnceLock<Capabilities>,
+    has_warned_of_ttl: AtomicBool,
 }
 
 impl Client {
@@ -88,7 +90,14 @@ impl Client {
         settings: Settings,
     ) -> Self {
         let store = Arc::new(Store::new(backend, runtime, settings));
-        Self { store, scopes: Scopes::new(), queues: Arc::default(), lazy, capabilities: OnceLock::new() }
+        Self {
+            store,
+            scopes: Scopes::new(),
+            queues: Arc::default(),
+            lazy,
+            capabilities: OnceLock::new(),
+            has_warned_of_ttl: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -126,6 +135,18 @@ impl Client {
             return &Capabilities::BASE;
         }
         self.capabilities.get_or_init(|| self.store.backend.capabilities())
+    }
+
+    /// The TTL of locks that have none of their own, cut to what the store allows. A lazy client knows that limit only
+    /// after it has connected.
+    pub(crate) fn default_ttl(&self) -> Duration {
+        let configured = self.store.settings.ttl;
+        let longest = self.capabilities().ttl.max;
+        if configured > longest && !self.has_warned_of_ttl.swap(true, Ordering::Relaxed) {
+            let [configured, longest] = [configured, longest].map(humantime::format_duration);
+            tracing::warn!("the store allows no TTL above {longest}, so locks get that instead of {configured}");
+        }
+        configured.min(longest)
     }
 
     /// Converts the caller's key to the key in the store.

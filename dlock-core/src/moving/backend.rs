@@ -47,6 +47,7 @@ pub(super) async fn check_different(old: &Side, new: &Side, op_timeout: Duration
     let clock = old.backend.clock();
     let mode = if old.backend.capabilities().shared { Mode::Shared } else { Mode::Exclusive };
     let request = own_request(LockKey::new(format!("{MOVE_KEYS}probe"))?, op_timeout).with_mode(mode);
+    let request = request.with_ttl(crate::Ttl::new(crate::Ttl::DEFAULT.get().min(old.backend.capabilities().ttl.max))?);
     // A user who may only read takes no locks, and needs no check.
     let Ok(Attempt::Acquired(lease)) = old.backend.try_acquire(&request).await else { return Ok(()) };
     let seen = new.inspect(request.key(), clock.now() + op_timeout).await;

@@ -52,7 +52,11 @@ pub(super) fn add_settings(lock: &mut Lock, other: &Lock) {
     own.max_hold = own.max_hold.into_iter().chain(other.max_hold).min();
     own.margin = own.margin.max(other.margin);
     // Each margin suits its own TTL, and so also the longer one.
-    own.ttl = Some(own.ttl.unwrap_or(default_ttl).max(other.ttl.unwrap_or(default_ttl)));
+    own.ttl = match (own.ttl, other.ttl) {
+        // The default must not become the lock's own TTL, which the client would not cut to the store's limit.
+        (Some(ttl), None) | (None, Some(ttl)) if ttl <= default_ttl => None,
+        _ => own.ttl.max(other.ttl),
+    };
     own.label = own.label.take().or_else(|| other.label.clone());
     own.group = own.group.or(other.group);
 }

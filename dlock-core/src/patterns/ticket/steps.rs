@@ -42,8 +42,8 @@ impl Locks {
         let own = ticket.clone();
         let store = self.0.store.clone();
         let in_context = |error| self.0.store.in_context(error, "use", &ticket.key);
-        let ttl = store.settings.ttl.min(Ticket::STEP_TTL);
         let key = key_for(&self.0, ticket).await.map_err(in_context)?;
+        let ttl = self.0.default_ttl().min(Ticket::STEP_TTL);
         let mut steps = self.steps_of(ticket, &key).shared().ttl(ttl);
         steps.0.wait_at_most = limit;
         let step = steps.acquire().await?;
