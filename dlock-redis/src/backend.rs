@@ -200,7 +200,10 @@ impl LockBackend for RedisBackend {
                 }
                 Answer::Waiting(lock, in_front_expires_in) => {
                     if_held = IfHeld::Stay;
-                    let pause = pause(request, &lock, in_front_expires_in);
+                    let mut pause = pause(request, &lock, in_front_expires_in);
+                    if self.connection.context.unsubscribed.is_any() {
+                        pause = pause.min(polls.next().unwrap_or_default());
+                    }
                     (lock, pause)
                 }
             };

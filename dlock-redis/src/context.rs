@@ -3,6 +3,7 @@
 use crate::dialer::Dialer;
 use crate::error::{from_redis, no_answer, runtime_ended};
 use crate::releases::Releases;
+use crate::subscription::Unsubscribed;
 use dlock_core::backend::random_id;
 use dlock_core::{Clock, Effect, Moment, Result, WaiterNotifier};
 use redis::Script;
@@ -25,6 +26,7 @@ pub(crate) struct Context {
     /// The channel on which the servers notify this client's waiters.
     pub(crate) channel: String,
     pub(crate) waiters: WaiterNotifier,
+    pub(crate) unsubscribed: Unsubscribed,
     pub(crate) releases: Releases,
     /// Whether `connect` has succeeded. From then on, a server that is not fit for locks counts as an outage.
     pub(crate) has_connected: AtomicBool,
@@ -46,6 +48,7 @@ impl Context {
             is_read_only,
             channel: format!("dlock:{:016x}", random_id()),
             waiters: WaiterNotifier::default(),
+            unsubscribed: Unsubscribed::default(),
             releases: Releases::default(),
             has_connected: AtomicBool::new(false),
             has_warned_of_eviction: AtomicBool::new(false),

@@ -146,6 +146,9 @@ pub(crate) fn from_redis(error: RedisError) -> Error {
         ErrorKind::Unavailable if is_unreplicated(&error) => {
             "too few replicas have confirmed the write; start the missing replicas, or lower wait_replicas"
         }
+        ErrorKind::Unavailable if error.code() == Some("OOM") => {
+            "the server's memory is full; free some, or raise maxmemory"
+        }
         ErrorKind::Unavailable if error.code() == Some("MOVED") => {
             "the lock is on another node of a cluster; check that the user may run CLUSTER SLOTS, and that the nodes agree"
         }

@@ -32,6 +32,7 @@ mod server_info;
 mod slot_map;
 mod snapshot;
 mod socket;
+mod subscription;
 mod survey;
 mod table;
 mod tls;

@@ -7,6 +7,7 @@ use crate::heartbeat::Heartbeat;
 use crate::outbox::Outbox;
 use crate::server_info::{Hello, Info, ServerMode};
 use crate::socket::Socket;
+use crate::subscription;
 use dlock_core::{Error, HolderId, Moment, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{PushInfo, PushKind, Script, Value};
@@ -42,6 +43,8 @@ pub(crate) struct Link {
     socket: Socket,
     pub(crate) heartbeat: Arc<Heartbeat>,
     _checks: Option<AbortOnDropHandle<()>>,
+    /// Set if the server has refused the subscription.
+    _subscribing: Option<AbortOnDropHandle<()>>,
 }
 
 impl Link {
@@ -76,7 +79,10 @@ impl Link {
         );
         let server = server.map_err(from_redis)?;
         check_role(&server, connection, &context.channel).await?;
-        subscribed.map_err(from_redis)?;
+        let _subscribing = match subscribed {
+            Ok(()) => None,
+            Err(refusal) => Some(subscription::repeat_after(refusal, context, socket.connection.clone())?),
+        };
         has_commands?;
         if let Some(risk) = memory.and_then(|memory| memory.eviction_risk())
             && !context.has_warned_of_eviction.swap(true, Ordering::Relaxed)
@@ -98,6 +104,7 @@ impl Link {
             socket,
             heartbeat,
             _checks: (!context.is_read_only).then(|| AbortOnDropHandle::new(tokio::spawn(checks))),
+            _subscribing,
         })
     }
 

@@ -10,6 +10,7 @@ mod replicas;
 mod sentinel;
 mod servers;
 mod services;
+mod subscription;
 mod urls;
 
 use dlock_core::{Error, ErrorKind, LockGuard, Locks, Registry, Result};
