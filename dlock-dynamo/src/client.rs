@@ -96,6 +96,8 @@ pub(crate) fn for_locks(builder: Builder, settings: &Settings) -> (Client, Reque
     let timeouts = TimeoutConfig::builder().connect_timeout(CONNECT_TIMEOUT.min(settings.op_timeout)).build();
     let config = builder
         .time_source(signing_clock.clone())
+        // The SDK would add its own correction to that of the signing clock.
+        .disable_clock_skew_correction(true)
         .retry_config(RetryConfig::disabled())
         .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
         .timeout_config(timeouts);

@@ -1,6 +1,6 @@
 //! Converts the service's errors to [`Error`]s.
 
-use crate::schema::{RIGHTS, advice};
+use crate::schema::{KEY, RIGHTS, advice};
 use aws_sdk_dynamodb::error::{ProvideErrorMetadata, SdkError};
 use dlock_core::{Effect, Error, ErrorKind};
 use dlock_http::causes;
@@ -137,10 +137,12 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
         (ErrorKind::InvalidConfig, "ResourceNotFoundException") => {
             format!("the table does not exist, or is not active yet; {}", advice(table))
         }
-        (ErrorKind::InvalidConfig, _) => format!("the table does not have the expected keys; {}", advice(table)),
-        (ErrorKind::Unavailable, code) if is_throttled(code) => {
-            format!("the service throttles the table {table}; give the table on-demand capacity or more write units")
-        }
+        (ErrorKind::InvalidConfig, _) if is_about_the_keys(&error) => format!(
+            "the table {table:?} does not have the expected keys, which are the string {KEY} as partition key and no \
+             sort key; a table's keys can't be changed, so name a new table in the URL, and run `dlock init`"
+        ),
+        (ErrorKind::InvalidConfig, _) => "the service refused the request as invalid".to_owned(),
+        (ErrorKind::Unavailable, code) if is_throttled(code) => explain_throttling(&error, table),
         (ErrorKind::Unavailable, _) if is_connection_refused(&error) => {
             "the service did not answer; check the endpoint, and the proxy if HTTP_PROXY is set".to_owned()
         }
@@ -151,6 +153,42 @@ pub(crate) fn from_sdk<E: ServiceError>(error: SdkError<E>, was_sent: bool, tabl
     let is_missing = code(&error) == "ResourceNotFoundException";
     let error = Error::new(kind, message).with_effect(effect).with_source(text_of(&error));
     if is_missing { error.not_set_up() } else { error }
+}
+
+/// Whether the body of the service's reply contains one of these texts.
+fn says<E>(error: &SdkError<E>, texts: &[&str]) -> bool {
+    let body = error.raw_response().and_then(|reply| reply.body().bytes()).unwrap_or_default();
+    let body = String::from_utf8_lossy(body);
+    texts.iter().any(|text| body.contains(text))
+}
+
+/// All invalid requests have the same code, so only the text shows that the table has other keys.
+fn is_about_the_keys<E>(error: &SdkError<E>) -> bool {
+    const TEXTS: [&str; 5] = [
+        "key element does not match",
+        "Missing the key",
+        "Type mismatch for key",
+        "number of conditions on the keys",
+        "required keys was not given",
+    ];
+    says(error, &TEXTS)
+}
+
+fn explain_throttling<E: ServiceError>(error: &SdkError<E>, table: &str) -> String {
+    let advice = match code(error) {
+        "TransactionConflictException" | "ReplicatedWriteConflictException" => {
+            return format!("another transaction or region is writing this item of the table {table}; try again");
+        }
+        _ if says(error, &["KeyRangeThroughputExceeded", "hot key"]) => {
+            "if that goes on, one key is too busy for its partition, so spread the work over more locks"
+        }
+        code if code == "RequestLimitExceeded" || says(error, &["AccountLimitExceeded"]) => {
+            "ask AWS to raise the account's throughput quota"
+        }
+        _ if says(error, &["MaxOnDemandThroughputExceeded"]) => "raise the table's maximum on-demand throughput",
+        _ => "if one lock is very busy, spread the work over more locks, and otherwise raise the table's capacity",
+    };
+    format!("the service throttles the table {table}; {advice}")
 }
 
 /// Joins the messages from the error, its sources and the service's reply, in that order.

@@ -292,3 +292,65 @@ async fn a_machine_with_a_wrong_clock_signs_with_the_services_time() {
     assert!(error.to_string().contains("clock"), "{error}");
     assert!(proxy.take_log().len() <= 2);
 }
+
+/// Reads a time such as `20260131T235959Z`, and returns its seconds since 1970.
+fn seconds_of(signed: &str) -> i64 {
+    use aws_sdk_dynamodb::primitives::{DateTime, DateTimeFormat};
+    let mut text = signed.to_owned();
+    for (at, separator) in [(13, ':'), (11, ':'), (6, '-'), (4, '-')] {
+        text.insert(at, separator);
+    }
+    DateTime::from_str(&text, DateTimeFormat::DateTime).unwrap().secs()
+}
+
+#[tokio::test]
+async fn service_that_checks_each_signature_refuses_a_wrong_clock_only_once() {
+    let (server, ..) = set_up("").await;
+    for service_ahead in [-3_600, 3_600, -20 * 60, 86_400] {
+        let proxy = Proxy::start(server.port());
+        proxy.set_ahead(service_ahead);
+        let refusals = Arc::new(AtomicUsize::new(0));
+        let counted = refusals.clone();
+        proxy.act(move |request| {
+            let now = aws_sdk_dynamodb::primitives::DateTime::from(std::time::SystemTime::now()).secs();
+            if (seconds_of(&request.signed) - now - service_ahead).abs() <= 5 * 60 {
+                return Action::Pass;
+            }
+            counted.fetch_add(1, Ordering::SeqCst);
+            Action::Refuse(400, "InvalidSignatureException")
+        });
+        let locks = connect(&format!("{}&op_timeout=30s", proxy.url())).await;
+        for _ in 0..3 {
+            locks.lock(format!("k{service_ahead}")).run(async |_| {}).await.unwrap();
+        }
+        assert_eq!(refusals.load(Ordering::SeqCst), 1, "the service is {service_ahead} s ahead");
+    }
+}
+
+#[tokio::test]
+async fn advice_fits_the_reason_of_a_refusal() {
+    let (_server, proxy, _, _) = set_up("").await;
+    let hot_key = r#""message":"Throughput exceeds the current capacity. Check if you have a hot key""#;
+    let key_range = r#""ThrottlingReasons":[{"reason":"TableWriteKeyRangeThroughputExceeded"}]"#;
+    let maximum = r#""throttlingReasons":[{"reason":"TableWriteMaxOnDemandThroughputExceeded"}]"#;
+    let too_large = r#""message":"Item size has exceeded the maximum allowed size""#;
+    let other_keys = r#""message":"The provided key element does not match the schema""#;
+    let nothing = r#""message":"refused""#;
+    let backend = Registry::new().with(dlock_dynamo::driver());
+    let backend = backend.connect_backend(&proxy.url().parse().unwrap()).await.unwrap();
+    for (code, fields, advice) in [
+        ("ThrottlingException", hot_key, "one key is too busy"),
+        ("ProvisionedThroughputExceededException", key_range, "one key is too busy"),
+        ("ProvisionedThroughputExceededException", nothing, "otherwise raise the table's capacity"),
+        ("ThrottlingException", maximum, "maximum on-demand throughput"),
+        ("RequestLimitExceeded", nothing, "account's throughput quota"),
+        ("TransactionConflictException", nothing, "another transaction"),
+        ("ValidationException", too_large, "refused the request as invalid"),
+        ("ValidationException", other_keys, "expected keys"),
+    ] {
+        proxy.act(move |_| Action::RefuseWith(code, fields));
+        let request = Request::new(LockKey::new("k").unwrap()).with_op_timeout(Duration::from_millis(500));
+        let error = backend.try_acquire(&request).await.unwrap_err().to_string();
+        assert!(error.contains(advice), "{code} {fields}: {error}");
+    }
+}

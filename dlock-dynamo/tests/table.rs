@@ -48,9 +48,12 @@ async fn a_table_with_another_key_is_an_error() {
     let key = KeySchemaElement::builder().attribute_name("id").key_type(KeyType::Hash);
     let create = raw(&server.endpoint()).create_table().table_name("locks").billing_mode(BillingMode::PayPerRequest);
     create.attribute_definitions(attribute.build().unwrap()).key_schema(key.build().unwrap()).send().await.unwrap();
-    let error = connect(&server.url()).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
-    assert!(error.to_string().contains("expected keys"), "{}", error.chain());
+    for url in [server.url(), server.url() + "&create=true"] {
+        let error = connect(&url).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
+        let message = error.to_string();
+        assert!(message.contains("expected keys") && !message.contains("create=true"), "{}", error.chain());
+    }
 }
 
 #[tokio::test]

@@ -18,6 +18,8 @@ pub(crate) enum Action {
     Pass,
     /// Replies with this status and code, without forwarding the request.
     Refuse(u16, &'static str),
+    /// Like `Refuse` with the status 400, and with these further fields of the JSON body.
+    RefuseWith(&'static str, &'static str),
     /// Forwards the request, but sends no reply.
     LoseReply,
     /// Forwards the request twice, and returns the second reply.
@@ -59,6 +61,10 @@ impl Proxy {
                     r#"{{"__type":"com.amazonaws.dynamodb.v20120810#{code}","message":"refused by the test"}}"#
                 );
                 HttpAction::dated_reply(status, "application/x-amz-json-1.0", body)
+            }
+            Action::RefuseWith(code, fields) => {
+                let body = format!(r#"{{"__type":"com.amazonaws.dynamodb.v20120810#{code}",{fields}}}"#);
+                HttpAction::dated_reply(400, "application/x-amz-json-1.0", body)
             }
             Action::LoseReply => HttpAction::LoseReply,
             Action::Twice => HttpAction::Twice,
