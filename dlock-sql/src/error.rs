@@ -195,6 +195,12 @@ pub(crate) enum Caller {
 /// `create` is the SQL that creates the table.
 pub(crate) fn explain(error: sqlx::Error, caller: Caller, table: &str, create: &str) -> Error {
     let (problem, effect) = classify(&error);
+    // The pool keeps trying while the server is down, starting or full. Its error names only its own time limit.
+    if matches!(error, sqlx::Error::PoolTimedOut) {
+        let message = "the database accepted no connection in time; check that the server is running, that the URL has \
+                       its host and port, and that it has not reached max_connections";
+        return Error::new(problem.kind(), message).with_effect(effect);
+    }
     let io = if let sqlx::Error::Io(error) = &error { Some(error.kind()) } else { None };
     let message = match problem {
         Problem::Login if mysql_number(&error) == Some(3159) => {

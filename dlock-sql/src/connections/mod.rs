@@ -201,8 +201,9 @@ impl<DB: Dialect> Connections<DB> {
             let is_healthy = self.answers.load(Ordering::Relaxed) != answers_before;
             return Err(if is_healthy { pool_exhausted() } else { self.no_connection() });
         };
-        // The application may use all of its pool. Report that before the caller's own time limit hides the cause.
-        let borrow_by = if self.login.is_none() { answer_by - answer_by.since(start_by) / 2 } else { answer_by };
+        // The server may be down, or the application may use all of its pool. Report that before the caller's own time
+        // limit hides the cause. On a slow line, dlock's own pool needs most of the time to connect.
+        let borrow_by = answer_by - if self.login.is_none() { time / 8 } else { time / 20 };
         let borrowed = self.borrow(borrow_by).await?;
         let sent = clock.now();
         if self.login.is_none() {
