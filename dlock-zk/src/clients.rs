@@ -1,7 +1,6 @@
 //! [`Clients`]: the settings for new sessions, and one session that has no locks.
 
 use crate::config::Settings;
-use crate::error::from_zk;
 use dlock_core::Result;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +33,11 @@ impl Clients {
         // Servers that have lost their data accept a new session, but hang up on the old one until the driver gives it up.
         match self.settings.connect(self.longest).await {
             Ok(client) => Ok(spare.insert(Arc::new(client)).clone()),
-            // The old session waits until a server is back.
-            Err(error) => spare.clone().filter(|client| !client.state().is_terminated()).ok_or_else(|| from_zk(error)),
+            Err(error) => match &*spare {
+                // The old session waits until a server is back.
+                Some(old) if !old.state().is_terminated() => Ok(old.clone()),
+                _ => Err(self.settings.explain(error).await),
+            },
         }
     }
 

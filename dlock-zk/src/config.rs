@@ -1,6 +1,8 @@
 //! [`Settings`]: the settings that a URL contains.
 
-use dlock_core::{Config, Error, Result, StoreUrl};
+use crate::error::from_zk;
+use crate::refusal;
+use dlock_core::{Config, Error, Host, Result, StoreUrl};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,6 +22,8 @@ const SHORTEST_TTL_WITH_COPIES: Duration = Duration::from_secs(20);
 
 pub(crate) struct Settings {
     connector: Connector,
+    servers: Vec<Host>,
+    /// The servers, as the driver reads them.
     hosts: String,
     /// Whether the last attempt to connect has failed.
     has_failed: AtomicBool,
@@ -80,6 +84,7 @@ impl Settings {
         let op_timeout = Config::op_timeout_of(url)?;
         Ok(Self {
             connector,
+            servers: url.hosts().to_vec(),
             hosts: hosts.join(","),
             has_failed: AtomicBool::new(false),
             root: root(url.path())?,
@@ -119,13 +124,24 @@ impl Settings {
         self.reload();
         let connector = self.connector.clone().with_session_timeout(timeout);
         let silence = if self.hosts.contains(',') {
-            share_of_one_server(connection_timeout(timeout, self.op_timeout))
+            patience_with_one_of_several(timeout, self.op_timeout)
         } else {
             patience_with_only_server(timeout, self.op_timeout)
         };
         let client = connector.with_connection_timeout(silence).connect(hosts).await;
         self.has_failed.store(client.is_err(), Ordering::Relaxed);
         client
+    }
+
+    /// Converts the error of a failed attempt to connect.
+    pub(crate) async fn explain(&self, error: zookeeper_client::Error) -> Error {
+        let cause = if error == zookeeper_client::Error::NoHosts { self.ask_why().await } else { None };
+        cause.unwrap_or_else(|| from_zk(error))
+    }
+
+    /// Asks the servers why the client has no connection.
+    pub(crate) async fn ask_why(&self) -> Option<Error> {
+        refusal::ask_why(&self.servers).await
     }
 
     pub(crate) fn options(&self, mode: CreateMode) -> CreateOptions<'static> {
@@ -147,10 +163,11 @@ fn patience_with_only_server(ttl: Duration, op_timeout: Duration) -> Duration {
     (op_timeout / 3 * 4).min(*CONNECTION_TIMEOUT_RANGE.end()).min(ttl / 20 * 9).max(connection_timeout(ttl, op_timeout))
 }
 
-/// After a silence, the driver shuffles the hosts, and may wait for the same server again. So the time for one connection must be enough
-/// for three: the one that has become silent, a second one to that server, and one to a healthy server.
-fn share_of_one_server(timeout: Duration) -> Duration {
-    (timeout / 3).max(timeout.min(*CONNECTION_TIMEOUT_RANGE.start()))
+/// A slow disk makes every server silent, also while it opens a session, so the client waits for most of `op_timeout`.
+/// The rest lets a new client try a second server. After a silence, the driver shuffles the hosts, and may wait for the
+/// same server again. Both waits must fit into the two thirds of the TTL that a session has before its keep-alive.
+fn patience_with_one_of_several(ttl: Duration, op_timeout: Duration) -> Duration {
+    (op_timeout * 2 / 3).min(ttl / 5).max(*CONNECTION_TIMEOUT_RANGE.start()).min(connection_timeout(ttl, op_timeout))
 }
 
 fn root(path: &str) -> Result<String> {
@@ -200,6 +217,17 @@ mod tests {
                 millis(expected),
                 "{ttl} and {op_timeout} ms"
             );
+        }
+    }
+
+    #[test]
+    fn one_of_several_servers_gets_most_of_op_timeout_unless_the_ttl_is_short() {
+        let millis = Duration::from_millis;
+        for (ttl, op_timeout, expected) in
+            [(30_000, 5_000, 3_333), (10_000, 5_000, 2_000), (30_000, 15_000, 6_000), (2_000, 5_000, 500)]
+        {
+            let patience = patience_with_one_of_several(millis(ttl), millis(op_timeout));
+            assert_eq!(patience.as_millis(), expected, "{ttl} and {op_timeout} ms");
         }
     }
 

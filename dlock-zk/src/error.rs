@@ -37,6 +37,10 @@ pub(crate) fn from_zk(error: Zk) -> Error {
         (ErrorKind::Unavailable, Zk::NoHosts) => {
             "no server accepts a connection; check the hosts in the URL, and whether this machine has reached the servers' maxClientCnxns"
         }
+        (ErrorKind::Unavailable, Zk::NotReadOnly) => READ_ONLY,
+        (ErrorKind::Unavailable, Zk::Throttled) => {
+            "the server is overloaded, and has throttled the request; try again, or reduce the server's load"
+        }
         (ErrorKind::Unavailable, Zk::Timeout) => "the server did not answer in time",
         (ErrorKind::Unavailable, Zk::SessionExpired | Zk::ClientClosed) => "the session with the server has ended",
         (ErrorKind::Unavailable, _) => "the connection to the server was lost",
@@ -46,6 +50,9 @@ pub(crate) fn from_zk(error: Zk) -> Error {
     };
     Error::new(kind, message).with_effect(effect).with_source(error)
 }
+
+pub(crate) const READ_ONLY: &str = "the server is in read-only mode, because it reaches too few of the others; check \
+    that most servers are running and can reach each other";
 
 const NOT_A_FOLDER: &str = "another client has an ephemeral node where the lock's folder should be; that may be its lock, \
     which dlock can't share, so use another key, and hold both locks for as long as that client runs";
@@ -58,6 +65,14 @@ pub(crate) fn not_a_folder() -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refused_request_is_not_called_a_lost_connection() {
+        for (error, words) in [(Zk::Throttled, "throttled"), (Zk::NotReadOnly, "read-only mode")] {
+            let message = from_zk(error).to_string();
+            assert!(message.contains(words) && !message.contains("connection"), "{message}");
+        }
+    }
 
     #[test]
     fn each_error_has_its_kind_and_effect() {

@@ -66,6 +66,21 @@ pub(crate) async fn in_use(client: &Client, root: &str, keys: &[LockKey]) -> Res
     Ok(try_join_all(reads).await?.concat())
 }
 
+/// Returns the paths whose nodes don't exist.
+pub(crate) async fn missing<'a>(client: &Client, paths: &'a [String]) -> Result<Vec<&'a String>, Zk> {
+    let mut reads = Vec::new();
+    for paths in paths.chunks(READ_AT_ONCE) {
+        let mut reader = client.new_multi_reader();
+        for path in paths {
+            reader.add_get_children(path)?;
+        }
+        reads.push(async move { reader.commit().await });
+    }
+    let nodes = paths.iter().zip(try_join_all(reads).await?.into_iter().flatten());
+    let missing = nodes.filter(|(_, node)| matches!(node, MultiReadResult::Error { err: Zk::NoNode }));
+    Ok(missing.map(|(path, _)| path).collect())
+}
+
 /// Fails if the data of a node shows a newer format. A waiter sees such data only when it sets its watches.
 pub(crate) fn check_format<'a>(entries: &[QueueEntry], data: impl Iterator<Item = &'a [u8]>) -> Result<()> {
     let with_data =

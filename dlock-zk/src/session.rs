@@ -15,7 +15,6 @@ use std::fmt;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::runtime::Handle;
 use zookeeper_client::{Client, CreateMode, Error as Zk, SessionState, StateWatcher};
 
 /// A ZooKeeper session.
@@ -39,14 +38,14 @@ const DISCONNECTED: Duration = Duration::from_secs(1);
 const MOST_WATCHES: usize = 16;
 
 impl ZkSession {
-    pub(crate) fn new(client: Client, runtime: Handle) -> Self {
+    pub(crate) fn new(client: Client, watches: Watches) -> Self {
         Self {
             id: client.session_id().0,
             states: client.state_watcher(),
             client: Mutex::new(Some(Arc::new(client))),
             last_zxid: AtomicI64::new(0),
             forgotten: Cancel::new(),
-            watches: Watches::new(runtime),
+            watches,
         }
     }
 
@@ -112,7 +111,7 @@ impl ZkSession {
     }
 
     /// Waits while the driver reconnects. The driver would hold a request back, which would then seem to be unanswered (rule K7).
-    pub(crate) async fn connected_within(&self, limit: Duration) -> Result<()> {
+    pub(crate) async fn connected_within(&self, op_timeout: Duration, settings: &Settings) -> Result<()> {
         let mut states = self.states.clone();
         let connected = async move {
             while states.state() == SessionState::Disconnected {
@@ -120,9 +119,12 @@ impl ZkSession {
             }
         };
         let clock = Clock::system();
-        let connected = clock.timeout_at(clock.now() + limit, connected).await;
-        connected
-            .ok_or_else(|| Error::new(ErrorKind::Unavailable, "no server accepts the connection; check the servers"))
+        if clock.timeout_at(clock.now() + op_timeout / 10 * 9, connected).await.is_some() {
+            return Ok(());
+        }
+        let cause = clock.timeout_at(clock.now() + op_timeout / 20, Box::pin(settings.ask_why())).await.flatten();
+        let unknown = || Error::new(ErrorKind::Unavailable, "no server accepts the connection; check the servers");
+        Err(cause.unwrap_or_else(unknown))
     }
 
     /// Resolves when the session has no connection.

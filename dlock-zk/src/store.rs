@@ -4,13 +4,14 @@ use crate::clients::Clients;
 use crate::config::{PORT, Settings};
 use crate::containers::Containers;
 use crate::counter::restart_counter;
-use crate::election::{is_any_electing, is_no_leader, no_leader};
 use crate::error::from_zk;
 use crate::folders::{delete, in_use, latest_children, leave, read_folder, read_labels, read_latest};
 use crate::names::{entry, folder, is_past_the_counter, prefix};
 use crate::notes::Notes;
+use crate::refusal::is_no_leader;
 use crate::session::ZkSession;
 use crate::table::{REFUSED, TABLE};
+use crate::watches::Watches;
 use async_trait::async_trait;
 use dlock_core::backend::{NoteStore, Process, retry_connect};
 use dlock_core::session::{EntryMetadata, Queue, QueueEntry, SessionBackend, SessionStore, TryEnqueue};
@@ -22,6 +23,7 @@ use futures_core::future::BoxFuture;
 use futures_util::future::{OptionFuture, join, join3};
 use std::collections::HashSet;
 use std::fmt;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 use zookeeper_client::{Client, CreateMode, Error as Zk};
@@ -60,7 +62,8 @@ pub fn driver() -> Driver {
 
 /// Stores lock queues and sessions in ZooKeeper.
 ///
-/// The server raises a TTL below `minSessionTimeout`, and dlock refuses one above `maxSessionTimeout`.
+/// The server raises a TTL below `minSessionTimeout`. dlock cuts the client's TTL to `maxSessionTimeout`, and refuses a
+/// lock whose own TTL is longer.
 ///
 /// A session holds nodes whose paths have 500 kB in all, such as 5,000 locks with keys of 20 bytes. For more, the client opens further
 /// sessions, each with its own connection.
@@ -86,6 +89,8 @@ pub struct ZkStore {
     clients: Arc<Clients>,
     notes: Notes,
     containers: Arc<Containers>,
+    /// Whether a server has refused a recursive watch.
+    must_poll: Arc<AtomicBool>,
     /// The locks whose folders probably exist, and until when.
     recent: Mutex<(Moment, HashSet<LockKey>)>,
 }
@@ -270,8 +275,8 @@ impl SessionStore for ZkStore {
         let attempt = || async {
             // The server caps this TTL at its maximum session timeout.
             let client = match settings.connect(Ttl::MAX_DURATION).await {
-                Err(Zk::NoHosts) if is_any_electing(url).await => return Err(no_leader()),
-                client => client.map_err(from_zk)?,
+                Ok(client) => client,
+                Err(error) => return Err(settings.explain(error).await),
             };
             // Check that the server supports `list_ephemerals`, which was added in ZooKeeper 3.6.
             client.list_ephemerals(&settings.root).await.map_err(from_zk)?;
@@ -284,6 +289,7 @@ impl SessionStore for ZkStore {
             notes: Notes(clients.clone()),
             clients,
             containers: Arc::default(),
+            must_poll: Arc::default(),
             recent: Mutex::new((Moment::MIN, HashSet::new())),
         })
     }
@@ -296,10 +302,15 @@ impl SessionStore for ZkStore {
         let settings = &self.clients.settings;
         let clock = dlock_core::Clock::system();
         // The driver itself repeats refused connections. Fail before dlock-core takes that for an unanswered request (rule K7).
-        let connected =
-            clock.timeout_at(clock.now() + settings.op_timeout / 20 * 19, settings.connect_for_locks(ttl)).await;
+        let connect = async {
+            match settings.connect_for_locks(ttl).await {
+                Ok(client) => Ok(client),
+                Err(error) => Err(settings.explain(error).await),
+            }
+        };
+        let connected = clock.timeout_at(clock.now() + settings.op_timeout / 20 * 19, connect).await;
         let too_late = || Error::new(ErrorKind::Unavailable, "no server answered in time; check the servers");
-        let client = connected.ok_or_else(too_late)?.map_err(from_zk)?;
+        let client = connected.ok_or_else(too_late)??;
         let granted = client.session_timeout();
         if granted < ttl {
             let message = format!(
@@ -308,7 +319,7 @@ impl SessionStore for ZkStore {
             );
             return Err(Error::new(ErrorKind::InvalidConfig, message));
         }
-        let session = ZkSession::new(client, tokio::runtime::Handle::current());
+        let session = ZkSession::new(client, Watches::new(tokio::runtime::Handle::current(), self.must_poll.clone()));
         tokio::spawn(
             self.containers.clone().sweep(Arc::downgrade(&session.client()?), self.clients.settings.op_timeout),
         );
@@ -348,7 +359,7 @@ impl SessionStore for ZkStore {
     }
 
     async fn enqueue(&self, session: &ZkSession, request: &Request, is_repeated: bool) -> Result<(QueueEntry, Queue)> {
-        session.connected_within(request.op_timeout() / 10 * 9).await?;
+        session.connected_within(request.op_timeout(), &self.clients.settings).await?;
         let mut found = if is_repeated { self.find(session, request).await? } else { None };
         loop {
             let (own, queue) = match found.take() {

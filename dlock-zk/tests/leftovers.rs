@@ -96,7 +96,7 @@ async fn attempts_during_a_release_leave_no_nodes() {
     let raw = raw(&server).await;
     let clients = [client(&server).await, client(&server).await, client(&server).await];
     // Use a long TTL, so that the test ends before the clients clean up unneeded nodes.
-    let ttl = Duration::from_secs(60);
+    let ttl = Duration::from_secs(40);
     for round in 0..200 {
         let key = format!("k{round}");
         let guard = holder.lock(&key).ttl(ttl).acquire().await.unwrap();

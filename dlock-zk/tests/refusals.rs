@@ -87,3 +87,19 @@ async fn error_names_the_limit_of_connections_per_address() {
     let error = ZkBackend::connect(&url).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("maxClientCnxns"), "{error}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_in_read_only_mode_is_named() {
+    // The other two members never start.
+    let member = |id| format!("server.{id}=127.0.0.1:{}:{}\n", Peer::free().port, Peer::free().port);
+    let members: String = (0..3).map(member).collect();
+    let server = ZooKeeperServer::start_with(&format!("-Dreadonlymode.enabled=true\n{members}"));
+    let url = server.url().parse().unwrap();
+    // A call fails in other ways while the server changes its mode, or if the machine is busy.
+    support::eventually("the error names the mode", async || {
+        let error = ZkBackend::connect(&url).await.unwrap_err();
+        println!("{error}");
+        error.is_retryable() && error.to_string().contains("read-only mode")
+    })
+    .await;
+}

@@ -95,7 +95,7 @@ async fn listing_reads_empty_folders_in_batches() {
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_run_again_soon_after_the_server_has_lost_its_data() {
     let mut server = ZooKeeperServer::start();
-    let locks = connect(&format!("{}?ttl=60s", server.url())).await;
+    let locks = connect(&format!("{}?ttl=40s", server.url())).await;
     let run = async |id: u32| {
         locks.job("report").once_for(id.to_string()).run(async |_| Ok::<_, dlock_core::Error>(())).await.is_ok()
     };
@@ -190,7 +190,7 @@ async fn clients_work_again_after_an_outage_longer_than_the_ttl() {
 async fn new_key_takes_two_round_trips_also_after_silence() {
     let server = ZooKeeperServer::start();
     let relay = Relay::slow(server.port(), Duration::from_millis(40));
-    let url = relay.url(&server.url()) + "?ttl=60s&op_timeout=30s";
+    let url = relay.url(&server.url()) + "?ttl=40s&op_timeout=30s";
     let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&url).await.unwrap();
     locks.lock("first").acquire().await.unwrap().release().await.unwrap();
     for silence in [Duration::ZERO, Duration::from_millis(1_300)] {
@@ -229,7 +229,7 @@ async fn folder_that_was_removed_just_after_its_use_is_created_again() {
 async fn reconnect_loses_no_lock_and_no_watch() {
     let server = ZooKeeperServer::start();
     let relay = Relay::to(server.port());
-    let locks = connect(&format!("{}?ttl=60s&{PATIENT}", relay.url(&server.url()))).await;
+    let locks = connect(&format!("{}?ttl=40s&{PATIENT}", relay.url(&server.url()))).await;
     let (count, width) = if dlock_fixtures::is_full() { (4_000, 6) } else { (600, 240) };
     let key = |number: usize| format!("orders/{number:0>width$}");
     let mut guards = try_join_all((0..count).map(|number| locks.lock(key(number)).acquire())).await.unwrap();

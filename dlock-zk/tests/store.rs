@@ -13,3 +13,5 @@ mod permits;
 mod refusals;
 #[path = "session.rs"]
 mod session;
+#[path = "watches.rs"]
+mod watches;
