@@ -48,7 +48,7 @@ def test_other_client_of_the_store_is_refused_unless_the_lock_was_broken(url, lo
     assert is_unused(locks, "k")
 
     def work():
-        with dlocks.connect(url) as other, locks.lock("k", ttl=60):
+        with dlocks.connect(url) as other, locks.lock("k", ttl=40):
             break_lock(other, "k")
             other.lock("k").acquire().release()
 
