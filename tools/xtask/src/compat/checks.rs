@@ -35,6 +35,9 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("spawned job takes over a killed run", Needs::SpawnedJobs, spawned::killed_run_is_taken_over),
     ("pause and retry", Needs::Orders, jobs::pause_and_retry),
     ("crontab keeps its key and its pause", Needs::Orders, crontab::line_keeps_its_key_and_its_pause),
+    ("overlapping line starts each time once", Needs::LineOptions, crontab::overlapping_line_starts_each_time_once),
+    ("timeout and late limit a line", Needs::LineOptions, crontab::timeout_and_late_limit_a_line),
+    ("removed line is retired after the rollout", Needs::LineOptions, crontab::removed_line_is_retired),
     ("move out of the store", Needs::Moves, moves::out_of_the_store),
     ("move into the store", Needs::Moves, moves::into_the_store),
     ("notes move out of the store", Needs::Jobs, moves::notes_out_of_the_store),
@@ -60,6 +63,8 @@ pub(super) enum Needs {
     SpawnedJobs,
     /// Pauses, retries, crontabs and mixed permits, which came with the same release.
     Orders,
+    /// The options `overlap`, `late` and `timeout` of a crontab, and retired lines, which came with the same release.
+    LineOptions,
 }
 
 impl Needs {
@@ -73,6 +78,7 @@ impl Needs {
                 Some("the earlier release's command has no replica beside it")
             }
             Self::Orders if code(&["cron", "--help"])? != Some(0) => Some("the earlier release lacks this feature"),
+            Self::LineOptions if !crontab::has_line_options(old)? => Some("the earlier release lacks this feature"),
             Self::Steps if Self::Jobs.lack(old)?.is_some() => Some("the earlier release has no steps"),
             Self::Steps => Self::Parking.lack(old)?,
             Self::Parking if code(&["acquire", "--help"])? != Some(0) => Some("the earlier release parks no locks"),
