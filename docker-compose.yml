@@ -3,12 +3,11 @@
 #   docker compose up -d redis
 #   dlock run --url redis://127.0.0.1:6379 demo -- echo "I have the lock"
 #
-# Tests don't use these servers: `cargo xtask test` starts its own.
+# The servers have their default settings, apart from addresses, passwords and NATS's JetStream. Tests start their own
+# servers, and `cargo xtask servers --stock` starts such servers without Docker.
 services:
   redis: # redis://127.0.0.1:6379
-    image: redis:7
-    # With another policy, Redis may delete locks when its memory is full.
-    command: redis-server --maxmemory-policy noeviction
+    image: redis:8
     ports: ["127.0.0.1:6379:6379"]
 
   valkey: # valkey://127.0.0.1:6389
@@ -17,7 +16,7 @@ services:
 
   # The servers of each deployment share one container, so that they name each other by addresses that also work on the host.
   redis-cluster: # redis://127.0.0.1:7001
-    image: redis:7
+    image: redis:8
     command:
       - bash
       - -c
@@ -32,7 +31,7 @@ services:
     ports: ["127.0.0.1:7001-7006:7001-7006"]
 
   redis-sentinel: # redis+sentinel://127.0.0.1:26379,127.0.0.1:26380,127.0.0.1:26381/locks?wait_replicas=2
-    image: redis:7
+    image: redis:8
     command:
       - bash
       - -c

@@ -14,6 +14,9 @@ pub(crate) struct Servers {
     /// Use the servers that are installed, and build nothing
     #[arg(long)]
     no_install: bool,
+    /// Give the servers their default settings, instead of those for tests
+    #[arg(long)]
+    stock: bool,
     /// Run this command for each store, with DLOCK_URL set, and then stop the servers
     #[arg(last = true)]
     command: Vec<String>,
@@ -31,7 +34,8 @@ pub(crate) fn servers(options: &Servers) -> TaskResult {
             build_programs()?;
         }
     }
-    let servers: Vec<_> = stores.iter().map(|store| (store.name, store.start())).collect();
+    let start = if options.stock { Store::start_stock } else { Store::start };
+    let servers: Vec<_> = stores.iter().map(|store| (store.name, start(store))).collect();
     if let [program, arguments @ ..] = options.command.as_slice() {
         return servers
             .iter()

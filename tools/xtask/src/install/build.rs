@@ -73,6 +73,25 @@ pub(crate) fn build_etcd_server() -> TaskResult<PathBuf> {
     Ok(root().join("target/etcd-server/etcd"))
 }
 
+/// Downloads a current ZooKeeper server with Maven, and returns its class path.
+pub(crate) fn install_zookeeper_server() -> TaskResult<PathBuf> {
+    const COPY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
+    let project = root().join("testing/fixtures/zookeeper-server/pom.xml");
+    let text = std::fs::read_to_string(&project).map_err(at(&project))?;
+    let folder = root().join("target/versions/zookeeper");
+    unless_done(&folder.join("installed"), &text, || {
+        super::provide_all(&["mvn"])?;
+        // The jars of an earlier version must not stay in the class path.
+        if folder.exists() {
+            std::fs::remove_dir_all(&folder).map_err(at(&folder))?;
+        }
+        let mut maven = Command::new(needed("mvn"));
+        maven.args(["--quiet", "--batch-mode", COPY, "--file"]).arg(&project);
+        run(maven.arg(format!("-DoutputDirectory={}", folder.display())))
+    })?;
+    Ok(folder.join("*"))
+}
+
 fn install_azurite() -> TaskResult {
     const PACKAGE: &str = "azurite@3.35.0";
     let folder = root().join("target/azurite");

@@ -4,7 +4,7 @@ mod build;
 
 #[cfg(feature = "bench")]
 pub(crate) use build::venv;
-pub(crate) use build::{build_etcd_server, build_programs, built_program};
+pub(crate) use build::{build_etcd_server, build_programs, built_program, install_zookeeper_server};
 
 use crate::shell::{TaskResult, cargo, interrupted, is_ci, root, run, succeeds};
 use dlock_fixtures::{Store, program};
@@ -40,6 +40,7 @@ const PACKAGED: &[Packaged] = &[
     packaged("protoc", &["protobuf-compiler", "libprotobuf-dev"], Some("libprotobuf")),
     packaged("zookeeper.jar", &["zookeeper"], None),
     packaged("java", &["default-jre-headless"], None),
+    packaged("mvn", &["maven"], None),
     packaged("libfaketimeMT.so.1", &["faketime"], None),
     packaged("openssl", &["openssl"], Some("openssl")),
     packaged("python3", &["python3-venv"], None),

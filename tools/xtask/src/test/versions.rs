@@ -3,7 +3,7 @@
 use super::run::Job;
 use super::workspace::Built;
 use super::{Test, test_command};
-use crate::install::{build_etcd_server, conda_in};
+use crate::install::{build_etcd_server, conda_in, install_zookeeper_server};
 use crate::shell::{TaskResult, root};
 use dlock_fixtures::program_variable;
 use std::path::PathBuf;
@@ -79,7 +79,34 @@ const VERSIONS: &[Version] = &[
         name: "etcd-3.6",
         replaces: "etcd",
         install: build_etcd_server,
-        full: &[("dlock-etcd/conformance", Part::Whole), ("dlock-etcd/security", Part::Whole)],
+        full: &[
+            ("dlock-etcd/conformance", Part::Whole),
+            ("dlock-etcd/security", Part::Whole),
+            ("dlock-cli/stock", Part::Tests(&["etcd::"])),
+        ],
+        short: &[],
+    },
+    Version {
+        name: "redis-8",
+        replaces: "redis-server",
+        install: || conda(&["redis-server=8.8.0"], "redis-server"),
+        full: &[
+            ("dlock-redis/conformance", Part::Whole),
+            ("dlock-redis/deployments", Part::Whole),
+            ("dlock-redis/store", Part::Whole),
+            ("dlock-cli/stock", Part::Tests(&["redis::"])),
+        ],
+        short: &[("dlock-redis/deployments", Part::Tests(&["subscription::"]))],
+    },
+    Version {
+        name: "zookeeper-3.9",
+        replaces: "zookeeper.jar",
+        install: install_zookeeper_server,
+        full: &[
+            ("dlock-zk/conformance", Part::Whole),
+            ("dlock-zk/store", Part::Whole),
+            ("dlock-cli/stock", Part::Tests(&["zookeeper::"])),
+        ],
         short: &[],
     },
 ];
