@@ -112,19 +112,21 @@ impl ZkSession {
 
     /// Waits while the driver reconnects. The driver would hold a request back, which would then seem to be unanswered (rule K7).
     pub(crate) async fn connected_within(&self, op_timeout: Duration, settings: &Settings) -> Result<()> {
-        let mut states = self.states.clone();
-        let connected = async move {
-            while states.state() == SessionState::Disconnected {
-                states.changed().await;
-            }
-        };
         let clock = Clock::system();
-        if clock.timeout_at(clock.now() + op_timeout / 10 * 9, connected).await.is_some() {
+        if clock.timeout_at(clock.now() + op_timeout / 10 * 9, self.reconnected()).await.is_some() {
             return Ok(());
         }
         let cause = clock.timeout_at(clock.now() + op_timeout / 20, Box::pin(settings.ask_why())).await.flatten();
         let unknown = || Error::new(ErrorKind::Unavailable, "no server accepts the connection; check the servers");
         Err(cause.unwrap_or_else(unknown))
+    }
+
+    /// Resolves when the session has a connection, or has ended.
+    pub(crate) async fn reconnected(&self) {
+        let mut states = self.states.clone();
+        while states.state() == SessionState::Disconnected {
+            states.changed().await;
+        }
     }
 
     /// Resolves when the session has no connection.

@@ -197,6 +197,23 @@ impl ZkStore {
         Ok(None)
     }
 
+    /// Returns the request's node and the queue. Creates the node, unless an earlier request has done that.
+    async fn add_node(&self, session: &ZkSession, request: &Request, is_repeated: bool) -> Result<(QueueEntry, Queue)> {
+        let mut found = if is_repeated { self.find(session, request).await? } else { None };
+        loop {
+            let (own, queue) = match found.take() {
+                Some(found) => found,
+                None => self.create(session, request).await?,
+            };
+            if !is_past_the_counter(&own.name) {
+                return Ok((own, queue));
+            }
+            let client = session.client()?;
+            delete(&client, &own).await.map_err(|error| error.with_effect(Effect::Unknown))?;
+            restart_counter(&client, &self.folder(request.key())).await?;
+        }
+    }
+
     /// Checks whether this request got the lock, and deletes its node if it did not.
     async fn hold_or_leave(
         &self,
@@ -360,19 +377,15 @@ impl SessionStore for ZkStore {
 
     async fn enqueue(&self, session: &ZkSession, request: &Request, is_repeated: bool) -> Result<(QueueEntry, Queue)> {
         session.connected_within(request.op_timeout(), &self.clients.settings).await?;
-        let mut found = if is_repeated { self.find(session, request).await? } else { None };
-        loop {
-            let (own, queue) = match found.take() {
-                Some(found) => found,
-                None => self.create(session, request).await?,
-            };
-            if !is_past_the_counter(&own.name) {
-                return Ok((own, queue));
-            }
-            let client = session.client()?;
-            delete(&client, &own).await.map_err(|error| error.with_effect(Effect::Unknown))?;
-            restart_counter(&client, &self.folder(request.key())).await?;
+        let clock = Clock::system();
+        let sent = clock.now();
+        let added = self.add_node(session, request, is_repeated).await;
+        // The driver has left a silent server, and may wait for the same one again. If that outlasts `op_timeout`, the
+        // request must count as unanswered, so that a call which waits gets its second try (rule K7).
+        if added.is_err() && clock.now().since(sent) >= request.op_timeout() / 5 {
+            session.reconnected().await;
         }
+        added
     }
 
     async fn try_enqueue(&self, session: &ZkSession, request: &Request, is_repeated: bool) -> Result<TryEnqueue> {

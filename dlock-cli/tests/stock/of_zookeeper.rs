@@ -55,6 +55,10 @@ fn ensemble(disk: Option<&SlowDisk>) -> (Vec<ZooKeeperServer>, TestStore) {
     (servers, TestStore { url: format!("zk://{}", hosts.join(",")), ..TestStore::local() })
 }
 
+fn pause_follower(servers: &[ZooKeeperServer]) {
+    servers.iter().find(|server| server.four_letter_command("srvr").contains("Mode: follower")).unwrap().pause();
+}
+
 /// Starts commands that hold a lock each until their input is closed.
 fn holders(store: &TestStore, name: &str, count: usize) -> Vec<Child> {
     let script = format!("echo {name} >> $J; exec cat");
@@ -104,10 +108,33 @@ fn hung_follower_costs_no_command_and_no_lock() {
     let (servers, store) = ensemble(None);
     let staying = holders(&store, "stays", 12);
     let leaving = holders(&store, "leaves", 12);
-    servers.iter().find(|server| server.four_letter_command("srvr").contains("Mode: follower")).unwrap().pause();
+    pause_follower(&servers);
     let begun = Instant::now();
     expect_clean_end(leaving);
     println!("the last holder had released its lock after {:.1?}", begun.elapsed());
     run_commands_for_a_ttl(&store, &["--try"]);
     expect_clean_end(staying);
+}
+
+/// A ninth of the clients use the follower, and then try it once more, which takes longer than `op_timeout`.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: starts an ensemble, and waits for a follower twice"]
+async fn call_that_waits_outlasts_a_hung_follower() {
+    let (servers, store) = ensemble(None);
+    let mut clients = Vec::new();
+    for _ in 0..36 {
+        let locks = dlocks::connect(&store.url).await.unwrap();
+        locks.lock("first").run(async |_| {}).await.unwrap();
+        clients.push(locks);
+    }
+    pause_follower(&servers);
+    let begun = Instant::now();
+    let acquire = async |(number, locks): (usize, &dlocks::Locks)| {
+        let guard = locks.lock(format!("k{number}")).acquire().await.unwrap_or_else(|error| panic!("{error}"));
+        (begun.elapsed().as_millis(), guard)
+    };
+    let acquired = futures_util::future::join_all(clients.iter().enumerate().map(acquire)).await;
+    let mut times: Vec<_> = acquired.iter().map(|(time, _)| *time).collect();
+    times.sort_unstable();
+    println!("the clients had their locks after these milliseconds: {times:?}");
 }
