@@ -6,6 +6,7 @@ mod config;
 mod connection;
 mod diagnosis;
 mod error;
+pub mod fence;
 mod login;
 mod names;
 mod notes;
