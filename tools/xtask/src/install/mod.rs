@@ -71,7 +71,7 @@ pub(crate) struct Install {
 
 /// `cargo xtask install`: installs and builds the servers of all stores.
 pub(crate) fn install(options: &Install) -> TaskResult {
-    let missing = provide_with(&programs_of(Store::each()), options.yes || is_ci())?;
+    let missing = provide(&programs_of(Store::each()), options.yes)?;
     require(&missing)?;
     build_programs()
 }
@@ -82,13 +82,13 @@ pub(crate) fn programs_of<'a>(stores: impl IntoIterator<Item = &'a Store>) -> Ve
 }
 
 /// Installs and builds as many of these programs as this user can. Returns the programs that are still missing.
-pub(crate) fn provide(programs: &[&'static str]) -> TaskResult<Vec<&'static str>> {
-    provide_with(programs, is_ci())
+pub(crate) fn provide(programs: &[&'static str], has_agreed: bool) -> TaskResult<Vec<&'static str>> {
+    provide_with(programs, has_agreed || is_ci())
 }
 
 /// Like [`provide`], but fails if a program is still missing.
 pub(crate) fn provide_all(programs: &[&'static str]) -> TaskResult {
-    require(&provide(programs)?)
+    require(&provide(programs, false)?)
 }
 
 fn require(missing: &[&str]) -> TaskResult {

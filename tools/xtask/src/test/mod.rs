@@ -38,6 +38,9 @@ pub(crate) struct Test {
     /// Also check the Python package, which may install Debian packages as root
     #[arg(long, conflicts_with = "package")]
     python: bool,
+    /// Install system packages without asking
+    #[arg(short, long)]
+    yes: bool,
     /// Don't repeat a test that was too slow
     #[arg(long)]
     strict: bool,
@@ -135,7 +138,7 @@ pub(crate) fn test(mut options: Test) -> TaskResult {
     if options.full && options.selects_package("dlock-cli") {
         programs.extend(["prometheus", "promtool"]);
     }
-    let missing = provide(&programs)?;
+    let missing = provide(&programs, options.yes)?;
     let selection = workspace.select(!missing.contains(&"protoc"), programs.contains(&"firestore-server"));
     let built = selection.build(options)?;
 
