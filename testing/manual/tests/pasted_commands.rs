@@ -91,6 +91,10 @@ impl Reader {
             if introduction.contains("Put the first program into `src/main.rs`") {
                 self.save_program(blocks(&page)[0].code);
             }
+            if code.starts_with("cargo xtask test") {
+                // The run that has started this test has the same tests.
+                continue;
+            }
             if introduction.contains("In the clone") {
                 printed += &self.paste(&format!("(cd ~/dlock\n{code})"));
             } else if language == "sh" {
