@@ -44,6 +44,11 @@ impl Log {
 struct Collector;
 
 impl<S: Subscriber> Layer<S> for Collector {
+    /// Python has no use for spans.
+    fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
+        !metadata.is_span()
+    }
+
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut message = String::new();
         let mut fields = String::new();

@@ -2,6 +2,7 @@
 
 use super::guard::LockGuard;
 use super::options::{CheckedLock, LockOptions};
+use super::spans::WaitSpan;
 use crate::client::call::Call;
 use crate::client::machine::timed_out;
 use crate::client::queue::LocalQueue;
@@ -20,6 +21,7 @@ pub struct Acquire {
     future: BoxFuture<Result<LockGuard>>,
     queue: QueueOfCall,
     at_least: Option<Duration>,
+    span: WaitSpan,
 }
 
 enum QueueOfCall {
@@ -44,14 +46,17 @@ pub struct TryAcquire {
     call: Call<Option<LockGuard>>,
     /// It starts only when the caller gets the guard, because a dropped call must leave nothing behind.
     at_least: Option<Duration>,
+    /// Outside `call`, which goes on in the background if the caller drops it.
+    span: WaitSpan,
 }
 
 impl Future for TryAcquire {
     type Output = Result<Option<LockGuard>>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let at_least = self.at_least;
-        Pin::new(&mut self.call).poll(context).map_ok(|guard| guard.inspect(|guard| guard.start_at_least(at_least)))
+        let Self { call, at_least, span } = &mut *self;
+        let polled = span.poll(|| Pin::new(call).poll(context), Option::as_ref);
+        polled.map_ok(|guard| guard.inspect(|guard| guard.start_at_least(*at_least)))
     }
 }
 
@@ -82,8 +87,9 @@ impl Future for Acquire {
         {
             runtime.check()?;
         }
-        let at_least = self.at_least;
-        self.future.as_mut().poll(context).map(|guard| guard.inspect(|guard| guard.start_at_least(at_least)))
+        let Self { future, at_least, span, .. } = &mut *self;
+        let polled = span.poll(|| future.as_mut().poll(context), |guard| Some(guard));
+        polled.map(|guard| guard.inspect(|guard| guard.start_at_least(*at_least)))
     }
 }
 
@@ -103,18 +109,20 @@ pub(crate) fn expired_too_often() -> Error {
 
 pub(super) fn acquire(options: &LockOptions) -> Acquire {
     let at_least = options.at_least;
+    let span = WaitSpan::new(options);
     if !options.client.is_connected() {
         let queue = Arc::new(OnceLock::new());
         let future = Box::pin(connect_and_wait(options.clone(), queue.clone()));
-        return Acquire { future, queue: QueueOfCall::Later(queue), at_least };
+        return Acquire { future, queue: QueueOfCall::Later(queue), at_least, span };
     }
     match options.check() {
         Ok(lock) => {
             let queue = QueueOfCall::Known(Some(lock.queue.clone()));
-            Acquire { future: Box::pin(wait(lock, options.wait_at_most)), queue, at_least }
+            Acquire { future: Box::pin(wait(lock, options.wait_at_most)), queue, at_least, span }
         }
         Err(error) => {
-            Acquire { future: Box::pin(std::future::ready(Err(error))), queue: QueueOfCall::Known(None), at_least }
+            let future = Box::pin(std::future::ready(Err(error)));
+            Acquire { future, queue: QueueOfCall::Known(None), at_least, span }
         }
     }
 }
@@ -163,6 +171,7 @@ async fn wait_in_queue(lock: &CheckedLock, limit: Option<Duration>) -> Result<Lo
 pub(super) fn try_acquire(options: &LockOptions) -> TryAcquire {
     let store = &options.client.store;
     let at_least = options.at_least;
+    let span = WaitSpan::new(options);
     let options = options.clone();
     let call = store.calls.call(async move {
         if !options.client.is_connected() {
@@ -173,7 +182,7 @@ pub(super) fn try_acquire(options: &LockOptions) -> TryAcquire {
         let attempt = try_once(lock).await.map_err(|error| options.client.store.in_context(error, "acquire", &key))?;
         Ok(attempt.ok())
     });
-    TryAcquire { call, at_least }
+    TryAcquire { call, at_least, span }
 }
 
 /// If others hold the lock, returns what the store knows of them.

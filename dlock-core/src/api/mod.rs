@@ -7,3 +7,4 @@ pub(crate) mod lock;
 pub(crate) mod locks;
 pub(crate) mod options;
 mod purpose;
+pub(crate) mod spans;

@@ -1,6 +1,7 @@
 //! Elections without an async runtime.
 
 use super::{Items, LockGuard, Locks, block_on};
+use crate::api::spans;
 use crate::client::runtime::ClientRuntime;
 use crate::patterns::election::{Term, log_resignation};
 use crate::{Held, Leader, Result};
@@ -64,7 +65,7 @@ impl Election {
         let address = address.into();
         loop {
             let term = self.campaign(&address)?;
-            let output = body(term.held());
+            let output = spans::term(&term).in_scope(|| body(term.held()));
             if term.is_valid() {
                 log_resignation(term.resign());
                 return Ok(output);

@@ -1,6 +1,7 @@
 //! Jobs without an async runtime.
 
 use super::{Items, Locks, block_on, log_dropped};
+use crate::api::spans;
 use crate::client::runtime::ClientRuntime;
 use crate::jobs::internal::spawn_uninterrupted;
 use crate::jobs::job::{outcome, verdict};
@@ -93,7 +94,7 @@ impl Job {
             Ok(guard) => guard,
             Err(skipped) => return Ok(skipped),
         };
-        let output = catch_unwind(AssertUnwindSafe(|| body(guard.held())));
+        let output = catch_unwind(AssertUnwindSafe(|| spans::job(&guard).in_scope(|| body(guard.held()))));
         let kept = guard.check();
         let (state, detail) = verdict(&output);
         let _logged = block_on(runtime, guard.end(state, detail));
@@ -125,7 +126,8 @@ impl Job {
         let on_thread = move |held| {
             let work = work.clone();
             let (send, ended) = tokio::sync::oneshot::channel();
-            let call = move || locked(&work)(held).map_err(|error| format!("{error:#}"));
+            let span = tracing::Span::current();
+            let call = move || span.in_scope(|| locked(&work)(held)).map_err(|error| format!("{error:#}"));
             let thread = std::thread::Builder::new().name("dlock-job".to_owned());
             let started = thread.spawn(move || drop(send.send(catch_unwind(AssertUnwindSafe(call)))));
             async move {

@@ -40,6 +40,7 @@ use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::Instrument;
 
 /// Runs a future on the client's runtime, and blocks this thread until it ends. The thread needs no executor, so it may also belong to
 /// some other runtime.
@@ -48,6 +49,7 @@ fn block_on<T: Send + 'static>(
     future: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
     runtime.check()?;
+    let future = future.in_current_span();
     let (send, mut result) = tokio::sync::oneshot::channel();
     // A blocking channel for each `T` would take long to compile. So this one only closes when the task ends.
     let (running, ended) = std::sync::mpsc::channel::<()>();

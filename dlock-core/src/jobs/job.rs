@@ -7,6 +7,7 @@ use super::notes::JobNotes;
 use super::report::Report;
 use super::rules::{Replica, Rules};
 use crate::api::body::until_lost;
+use crate::api::spans;
 use crate::backend::{Note, random_id};
 use crate::patterns::into_lock::check_client;
 use crate::types::label;
@@ -22,6 +23,7 @@ use futures_util::TryFutureExt;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tracing::Instrument;
 
 impl Locks {
     /// Returns the job with this key, or with this exclusive [`Lock`] and its settings. The store records each run, so that the work
@@ -253,11 +255,12 @@ impl Job {
             };
             let lost = guard.lost();
             let held = guard.held();
+            let span = spans::job(&held);
             let body = |held| {
                 guard.start();
                 body(held)
             };
-            let output = until_lost(lost, body, held).await;
+            let output = until_lost(lost, body, held).instrument(span).await;
             let kept = guard.check();
             let (state, detail) = output.as_ref().map_or((RunState::Cancelled, ""), verdict);
             let _logged = guard.end(state, detail).await;

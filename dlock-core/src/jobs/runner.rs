@@ -7,6 +7,7 @@ use super::notes::JobNotes;
 use super::plan::Check;
 use super::rules::{Replica, Seen};
 use super::timetable::{State, Wait};
+use crate::api::spans;
 use crate::flow::retry::{Stake, Verdict};
 use crate::patterns::background::{Control, Ended, Work};
 use crate::time::backoff::jitter;
@@ -337,7 +338,7 @@ impl Runner {
             guard.start();
         }
         let ended = {
-            let mut work = std::pin::pin!(self.control.work(&mut self.work, held));
+            let mut work = std::pin::pin!(self.control.work(&mut self.work, held, spans::job(&guard)));
             match clock.timeout_at(overdue_at, &mut work).await {
                 Some(ended) => ended,
                 None => {

@@ -10,6 +10,7 @@ use std::future::pending;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
 
 #[derive(Clone, Debug)]
 pub(crate) enum State {
@@ -181,13 +182,13 @@ impl Control {
         }
     }
 
-    /// Calls the work once, unless the lock is already lost.
-    pub(crate) async fn work(&self, work: &mut Work, held: Held) -> Ended {
+    /// Calls the work once, in `span`, unless the lock is already lost.
+    pub(crate) async fn work(&self, work: &mut Work, held: Held, span: Span) -> Ended {
         self.report.send_replace(State::Working(held.clone()));
         let watched = held.clone();
         let may_be_dropped = work.may_be_dropped || !held.is_valid();
         let lost = async move { if may_be_dropped { watched.lost().await } else { pending().await } };
-        let ended = self.abort.run_until_cancelled(until_lost(lost, &mut work.call, held)).await;
+        let ended = self.abort.run_until_cancelled(until_lost(lost, &mut work.call, held).instrument(span)).await;
         self.report.send_replace(State::Waiting);
         match ended {
             Some(Ok(Ok(End::Succeeded))) => Ended::Returned,

@@ -2,6 +2,7 @@
 
 use super::background::{Control, Ended, State, Task, Work};
 use super::election::log_resignation;
+use crate::api::spans;
 use crate::time::backoff::jitter;
 use crate::{Clock, Election, Error, ErrorKind, FencingToken, Held, Result};
 use futures_util::FutureExt;
@@ -107,7 +108,7 @@ impl Election {
             let term = term?;
             let began = clock.now();
             term.set_resigning(control.stop.clone());
-            let error = match control.work(work, term.held()).await {
+            let error = match control.work(work, term.held(), spans::term(&term)).await {
                 Ended::Failed { log: error, .. } => error,
                 Ended::Panicked if on_failure == OnFailure::Campaign => "the work panicked".to_owned(),
                 Ended::Panicked => {

@@ -1,6 +1,7 @@
 //! [`Election`]: one leader among many processes.
 
 use crate::api::body::until_lost;
+use crate::api::spans;
 use crate::backend::random_id;
 use crate::client::metrics::ClientMetrics;
 use crate::flow::retry::{Stake, Verdict};
@@ -18,6 +19,7 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tracing::Instrument;
 
 impl Locks {
     /// Returns the election with this key. The leader is the holder of the exclusive lock with that key, and its address is the label.
@@ -164,7 +166,8 @@ impl Election {
         async move {
             loop {
                 let term = this.campaign(address.clone()).await?;
-                let Ok(output) = until_lost(term.lost(), &mut body, term.held()).await else { continue };
+                let work = until_lost(term.lost(), &mut body, term.held());
+                let Ok(output) = work.instrument(spans::term(&term)).await else { continue };
                 // A body that has seen the loss may have returned because of it.
                 if !term.was_loss_seen() || output.is_err() {
                     log_resignation(term.resign().await);
