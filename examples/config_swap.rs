@@ -13,8 +13,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("{config:?}"); // the output does not contain the password
 
     let locks = dlocks::registry().connect_with(&config).await?;
-    let first = locks.lock("migration").acquire().await?;
-    let waiter = tokio::spawn(locks.lock("migration").acquire());
+    let first = locks.lock("invoices/42").acquire().await?;
+    let waiter = tokio::spawn(locks.lock("invoices/42").acquire());
     let token = first.token();
     first.release().await?;
     let second = waiter.await??;

@@ -11,17 +11,27 @@ async fn price(locks: &Locks) -> dlocks::Result<u64> {
     if let Some(price) = CACHE.get() {
         return Ok(*price);
     }
-    let fill = async |_| {
-        // Another request may have filled the cache while this one waited.
-        if let Some(price) = CACHE.get() {
-            return *price;
-        }
-        println!("computing the price");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-        CACHE.set(42).expect("only one request computes the price");
-        42
-    };
-    locks.lock("cache/price").wait_at_most(Duration::from_secs(30)).run(fill).await
+    let lock = locks.lock("cache/price").wait_at_most(Duration::from_secs(30));
+    if let Some(price) = lock.try_run(|_| fill()).await? {
+        return Ok(price);
+    }
+    // Another request is computing. Shared locks are granted together, so its waiters don't pass one by one.
+    if let Some(price) = lock.clone().shared().run(async |_| CACHE.get()).await? {
+        return Ok(*price);
+    }
+    // That request has failed or crashed. Trying again could meet other readers for ever, so wait in the queue.
+    lock.run(|_| fill()).await
+}
+
+async fn fill() -> u64 {
+    // Another request may have filled the cache since this one looked.
+    if let Some(price) = CACHE.get() {
+        return *price;
+    }
+    println!("computing the price");
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    CACHE.set(42).expect("only one request computes the price");
+    42
 }
 
 #[tokio::main]

@@ -1,5 +1,6 @@
 //! dlock lets programs on several machines take turns, run a scheduled job once, or elect a leader. The same code runs on Redis, etcd,
-//! ZooKeeper, DynamoDB, PostgreSQL and [other stores](#stores), and a URL selects the store.
+//! ZooKeeper, DynamoDB, PostgreSQL and [other stores](#stores). A URL selects the store, or a [`Config`] in your
+//! service's configuration file.
 //!
 //! ```
 //! type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -34,8 +35,9 @@
 //! | let a few callers in at once | [`Lock::permits`], [`Lock::shared`] or [`Locks::any`] | [limit concurrency](manual::limit_concurrency) |
 //! | refuse the late write of a former holder | [`Held::token`] and [`fence`] | [protect data](manual::protect_data) |
 //! | hand a held lock to another process | [`LockGuard::into_ticket`] | [run a pipeline](manual::run_a_pipeline) |
+//! | let operators choose the store | [`Config`], then [`Registry::connect_with`] | [configure the store](manual::configure_the_store) |
 //! | test without a server | `memory:` and [`Clock::manual`] | [test your code](manual::test_your_code) |
-//! | get logs and metrics | `tracing`, and the feature `metrics` | [monitor](manual::monitor) |
+//! | get traces, logs and metrics | `tracing`, and the feature `metrics` | [monitor](manual::monitor) |
 //! | switch from another library | both locks, for one rollout | [replace your lock](manual::replace_your_lock) |
 //! | change the store while clients run | [`StoreMove`] | [change the store](manual::change_the_store) |
 //! | hold several locks at once | [`Locks::all`], or [`Locks::scope`] for nested locks | |
@@ -63,7 +65,8 @@
 //! # Stores
 //!
 //! Each store except `memory:` needs a cargo feature. The feature adds a module, whose page says how to log in and what the store's
-//! failures do. The manual lists the [parameters of the URLs](manual::urls), and [compares the stores](manual::stores).
+//! failures do. The manual lists the [parameters of the URLs](manual::urls), and says
+//! [what changes with the store](manual::stores#what-changes-with-the-store).
 //!
 //! | store | URL | feature | module |
 //! |---|---|---|---|
@@ -89,8 +92,8 @@
 //! feature `full` enables these and all stores except `mongo`. `etcd` and `full` need `protoc`. The stores use ring for TLS, unless you
 //! choose [another crypto provider](manual::stores#crypto-providers).
 //!
-//! To use your own pool, client or credentials, see [`registry`]. To add a store, implement [`backend::LockBackend`] and
-//! [`backend::Lease`], and prove it with the conformance suite, `dlock-conformance`.
+//! [`registry`] lists the stores that can use your own pool, client or credentials. To add a store, implement
+//! [`backend::LockBackend`] and [`backend::Lease`], and prove it with the conformance suite, `dlock-conformance`.
 
 pub mod blocking;
 pub mod manual;
@@ -165,9 +168,20 @@ pub async fn connect(url: &str) -> Result<Locks> {
 
 /// Returns a registry with all stores whose cargo features are enabled.
 ///
-/// Most programs call [`connect`] instead. To use your own pool, client or credentials, add the store's `driver_with(…)` with
-/// [`Registry::with`], and connect through the registry. A backend's own `connect(&url)` does not apply the client's parameters, such as
-/// `prefix` and `ttl`.
+/// With a URL, most programs call [`connect`] instead. With a [`Config`], call [`Registry::connect_with`].
+///
+/// Some stores can use your own pool, client or credentials. Add their module's `driver_with(…)` with
+/// [`Registry::with`], and connect through the registry:
+///
+/// | module | `driver_with` takes your |
+/// |---|---|
+/// | `sql` | pool |
+/// | `redis`, `dynamo`, `mongo` | client |
+/// | `firestore`, `cosmos`, `object` | credentials |
+///
+/// The other stores, such as etcd and ZooKeeper, have no `driver_with`. Their URL sets the login and TLS.
+///
+/// A backend's own `connect(&url)` does not apply the client's parameters, such as `prefix` and `ttl`.
 pub fn registry() -> Registry {
     let drivers: Vec<Driver> = vec![
         #[cfg(all(feature = "local", unix))]

@@ -152,6 +152,9 @@ impl Lock {
 
     /// Like [`run_fallible`](Self::run_fallible), but returns `None` without running `body` if others hold the lock.
     ///
+    /// A replica that calls just after the release runs `body` again. For work that must happen only once, use a
+    /// [job](crate::Locks::job).
+    ///
     /// # Cancel safety
     /// The same as for [`run`](Self::run).
     ///

@@ -257,9 +257,9 @@ impl Held {
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
     /// let five_minutes = std::time::Duration::from_secs(300);
-    /// let guard = locks.lock("import").max_hold(five_minutes).acquire().await?;
-    /// for file in ["a.csv", "b.csv"] {
-    ///     println!("importing {file}");
+    /// let guard = locks.lock("invoices/42").max_hold(five_minutes).acquire().await?;
+    /// for file in ["a.pdf", "b.pdf"] {
+    ///     println!("attaching {file}");
     ///     guard.extend_max_hold(five_minutes)?;
     /// }
     /// # Ok(())

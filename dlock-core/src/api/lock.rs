@@ -17,8 +17,9 @@ use std::time::Duration;
 /// |---|---|
 /// | wait for the lock, and run work that can fail | [`run_fallible`](Lock::run_fallible) |
 /// | do the same with work that can't fail | [`run`](Lock::run) |
-/// | skip the work if the lock is held | [`try_run_fallible`](Lock::try_run_fallible) or [`try_run`](Lock::try_run) |
+/// | skip the work while another caller holds the lock | [`try_run_fallible`](Lock::try_run_fallible) or [`try_run`](Lock::try_run) |
 /// | get a guard, and watch for a loss yourself | [`acquire`](Lock::acquire) or [`try_acquire`](Lock::try_acquire) |
+/// | do the work only once, however many replicas call | [`Locks::job`](crate::Locks::job), and no `Lock` |
 /// | limit the wait | [`wait_at_most`](Lock::wait_at_most) |
 /// | allow several holders | [`permits`](Lock::permits) or [`shared`](Lock::shared) |
 #[derive(Clone, Debug)]
@@ -124,6 +125,7 @@ impl Lock {
     }
 
     /// Limits how long [`acquire`](Lock::acquire) waits while others hold the lock. By default, there is no limit.
+    /// [`try_acquire`](Lock::try_acquire) and [`try_run`](Lock::try_run) never wait, and ignore this setting.
     ///
     /// A limit of zero means one attempt, which may take up to `op_timeout`. With any other limit, the store has at least 250 ms for
     /// its first answer, so that a slow link is not taken for an outage.
@@ -134,11 +136,11 @@ impl Lock {
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # use std::time::Duration;
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// let _held = locks.lock("invoices/42").label("the nightly job").acquire().await?;
+    /// let _held = locks.lock("invoices/42").label("worker 7").acquire().await?;
     /// let lock = locks.lock("invoices/42").wait_at_most(Duration::from_millis(10));
     /// let error = lock.acquire().await.unwrap_err();
     /// assert_eq!(error.kind(), dlocks::ErrorKind::TimedOut);
-    /// assert!(error.to_string().contains("the nightly job"));
+    /// assert!(error.to_string().contains("worker 7"));
     /// # Ok(())
     /// # }
     /// ```
@@ -195,13 +197,13 @@ impl Lock {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// let nightly = locks.lock("nightly").at_least(std::time::Duration::from_secs(300));
-    /// let job = async |held: dlocks::Held| send_report().await.inspect_err(|_| held.cancel_at_least());
-    /// assert!(nightly.try_run(job).await?.is_some());
-    /// assert!(nightly.try_run(job).await?.is_none()); // a machine whose timer is late
+    /// // At most one alert in five minutes, however many replicas notice the problem.
+    /// let alerts = locks.lock("alerts/disk-full").at_least(std::time::Duration::from_secs(300));
+    /// assert!(alerts.try_run_fallible(send_alert).await?.is_some());
+    /// assert!(alerts.try_run_fallible(send_alert).await?.is_none());
     /// # Ok(())
     /// # }
-    /// # async fn send_report() -> std::io::Result<()> { Ok(()) }
+    /// # async fn send_alert(_: dlocks::Held) -> dlocks::Result<()> { Ok(()) }
     /// ```
     pub fn at_least(mut self, time: Duration) -> Self {
         self.0.at_least = Some(time);
@@ -240,8 +242,9 @@ impl Lock {
     /// # Errors
     /// - [`TimedOut`](crate::ErrorKind::TimedOut): the call did not get the lock within [`wait_at_most`](Lock::wait_at_most).
     ///   [`Error::lock_info`](crate::Error::lock_info) shows who holds the lock.
-    /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store did not reply within `op_timeout`. If the call already has an entry
-    ///   in the store's queue, the time limit is [`LocksBuilder::outage`](crate::LocksBuilder::outage) instead.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable): the store has failed for `op_timeout`. If the store is silent,
+    ///   the call takes twice that time, because it tries once more. If the call already has an entry in the store's
+    ///   queue, the time limit is [`LocksBuilder::outage`](crate::LocksBuilder::outage) instead.
     /// - [`InvalidKey`](crate::ErrorKind::InvalidKey), [`InvalidConfig`](crate::ErrorKind::InvalidConfig) and
     ///   [`Unsupported`](crate::ErrorKind::Unsupported): the key or a setting is invalid, or the store does not support a setting.
     /// - [`Unauthorized`](crate::ErrorKind::Unauthorized): the store has refused the call. If it has served this client before, the
@@ -253,14 +256,21 @@ impl Lock {
 
     /// Acquires the lock if it is currently free, and returns `None` otherwise.
     ///
+    /// The call never waits, even with [`wait_at_most`](Lock::wait_at_most). To wait for a limited time, as with
+    /// Redisson's `tryLock(waitTime)`, call [`acquire`](Lock::acquire) and handle `TimedOut`.
+    ///
+    /// **This does not make work happen once.** A replica that calls just after the release gets the lock too. For
+    /// scheduled work, use a [job](crate::Locks::job).
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// let lock = locks.lock("nightly-job");
-    /// if let Some(guard) = lock.try_acquire().await? {
-    ///     assert!(lock.try_acquire().await?.is_none());
+    /// if let Some(guard) = locks.lock("invoices/42").try_acquire().await? {
+    ///     println!("adding a line to the invoice");
     ///     guard.release().await?;
+    /// } else {
+    ///     println!("somebody else is editing the invoice; try again later");
     /// }
     /// # Ok(())
     /// # }
@@ -271,7 +281,8 @@ impl Lock {
     /// but no longer polled may get the lock and block others.
     ///
     /// # Errors
-    /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`.
+    /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`. A silent store fails it after one
+    /// `op_timeout`.
     pub fn try_acquire(&self) -> TryAcquire {
         acquire::try_acquire(&self.0)
     }
@@ -313,11 +324,28 @@ impl Lock {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), dlock_core::Error> {
     /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
-    /// let done = locks.lock("nightly-job").try_run(async |_held| clean_up().await).await?;
-    /// println!("{}", if done.is_some() { "cleaned up" } else { "another machine does it" });
+    /// let added = locks.lock("invoices/42").try_run(async |_held| add_line().await).await?;
+    /// if added.is_none() {
+    ///     println!("somebody else is editing the invoice; try again later");
+    /// }
     /// # Ok(())
     /// # }
-    /// # async fn clean_up() {}
+    /// # async fn add_line() {}
+    /// ```
+    ///
+    /// **This does not make work happen once.** A replica that calls just after the release runs `body` again. If a
+    /// scheduler calls you on every replica, use a [job](crate::Locks::job), which remembers its success:
+    ///
+    /// ```
+    /// # use dlock_core as dlocks;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), dlock_core::Error> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let every_night = std::time::Duration::from_secs(24 * 3_600); // from midnight to midnight, in UTC
+    /// let _outcome = locks.job("report").once_per(every_night).run(send_report).await?;
+    /// # Ok(())
+    /// # }
+    /// # async fn send_report(_: dlocks::Held) -> dlocks::Result<()> { Ok(()) }
     /// ```
     ///
     /// # Cancel safety

@@ -15,6 +15,12 @@ use std::time::Duration;
 
 /// A client for one store. It creates [`Lock`]s and renews them while they are held. Clones are cheap and refer to the same client.
 ///
+/// | to … | call |
+/// |---|---|
+/// | let every caller work, one at a time | [`lock`](Locks::lock) |
+/// | do work once per period or id, on one of several replicas | [`job`](Locks::job) |
+/// | keep one replica in charge | [`election`](Locks::election) |
+///
 /// The client renews its locks on the tokio runtime in which it was created. After this runtime has shut down, held locks expire,
 /// and the client can't acquire new ones. Guards and futures can be dropped anywhere, even outside a runtime. See
 /// [`LocksBuilder::own_thread`] for a client that does not depend on the program's runtime.
@@ -164,8 +170,8 @@ impl Locks {
     /// Takes the lock away from a holder, or sends a waiter to the end of the queue. Returns `false` if no holder or waiter has
     /// this id.
     ///
-    /// The old holder may continue its work until its next renewal. Before you break a lock, use [`Locks::inspect`] to see who
-    /// holds it.
+    /// The old holder may continue its work until its next renewal. A paused process that has already got its turn may
+    /// even begin its work after this call. Before you break a lock, use [`Locks::inspect`] to see who holds it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -336,7 +342,8 @@ impl LocksBuilder {
     }
 
     /// Lets a call with [`wait_at_most`](Lock::wait_at_most) retry until its time limit, even if the store fails before the call is
-    /// queued, as during a failover. By default, such a call returns [`Unavailable`](crate::ErrorKind::Unavailable) after `op_timeout`.
+    /// queued, as during a failover. By default, such a call returns [`Unavailable`](crate::ErrorKind::Unavailable)
+    /// after `op_timeout`, or after twice that time if the store is silent.
     pub fn wait_through_outages(mut self, is_on: bool) -> Self {
         self.settings.wait_through_outages = is_on;
         self

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// the largest token it has seen. This blocks late writes from a holder whose lease has expired.
 ///
 /// Reads need the token too. When a new holder reads, the resource learns the new token. From then on, the resource rejects late writes
-/// from earlier holders. `docs/guides/protect-data.md` in the repository has a pattern for each kind of store.
+/// from earlier holders. `dlocks::manual::protect_data` has a pattern for each kind of store.
 ///
 /// Compare tokens only if they come from the same key in the same store. [`StoreMove`](crate::StoreMove) keeps them growing when locks
 /// move to another store.

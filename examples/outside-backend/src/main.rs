@@ -1,4 +1,4 @@
-//! The `dlock` command for locks in a folder: `folder-lock --url folder:/var/lib/locks run nightly -- ./report`.
+//! The `dlock` command for locks in a folder: `folder-lock --url folder:/var/lib/locks run deploy -- ./deploy`.
 
 use dlock_core::Registry;
 use std::process::ExitCode;

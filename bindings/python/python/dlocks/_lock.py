@@ -65,7 +65,7 @@ class Acquirable(Context[H], Generic[H, G]):
         return await _guard.acquire_async(self._connection, partial(self._acquire, is_blocking=False), self._guard_type)
 
     def try_acquire(self) -> G | None:
-        """Acquires the lock if it is free, and returns `None` otherwise."""
+        """Acquires the lock if it is free, and returns `None` otherwise. Never waits, even with `wait_at_most`."""
         fill = partial(self._connection.client().try_acquire, self._wanted)
         return _guard.acquire(self._connection, fill, self._guard_type._if_filled)
 
