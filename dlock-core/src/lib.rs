@@ -69,6 +69,7 @@ pub use jobs::internal;
 #[doc(hidden)]
 pub mod __private {
     pub use crate::flow::batcher::{Batchable, Batcher, Batching};
+    pub use crate::flow::throttling::retry_after;
     pub use crate::jobs::crontab::{Gate, LineOptions, OpenTime, Retired, crontab_line, open_time, reinstate, retire};
     pub use crate::time::once_a_minute::OnceAMinute;
     pub use crate::types::job_run::{JobState, JobStatus, status};

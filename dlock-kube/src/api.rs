@@ -3,8 +3,9 @@
 use crate::cluster::Cluster;
 use crate::error::{lacks_only_a_role, refusal, unexpected_reply};
 use crate::login::Login;
+use dlock_core::__private::retry_after;
 use dlock_core::input::TlsOptions;
-use dlock_core::{Clock, Error, ErrorKind, Moment, Result, backoff, locked};
+use dlock_core::{Clock, Error, ErrorKind, Moment, Result, locked};
 use dlock_http::http::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
 use dlock_http::http::{Method, Request, StatusCode};
 use dlock_http::{Bytes, HttpClient, Reply};
@@ -134,30 +135,20 @@ impl Api {
         format!("{}/namespaces/{}/leases", self.address, self.namespace)
     }
 
-    /// Sends a request again while the server throttles it. The last quarter of the time stays free, so that the caller gets the server's
-    /// error instead of a timeout.
+    /// Sends a request again while the server throttles it.
     async fn send(&self, method: Method, address: &str, body: Option<&Value>, answer_by: Moment) -> Result<Reply> {
-        let last_try = self.clock.now() + answer_by.since(self.clock.now()) / 4 * 3;
-        let mut pauses = backoff();
-        loop {
-            let reply = self.send_with_login(&method, address, body, answer_by).await?;
+        let advice = |reply: &Result<Reply>| {
+            let reply = reply.as_ref().ok()?;
             // The header contains the number of seconds after which the client may try again.
             let advised = reply.header("retry-after").and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
-            // After another error, the server may have carried out a write.
-            let may_repeat = reply.status == StatusCode::TOO_MANY_REQUESTS
-                || (reply.status.is_server_error() && method == Method::GET && advised.is_some());
-            if !may_repeat {
-                return Ok(reply);
+            match reply.status {
+                StatusCode::TOO_MANY_REQUESTS => Some(advised.unwrap_or_default()),
+                // After another error, the server may have carried out a write.
+                status if status.is_server_error() && method == Method::GET => advised,
+                _ => None,
             }
-            let pause = pauses.next().max(advised).unwrap_or_default();
-            if pause >= last_try.since(self.clock.now()) {
-                // The caller would ask again at once, so use up the time.
-                self.clock.sleep(pause.min(answer_by.since(self.clock.now()) / 20 * 19)).await;
-                return Ok(reply);
-            }
-            dlock_core::record::warn_of_throttling();
-            self.clock.sleep(pause).await;
-        }
+        };
+        retry_after(&self.clock, answer_by, advice, || self.send_with_login(&method, address, body, answer_by)).await
     }
 
     /// If the server rejects the credentials, tries once more with the latest ones.

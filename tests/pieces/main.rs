@@ -2,6 +2,7 @@
 #![cfg(unix)]
 #![allow(clippy::unwrap_used)]
 
+mod bursts;
 mod round_trips;
 mod shards;
 mod slow_replies;

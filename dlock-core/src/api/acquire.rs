@@ -8,7 +8,7 @@ use crate::client::machine::timed_out;
 use crate::client::queue::LocalQueue;
 pub(crate) use crate::flow::retry::MAX_EXPIRED;
 use crate::flow::retry::Stake;
-use crate::{BoxFuture, Error, ErrorKind, LockInfo, LostCause, Moment, Result};
+use crate::{BoxFuture, Cancel, Error, ErrorKind, LockInfo, LostCause, Moment, Result};
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -140,7 +140,9 @@ async fn wait(lock: CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
     let queue = &lock.queue;
     let _waiting = queue.metrics().waiting();
     let acquired = if limit.is_some_and(|limit| limit.is_zero()) {
-        let attempt = queue.store.calls.call(try_once(lock.clone())).await;
+        let cancel = Cancel::new();
+        let ends_by = queue.store.clock.now() + queue.store.settings.op_timeout;
+        let attempt = queue.store.calls.call(try_once(lock.clone(), cancel.clone(), ends_by)).with_cancel(cancel).await;
         attempt.and_then(|attempt| attempt.map_err(|info| timed_out(Some(info))))
     } else {
         wait_in_queue(&lock, limit).await
@@ -173,26 +175,28 @@ pub(super) fn try_acquire(options: &LockOptions) -> TryAcquire {
     let at_least = options.at_least;
     let span = WaitSpan::new(options);
     let options = options.clone();
+    let cancel = Cancel::new();
+    let is_left = cancel.clone();
     let call = store.calls.call(async move {
         if !options.client.is_connected() {
             options.client.connect().await?;
         }
         let lock = options.check()?;
         let key = lock.queue.settings.key.clone();
-        let attempt = try_once(lock).await.map_err(|error| options.client.store.in_context(error, "acquire", &key))?;
-        Ok(attempt.ok())
+        let attempt = try_once(lock, is_left, Moment::MAX).await;
+        Ok(attempt.map_err(|error| options.client.store.in_context(error, "acquire", &key))?.ok())
     });
-    TryAcquire { call, at_least, span }
+    TryAcquire { call: call.with_cancel(cancel), at_least, span }
 }
 
 /// If others hold the lock, returns what the store knows of them.
-async fn try_once(lock: CheckedLock) -> Result<Result<LockGuard, LockInfo>> {
+async fn try_once(lock: CheckedLock, cancel: Cancel, ends_by: Moment) -> Result<Result<LockGuard, LockInfo>> {
     let CheckedLock { queue, terms } = lock;
     let store = &queue.store;
     let asked = store.clock.now();
     for _ in 0..MAX_EXPIRED {
         store.check_open()?;
-        let mut claim = match queue.try_acquire(&terms).await? {
+        let mut claim = match queue.try_acquire(&terms, cancel.clone(), ends_by).await? {
             Ok(claim) => claim,
             Err(info) => {
                 queue.metrics().contended();

@@ -125,7 +125,7 @@ impl Lock {
     }
 
     /// Limits how long [`acquire`](Lock::acquire) waits while others hold the lock. By default, there is no limit.
-    /// [`try_acquire`](Lock::try_acquire) and [`try_run`](Lock::try_run) never wait, and ignore this setting.
+    /// [`try_acquire`](Lock::try_acquire) and [`try_run`](Lock::try_run) wait for no holder, and ignore this setting.
     ///
     /// A limit of zero means one attempt, which may take up to `op_timeout`. With any other limit, the store has at least 250 ms for
     /// its first answer, so that a slow link is not taken for an outage.
@@ -256,8 +256,8 @@ impl Lock {
 
     /// Acquires the lock if it is currently free, and returns `None` otherwise.
     ///
-    /// The call never waits, even with [`wait_at_most`](Lock::wait_at_most). To wait for a limited time, as with
-    /// Redisson's `tryLock(waitTime)`, call [`acquire`](Lock::acquire) and handle `TimedOut`.
+    /// The call never waits for a holder, even with [`wait_at_most`](Lock::wait_at_most). To wait for a limited time,
+    /// as with Redisson's `tryLock(waitTime)`, call [`acquire`](Lock::acquire) and handle `TimedOut`.
     ///
     /// **This does not make work happen once.** A replica that calls just after the release gets the lock too. For
     /// scheduled work, use a [job](crate::Locks::job).
@@ -276,9 +276,24 @@ impl Lock {
     /// # }
     /// ```
     ///
+    /// A client limits its requests in flight. In a burst or an overload, the call waits for its place for as long as
+    /// the store answers other calls. So in a request handler, put a timeout around it:
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locks = dlock_core::Locks::new(dlock_core::memory::Memory::new())?;
+    /// let limit = std::time::Duration::from_secs(1);
+    /// if let Some(guard) = tokio::time::timeout(limit, locks.lock("invoices/42").try_acquire()).await?? {
+    ///     guard.release().await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind. After the first poll, await the future or drop it. A future that is kept
-    /// but no longer polled may get the lock and block others.
+    /// Cancel-safe: a dropped future leaves no lock behind, and sends no further request. After the first poll, await
+    /// the future or drop it. A future that is kept but no longer polled may get the lock and block others.
     ///
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`. A silent store fails it after one
@@ -347,6 +362,9 @@ impl Lock {
     /// # }
     /// # async fn send_report(_: dlocks::Held) -> dlocks::Result<()> { Ok(()) }
     /// ```
+    ///
+    /// In an overload, the call waits in the client, as [`try_acquire`](Lock::try_acquire) does. A timeout around this
+    /// call also limits `body`.
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well, and the lock is released in the background.

@@ -7,6 +7,7 @@ use crate::client::lazy::LazyBackend;
 use crate::client::runtime::ClientRuntime;
 use crate::client::settings::Settings;
 use crate::client::{Client, HeldLocks};
+use crate::flow::limiter::Class;
 use crate::types::label;
 use crate::{Capabilities, Clock, Error, ErrorKind, HolderId, LockBackend, LockInfo, Result, Ttl};
 use futures_core::stream::BoxStream;
@@ -197,7 +198,7 @@ impl Locks {
         BreakLock(self.0.store.calls.call(async move {
             store.check_open()?;
             let key = key?;
-            let broken = store.break_lock(&key, &holder).await;
+            let broken = store.break_lock(Class::New, &key, &holder).await;
             broken.map_err(|error| store.in_context(error, "break", &key))
         }))
     }

@@ -26,8 +26,8 @@ pub(crate) struct LockOptions {
     pub(crate) owner: u64,
     /// See [`QueueSettings::is_open_ended`].
     pub(crate) is_open_ended: bool,
-    /// See [`QueueSettings::expects_refusal`].
-    pub(crate) expects_refusal: bool,
+    /// See [`QueueSettings::is_for_adopter`].
+    pub(crate) is_for_adopter: bool,
     /// See [`Terms::is_bulk`].
     pub(crate) is_bulk: bool,
     /// See [`Terms::first_answer_by`].
@@ -78,7 +78,7 @@ impl LockOptions {
             at_least: None,
             owner: 0,
             is_open_ended: false,
-            expects_refusal: false,
+            is_for_adopter: false,
             is_bulk: false,
             first_answer_by: Moment::MIN,
         }
@@ -109,7 +109,7 @@ impl LockOptions {
             owner: self.owner,
             group: self.group,
             is_open_ended: self.is_open_ended,
-            expects_refusal: self.expects_refusal,
+            is_for_adopter: self.is_for_adopter,
         })
     }
 

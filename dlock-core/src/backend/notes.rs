@@ -47,7 +47,7 @@ impl NoteTurns {
         Self(Semaphore::new(count))
     }
 
-    /// Keep the result during the request. A request that has used three quarters of its time goes without a turn.
+    /// Keep the result during the request. A request that has used three quarters of its time goes ahead anyway.
     ///
     /// # Cancel safety
     /// Cancel-safe.

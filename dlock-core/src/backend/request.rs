@@ -1,5 +1,6 @@
 //! [`Request`]: what a backend needs to know about one acquisition.
 
+use crate::flow::limiter::{Class, Limiter, Slot};
 use crate::types::mutex::locked;
 use crate::{Cancel, Effect, Error, HolderId, LockInfo, LockKey, Mode, Moment, Ttl};
 use std::any::Any;
@@ -24,6 +25,8 @@ pub struct Request {
     /// Whether a ticket is over as soon as any client could take it for expired (rule M5).
     pub(crate) refuses_late_ticket: bool,
     cancel: Cancel,
+    /// `None` if no client has made the request.
+    limiter: Option<Arc<Limiter>>,
     progress: Arc<Mutex<RequestState>>,
 }
 
@@ -81,6 +84,7 @@ impl Request {
             job_ends: None,
             refuses_late_ticket: false,
             cancel: Cancel::new(),
+            limiter: None,
             progress: Arc::new(Mutex::new(progress)),
         }
     }
@@ -102,6 +106,16 @@ impl Request {
     pub(crate) fn with_cancel(mut self, cancel: Cancel) -> Self {
         self.cancel = cancel;
         self
+    }
+
+    pub(crate) fn with_limiter(mut self, limiter: Arc<Limiter>) -> Self {
+        self.limiter = Some(limiter);
+        self
+    }
+
+    /// Waits for a slot for a further request of this acquisition. The client has given only its first request one.
+    pub(crate) async fn admit(&self, class: Class) -> Option<Slot<'_>> {
+        self.limiter.as_ref()?.admit(class).await.ok()
     }
 
     /// Sets the label. A label longer than [`Request::MAX_LABEL_BYTES`] is cut, and ends in `…`.

@@ -2,9 +2,9 @@
 
 use super::machine::Progress;
 use super::metrics::ClientMetrics;
-use super::store::{Granted, Store};
+use super::store::{Granted, Store, report_cancel};
 use crate::backend::lease::queue_ttl;
-use crate::flow::admission::Slot;
+use crate::flow::limiter::{Class, Slot};
 use crate::flow::retry::{Stake, Verdict};
 use crate::{Attempt, Error, ErrorKind, Lease, Lifetime, Moment, Request, Result};
 use std::convert::Infallible;
@@ -19,62 +19,53 @@ pub(super) struct Acquisition<'a, F> {
     pub(super) margin: Duration,
     /// Whether the tasks have already waited for an earlier lease. Their time limit is then `outage` instead of `op_timeout`.
     pub(super) was_waiting: bool,
-    /// See [`QueueSettings::expects_refusal`](super::queue::QueueSettings::expects_refusal).
-    pub(super) expects_refusal: bool,
+    /// See [`QueueSettings::is_for_adopter`](super::queue::QueueSettings::is_for_adopter).
+    pub(super) is_for_adopter: bool,
     /// Receives each answer and each failure of the store.
     pub(super) report: F,
+}
+
+/// The end of one attempt.
+struct AttemptEnd {
+    answer: Result<Attempt>,
+    /// Whether the store has confirmed the queue entry during the attempt.
+    was_confirmed: bool,
+    /// The time limit of the attempt's slot, if it had one.
+    slot_limit: Option<Moment>,
 }
 
 impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
     /// Returns `None` after the request has been cancelled.
     pub(super) async fn run(&self) -> Option<Granted> {
-        let Self { store, request, .. } = *self;
-        let arrived = store.clock.now();
-        let mut slot = Some(tokio::select! {
-            biased;
-            slot = store.admit(request) => slot,
-            () = request.cancel().fired() => return None,
-        });
-        if slot.as_ref().is_some_and(Slot::has_waited) {
-            (self.report)(Progress::Admitted);
-        }
-        let lease = tokio::select! {
-            biased;
-            lease = self.wait_in_store(&mut slot) => lease,
-            never = self.report_giving_up(arrived) => match never {},
-        };
+        let request = self.request;
+        let lease = self.wait_in_store().await;
         if request.has_waited() {
             self.metrics.contended();
         }
         let lease = lease?;
-        store.answered(slot);
         self.extend_for_margin(&*lease).await;
         Some(Granted::new(lease, request))
     }
 
-    /// If the tasks leave before the store's first answer, the client may have too many requests in flight (rule K5).
-    async fn report_giving_up(&self, arrived: Moment) -> Infallible {
-        self.request.cancel().fired().await;
-        if !self.request.has_waited() {
-            self.store.admission.give_up(arrived);
-        }
-        std::future::pending().await
-    }
-
-    async fn wait_in_store(&self, slot: &mut Option<Slot<'_>>) -> Option<Arc<dyn Lease>> {
+    async fn wait_in_store(&self) -> Option<Arc<dyn Lease>> {
         let Self { store, request, .. } = *self;
-        let first_limit = slot.as_ref().map_or(Moment::MAX, |slot| slot.answer_by);
-        let mut queued_by = first_limit;
+        // The end of the first attempt's time. Only that attempt needs a slot, unless it was never sent.
+        let mut first_limit = None;
+        let mut needs_slot = true;
+        let mut queued_by = Moment::MAX;
         let mut last_error = None;
-        let stake = if self.expects_refusal { Stake::Nothing } else { Stake::Wait };
-        let mut retry = store.retry(stake, Moment::MAX).in_outage_until(queued_by);
+        let stake = if self.is_for_adopter { Stake::Nothing } else { Stake::Wait };
+        let mut retry = store.retry(stake, Moment::MAX);
         let may_be_queued = loop {
             let sent = store.clock.now();
-            let (answer, was_confirmed) = tokio::select! {
+            let attempt = tokio::select! {
                 biased;
-                answer = self.ask_backend(slot) => answer,
+                attempt = self.attempt(needs_slot) => attempt,
                 never = self.fail_at(queued_by, last_error.take()) => match never {},
             };
+            let Some(AttemptEnd { answer, was_confirmed, slot_limit }) = attempt else { break false };
+            needs_slot &= slot_limit.is_none();
+            let first_limit = *first_limit.get_or_insert_with(|| slot_limit.unwrap_or(store.clock.now()));
             let is_cancelled = request.cancel().is_fired();
             let error = match answer {
                 Ok(Attempt::Acquired(lease)) => return Some(lease),
@@ -102,9 +93,13 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             if was_waiting {
                 retry.set_stake(Stake::Place);
                 retry = retry.within_outage(store.outage(request.ttl().get()));
-            } else if error.is_unanswered(store.clock.now().since(sent), request.op_timeout()) {
+            } else {
                 // Only this connection may be dead, so the call tries once more (rule K7).
-                queued_by = first_limit + request.op_timeout();
+                if error.is_unanswered(store.clock.now().since(sent), request.op_timeout()) {
+                    queued_by = first_limit + request.op_timeout();
+                } else if queued_by == Moment::MAX {
+                    queued_by = first_limit;
+                }
                 retry = retry.in_outage_until(queued_by);
             }
             last_error = (!was_waiting && error.may_pass()).then(|| error.clone());
@@ -143,8 +138,28 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
         if self.store.settings.wait_through_outages { Progress::Outage(error) } else { Progress::Failed(error) }
     }
 
-    /// Calls the backend's `acquire` once. Also returns whether the store confirmed the queue entry during the call.
-    async fn ask_backend(&self, slot: &mut Option<Slot<'_>>) -> (Result<Attempt>, bool) {
+    /// Returns `None` if the request is cancelled while it waits for its slot.
+    async fn attempt(&self, needs_slot: bool) -> Option<AttemptEnd> {
+        let Self { store, request, .. } = *self;
+        if !needs_slot {
+            return Some(self.ask_backend(None).await);
+        }
+        let slot = match store.admit(if self.is_for_adopter { Class::Holder } else { Class::New }, request).await? {
+            Ok(slot) => slot,
+            Err(error) => return Some(AttemptEnd { answer: Err(error), was_confirmed: false, slot_limit: None }),
+        };
+        if slot.has_waited {
+            (self.report)(Progress::Admitted);
+        }
+        tokio::select! {
+            biased;
+            outcome = slot.run(self.ask_backend(Some(&slot))) => Some(outcome),
+            never = report_cancel(&slot, request) => match never {},
+        }
+    }
+
+    /// Calls the backend's `acquire` once.
+    async fn ask_backend(&self, slot: Option<&Slot<'_>>) -> AttemptEnd {
         let Self { store, request, .. } = *self;
         let mut answer = store.backend.acquire(request);
         let mut was_confirmed = false;
@@ -153,17 +168,22 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             // A delayed request with an old holder id may be in front of the new one, and would block it.
             store.withdraw_old_ids(request);
             if request.take_outrun() {
+                // From now on, the request waits for other clients, and not for the store.
+                slot.inspect(|slot| slot.ignore());
                 (self.report)(Progress::Outrun);
             }
             if request.take_confirmation() {
                 was_confirmed = true;
-                store.answered(slot.take());
+                store.answered(slot);
                 (self.report)(Progress::Queued(request.last_seen()));
             }
             polled
         })
         .await;
-        (answer, was_confirmed)
+        if matches!(answer, Ok(Attempt::Acquired(_))) {
+            store.answered(slot);
+        }
+        AttemptEnd { answer, was_confirmed, slot_limit: slot.map(|slot| slot.answer_by) }
     }
 
     /// After a wait, a lease lasts only as long as its queue entry did (rule E6). If the margin would leave too little of that time for

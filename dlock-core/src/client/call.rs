@@ -1,7 +1,7 @@
 //! [`Call`]: a call to the store that is completed even if its caller drops it.
 
 use super::runtime::{ClientRuntime, runtime_is_stalled};
-use crate::{BoxFuture, Clock, Effect, Result};
+use crate::{BoxFuture, Cancel, Clock, Effect, Result};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(crate) struct Calls {
 
 impl Calls {
     pub(crate) fn call<T: Send + 'static>(&self, future: impl Future<Output = Result<T>> + Send + 'static) -> Call<T> {
-        Call { calls: self.clone(), future: Some(Box::pin(future)), token: None, stalled: None }
+        Call { calls: self.clone(), future: Some(Box::pin(future)), token: None, stalled: None, cancel: None }
     }
 
     /// Does nothing if the runtime has shut down.
@@ -35,15 +35,21 @@ impl Calls {
         });
     }
 
-    /// Resolves if the runtime is found parked or blocked. A backend's own time limit may need that runtime.
-    fn stalled(&self) -> BoxFuture<()> {
+    /// Resolves if the runtime is found parked or blocked while it `is_needed`. A backend's own time limit may need
+    /// that runtime. The caller's task polls this future, so a task that was blocked together with the runtime goes on
+    /// waiting.
+    pub(super) fn stalled(&self, is_needed: impl Fn() -> bool + Send + 'static) -> BoxFuture<()> {
         let Self { runtime, op_timeout, stall_clock, .. } = self.clone();
         Box::pin(async move {
             // Decide before `op_timeout`, after which the call would blame the store.
             stall_clock.sleep(op_timeout / 2).await;
-            while runtime.is_running(&stall_clock, op_timeout * 2 / 5).await {
+            while is_needed() {
+                if !runtime.is_running(&stall_clock, op_timeout * 2 / 5).await {
+                    return;
+                }
                 stall_clock.sleep(op_timeout).await;
             }
+            std::future::pending().await
         })
     }
 }
@@ -57,6 +63,8 @@ pub(crate) struct Call<T: Send + 'static> {
     token: Option<TaskTrackerToken>,
     /// See [`Calls::stalled`]. `None` until the call has to wait.
     stalled: Option<BoxFuture<()>>,
+    /// Fires if the caller leaves before the end of the call.
+    cancel: Option<Cancel>,
 }
 
 impl<T: Send + 'static> Call<T> {
@@ -64,6 +72,20 @@ impl<T: Send + 'static> Call<T> {
     pub(crate) fn begin(mut self) -> Self {
         self.token = Some(self.calls.tracker.token());
         self
+    }
+
+    pub(crate) fn with_cancel(mut self, cancel: Cancel) -> Self {
+        self.cancel = Some(cancel);
+        self
+    }
+
+    fn finish_in_background(&mut self) {
+        if let (Some(future), Some(_token)) = (self.future.take(), self.token.take()) {
+            self.cancel.iter().for_each(Cancel::fire);
+            // If the runtime has shut down, the call's entry in the store expires after its TTL.
+            self.calls.in_background(future);
+            self.calls.runtime.share_newest_task();
+        }
     }
 
     /// Runs the call on the client's runtime. The returned call only waits for the result.
@@ -77,7 +99,7 @@ impl<T: Send + 'static> Future for Call<T> {
     type Output = Result<T>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
-        let Self { calls, future: slot, token, stalled } = &mut *self;
+        let Self { calls, future: slot, token, stalled, .. } = &mut *self;
         // A call that has begun to wait may contain tokio timers, which panic once their runtime has shut down.
         if stalled.is_some() || !calls.runtime.is_in_this_process() {
             let effect = if stalled.is_some() { Effect::Unknown } else { Effect::NotApplied };
@@ -92,10 +114,9 @@ impl<T: Send + 'static> Future for Call<T> {
             return Poll::Ready(result);
         }
         *slot = Some(future);
-        ready!(stalled.get_or_insert_with(|| calls.stalled()).as_mut().poll(context));
+        ready!(stalled.get_or_insert_with(|| calls.stalled(|| true)).as_mut().poll(context));
         calls.runtime.check().map_err(|error| error.with_effect(Effect::Unknown))?;
-        slot.take().into_iter().for_each(|future| calls.in_background(future));
-        *token = None;
+        self.finish_in_background();
         Poll::Ready(Err(runtime_is_stalled().with_effect(Effect::Unknown)))
     }
 }
@@ -103,13 +124,9 @@ impl<T: Send + 'static> Future for Call<T> {
 impl<T: Send + 'static> Drop for Call<T> {
     fn drop(&mut self) {
         if !self.calls.runtime.is_in_this_process() {
-            return std::mem::forget((self.future.take(), self.token.take(), self.stalled.take()));
+            return std::mem::forget((self.future.take(), self.token.take(), self.stalled.take(), self.cancel.take()));
         }
-        if let (Some(future), Some(_token)) = (self.future.take(), self.token.take()) {
-            // If the runtime has shut down, the call's entry in the store expires after its TTL.
-            self.calls.in_background(future);
-            self.calls.runtime.share_newest_task();
-        }
+        self.finish_in_background();
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::flow::admission::Lane;
+use crate::flow::limiter::Class;
 use crate::flow::retry::Stake;
 use crate::{Effect, Error, ErrorKind, FencingToken, LockKey, LostCause, Moment, Release, Request, Result};
 use std::convert::identity;
@@ -129,7 +129,7 @@ impl Ending {
             let parked = self.granted.lease.park(&attempt.with_ttl(time)).await;
             parked.inspect_err(|error| job.request.record_effect(error))
         };
-        store.send(Lane::Expiring, Stake::Hold, &job.request, until, park).await
+        store.send(Class::Holder, Stake::Hold, &job.request, until, park).await
     }
 
     /// Releases a lease that was not parked, and decides whether that is a failure.
@@ -151,7 +151,7 @@ impl Ending {
         store.runtime().check()?;
         let lease = &self.granted.lease;
         let park = |attempt: Request| async move { lease.park(&attempt).await };
-        match store.send(Lane::Expiring, Stake::Hold, &request, identity, park).await {
+        match store.send(Class::Holder, Stake::Hold, &request, identity, park).await {
             Ok(Some(parked)) => Ok(parked),
             Err(error) if error.effect() == Effect::Unknown => {
                 store.undo_parking(self.granted.clone(), request);

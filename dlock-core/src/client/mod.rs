@@ -9,7 +9,7 @@
 //! | `machine`, `hold` | the rules, without I/O |
 //! | `entries` | limits the requests for one key |
 //! | `acquisition` | waits in the store's queue for one lease |
-//! | `store` | sends each request in its turn |
+//! | `store` | sends each request when the limiter has a slot for it |
 //! | `lazy` | connects the backend at its first use |
 //!
 //! The other modules end a hold, or serve several steps:
@@ -92,7 +92,7 @@ impl Client {
         let store = Arc::new(Store::new(backend, runtime, settings));
         Self {
             store,
-            scopes: Scopes::new(),
+            scopes: Scopes::default(),
             queues: Arc::default(),
             lazy,
             capabilities: OnceLock::new(),

@@ -2,7 +2,7 @@
 
 use super::store::{Granted, Store};
 use crate::backend::Parked;
-use crate::flow::admission::Lane;
+use crate::flow::limiter::Class;
 use crate::flow::retry::Stake;
 use crate::{Effect, Error, Lease, LockKey, Moment, Request, Result, Ttl};
 use std::convert::identity;
@@ -23,7 +23,7 @@ impl Store {
         parked: &Parked,
         latest: Moment,
     ) -> Result<Option<Arc<dyn Lease>>> {
-        self.admission.protect(request.ttl().get());
+        self.limiter.protect(request.ttl().get());
         let adopt = |attempt: Request| async move {
             let limit = attempt.op_timeout().min(latest.since(self.clock.now()));
             if limit.is_zero() {
@@ -32,8 +32,7 @@ impl Store {
             let adopted = self.backend.adopt(&attempt.with_op_timeout(limit), parked).await;
             adopted.inspect_err(|error| request.record_effect(error))
         };
-        let adopted =
-            self.send(Lane::Expiring, Stake::Nothing, request, |answer_by| answer_by.min(latest), adopt).await;
+        let adopted = self.send(Class::Holder, Stake::Nothing, request, |answer_by| answer_by.min(latest), adopt).await;
         if request.is_in_doubt() && !matches!(adopted, Ok(Some(_))) {
             self.withdraw(request);
         }
@@ -51,14 +50,14 @@ impl Store {
     pub(crate) async fn prolong(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
         let request = self.request_to_keep(key, time);
         let prolong = |attempt: Request| async move { self.backend.prolong(&attempt, parked).await };
-        self.send(Lane::Usual, Stake::Hold, &request, identity, prolong).await
+        self.send(Class::Holder, Stake::Hold, &request, identity, prolong).await
     }
 
     /// Like [`prolong`](Self::prolong), but never shortens the time, and tries only once.
     pub(crate) async fn prolong_at_least(&self, key: &LockKey, parked: &Parked, time: Duration) -> Result<bool> {
         let request = self.request_to_keep(key, time);
         let prolong = |attempt: Request| async move { self.backend.prolong_at_least(&attempt, parked).await };
-        self.send(Lane::Usual, Stake::Nothing, &request, |_| Moment::MIN, prolong).await
+        self.send(Class::Holder, Stake::Nothing, &request, |_| Moment::MIN, prolong).await
     }
 
     /// Frees a lock that `request` may have parked, although its caller has got an error.
@@ -70,8 +69,8 @@ impl Store {
         self.runtime().spawn(self.calls.tracker.track_future(async move {
             let _ = store.release(request.key(), &granted).await;
             let undo = || async {
-                match store.in_turn(|_| granted.lease.park(&request)).await? {
-                    Some(parked) => store.break_lock(request.key(), &parked.holder).await.map(drop),
+                match store.limited(Class::Holder, |_| granted.lease.park(&request)).await? {
+                    Some(parked) => store.break_lock(Class::Release, request.key(), &parked.holder).await.map(drop),
                     None => Ok(()),
                 }
             };
@@ -83,7 +82,7 @@ impl Store {
     pub(crate) fn free(self: &Arc<Self>, key: LockKey, parked: Parked, time: Duration) {
         let store = self.clone();
         self.runtime().spawn(self.calls.tracker.track_future(async move {
-            store.persist(&key, time, || store.break_lock(&key, &parked.holder)).await;
+            store.persist(&key, time, || store.break_lock(Class::Release, &key, &parked.holder)).await;
         }));
     }
 

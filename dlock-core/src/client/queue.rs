@@ -13,7 +13,9 @@ use crate::backend::{Lease, Parked, random_id};
 use crate::time::timers::Timer;
 use crate::types::FastMap;
 use crate::types::mutex::locked;
-use crate::{Attempt, Error, ErrorKind, Lifetime, LockInfo, LockKey, LostCause, Mode, Moment, Request, Result, Ttl};
+use crate::{
+    Attempt, Cancel, Error, ErrorKind, Lifetime, LockInfo, LockKey, LostCause, Mode, Moment, Request, Result, Ttl,
+};
 use futures_util::FutureExt;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -36,8 +38,9 @@ pub(crate) struct QueueSettings {
     pub(crate) group: Option<&'static str>,
     /// Whether a hold may last for any time without being stuck, as a leader's does.
     pub(crate) is_open_ended: bool,
-    /// Whether the caller has a way without this lock if it lacks the right to it. A refusal then ends the wait at once.
-    pub(crate) expects_refusal: bool,
+    /// Whether the caller is about to adopt a ticket. It waits behind no new requests. It can do without this lock if
+    /// it lacks the right to it, so a refusal ends the wait at once.
+    pub(crate) is_for_adopter: bool,
 }
 
 /// The settings in which the tasks of one queue may differ.
@@ -239,7 +242,7 @@ impl LocalQueue {
     pub(super) fn new_request(&self, label: Arc<str>) -> Request {
         let QueueSettings { key, mode, ttl, .. } = &self.settings;
         let request = Request::new(key.clone()).with_mode(*mode).with_ttl(*ttl).with_label(label);
-        request.with_op_timeout(self.store.settings.op_timeout)
+        request.with_op_timeout(self.store.settings.op_timeout).with_limiter(self.store.limiter.clone())
     }
 
     pub(super) fn spawn_request(self: &Arc<Self>, request: crate::BoxFuture<()>) {
@@ -341,7 +344,7 @@ impl LocalQueue {
             metrics: self.metrics(),
             margin: self.settings.margin,
             was_waiting,
-            expects_refusal: self.settings.expects_refusal,
+            is_for_adopter: self.settings.is_for_adopter,
             report,
         }
         .run()
@@ -349,10 +352,15 @@ impl LocalQueue {
     }
 
     /// Asks the store once, without waiting in a queue. If others hold the lock, returns what the store knows of them.
-    pub(crate) async fn try_acquire(self: &Arc<Self>, terms: &Terms) -> Result<Result<Claim, LockInfo>> {
-        let mut request = self.new_request(terms.label.clone());
+    pub(crate) async fn try_acquire(
+        self: &Arc<Self>,
+        terms: &Terms,
+        cancel: Cancel,
+        ends_by: Moment,
+    ) -> Result<Result<Claim, LockInfo>> {
+        let mut request = self.new_request(terms.label.clone()).with_cancel(cancel);
         request.is_bulk = terms.is_bulk;
-        let lease = match self.store.try_acquire(&request).await? {
+        let lease = match self.store.try_acquire(&request, ends_by).await? {
             Attempt::Acquired(lease) => lease,
             Attempt::Held(info) => return Ok(Err(self.store.without_prefix(info))),
         };

@@ -1,6 +1,7 @@
 //! [`Scopes`]: what the scopes of one client share, so that their searches for deadlocks stay cheap in a crowd (rule S2).
 
 use super::store::Store;
+use crate::flow::limiter::Class;
 use crate::types::FastMap;
 use crate::types::mutex::locked;
 use crate::{BoxFuture, LockInfo, LockKey, Moment, Result};
@@ -10,18 +11,15 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::Semaphore;
-
-/// How many requests the scopes of a client have in flight for their searches. The other connections stay free for the locks.
-const MAX_REQUESTS: usize = 4;
 
 /// No search uses a read that is older than this.
 pub(crate) const OLDEST_READ: Duration = Duration::from_secs(1);
 
+#[derive(Default)]
 pub(crate) struct Scopes {
-    /// The newest read of each lock, and when it was sent. A read that still waits for its turn is newer than every moment.
+    /// The newest read of each lock, and when it was sent. A read that still waits for its slot is newer than every
+    /// moment.
     reads: Mutex<FastMap<LockKey, SharedRead>>,
-    requests: Arc<Semaphore>,
     /// The announced waits, each with its key and its scope. The store does not show those that wait in the client (rule T5).
     pub(crate) announced: Mutex<BTreeSet<(String, u64)>>,
     /// The keys of the cycles that scopes of this client have just ended, and until when a new scope stays away from them (rule S3).
@@ -53,15 +51,6 @@ impl Seen {
 }
 
 impl Scopes {
-    pub(super) fn new() -> Self {
-        Self {
-            reads: Mutex::default(),
-            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-            announced: Mutex::default(),
-            settling: Mutex::default(),
-        }
-    }
-
     /// Returns the answer to a read that was sent at `not_before` or later. It runs on the client's runtime, because others wait for it.
     pub(crate) fn read(
         &self,
@@ -82,12 +71,14 @@ impl Scopes {
             let store = store.clone();
             let key = key.clone();
             let sent = sent.clone();
-            let requests = self.requests.clone();
             async move {
-                let _turn = requests.acquire().await;
-                *locked(&sent) = store.clock.now();
-                store.check_open()?;
-                store.read("inspect", Some(&key), store.backend.inspect(&key)).await.map(Seen::new)
+                let read = async |answer_by| {
+                    *locked(&sent) = store.clock.now();
+                    store.check_open()?;
+                    store.read_by(answer_by, store.backend.inspect(&key)).await
+                };
+                let info = store.limited(Class::Standby, read).await;
+                info.map(Seen::new).map_err(|error| store.in_context(error, "inspect", &key))
             }
         };
         let answer = store.runtime().run(inspect).boxed().shared();

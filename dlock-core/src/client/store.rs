@@ -5,7 +5,7 @@ use super::hold_times::HoldTimes;
 use super::metrics::ClientMetrics;
 use super::runtime::{ClientRuntime, stall_clock};
 use super::settings::Settings;
-use crate::flow::admission::{Admission, Lane, Slot};
+use crate::flow::limiter::{Class, Limiter, Slot};
 use crate::flow::outage_log::OutageLog;
 use crate::flow::retry::{Retry, Stake};
 use crate::flow::status::ClientStatus;
@@ -15,10 +15,10 @@ use crate::{
 };
 use futures_util::FutureExt;
 use std::any::Any;
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -31,7 +31,7 @@ pub(crate) struct Store {
     /// What the jobs of this client share. Only `jobs` knows the type.
     pub(crate) jobs: OnceLock<Box<dyn Any + Send + Sync>>,
     pub(super) hold_times: HoldTimes,
-    pub(crate) admission: Admission,
+    pub(crate) limiter: Arc<Limiter>,
     outage_log: OutageLog,
     /// Counts the finished jobs that the client is parking.
     pub(super) finished_jobs: TaskTracker,
@@ -40,7 +40,6 @@ pub(crate) struct Store {
     /// Counts the tasks of [`Store::try_later`].
     later_tries: TaskTracker,
     no_more_tries: CancellationToken,
-    withdrawals: Semaphore,
     pub(crate) status: ClientStatus,
     /// The last field, so that the backend is dropped while its runtime still exists.
     pub(crate) calls: Calls,
@@ -61,11 +60,8 @@ impl Granted {
     }
 }
 
-/// The maximum number of acquisitions that a client cancels at the same time.
-const MAX_WITHDRAWALS: usize = 16;
-
-/// The pause after a failed cancellation. It applies only if [`MAX_WITHDRAWALS`] cancellations are in progress. With this pause, each
-/// client sends at most 64 cancellations per second to a store that is down.
+/// A withdrawal that had to wait keeps its slot this long after a failure. So a client sends at most 64 of them per
+/// second to a store that is down.
 const WITHDRAWAL_PAUSE: Duration = Duration::from_millis(250);
 
 impl Store {
@@ -76,13 +72,12 @@ impl Store {
             metrics: ClientMetrics::new(backend.name()),
             jobs: OnceLock::new(),
             hold_times: HoldTimes::new(),
-            admission: Admission::new(clock.clone(), op_timeout),
+            limiter: Arc::new(Limiter::new(clock.clone(), op_timeout)),
             outage_log: OutageLog::default(),
             finished_jobs: TaskTracker::new(),
             before_close: TaskTracker::new(),
             later_tries: TaskTracker::new(),
             no_more_tries: CancellationToken::new(),
-            withdrawals: Semaphore::new(MAX_WITHDRAWALS),
             status: ClientStatus::new(op_timeout),
             calls: Calls { runtime, tracker: TaskTracker::new(), op_timeout, stall_clock: stall_clock(&clock) },
             clock,
@@ -107,11 +102,11 @@ impl Store {
         Retry::without_client(&self.clock, stake, until).of_client(&self.status)
     }
 
-    /// The store has carried out a request, which may have had a turn.
-    pub(super) fn answered(&self, slot: Option<Slot<'_>>) {
+    /// The store has carried out a request, which may have had a slot.
+    pub(super) fn answered(&self, slot: Option<&Slot<'_>>) {
         match slot {
             Some(slot) => slot.answered(),
-            None => self.admission.record_answer(),
+            None => self.limiter.record_answer(),
         }
         self.status.served.set();
         self.outage_log.count_success();
@@ -165,40 +160,37 @@ impl Store {
         info
     }
 
-    /// Waits until the store has room for this request for a lock.
-    pub(super) async fn admit(&self, request: &Request) -> Slot<'_> {
-        self.admission.protect(request.ttl().get());
-        self.admission.admit(Lane::Usual).await
+    /// Waits for a slot for a request to acquire. `None` if no task wants the lock any more (rule T3).
+    pub(super) async fn admit(&self, class: Class, request: &Request) -> Option<Result<Slot<'_>>> {
+        self.limiter.protect(request.ttl().get());
+        tokio::select! {
+            biased;
+            () = request.cancel().fired() => None,
+            slot = self.limiter.admit(class) => Some(slot),
+        }
     }
 
-    /// Starts a request when the store has room for it, and gives the request its time limit (rule K5).
-    pub(crate) async fn in_turn<T, F: Future<Output = Result<T>>>(
+    /// Starts a request when it has a slot, and gives the request its time limit (rule K5).
+    pub(crate) async fn limited<T, F: Future<Output = Result<T>>>(
         &self,
+        class: Class,
         request: impl FnOnce(Moment) -> F,
     ) -> Result<T> {
-        self.in_lane(Lane::Usual, request).await
+        let slot = self.limiter.admit(class).await?;
+        slot.run(request(slot.answer_by)).await.inspect(|_| self.answered(Some(&slot)))
     }
 
-    pub(crate) async fn in_lane<T, F: Future<Output = Result<T>>>(
-        &self,
-        lane: Lane,
-        request: impl FnOnce(Moment) -> F,
-    ) -> Result<T> {
-        let slot = self.admission.admit(lane).await;
-        request(slot.answer_by).await.inspect(|_| self.answered(Some(slot)))
-    }
-
-    /// Sends a request in its turn, and repeats it. `until` gets the end of the request's `op_timeout`, and returns the end of the
-    /// retries. Each attempt gets a copy of the request with its time limit.
+    /// Sends a request when it has a slot, and repeats it. `until` gets the end of the request's `op_timeout`, and
+    /// returns the end of the retries. Each attempt gets a copy of the request with its time limit.
     pub(super) async fn send<T, F: Future<Output = Result<T>>>(
         &self,
-        lane: Lane,
+        class: Class,
         stake: Stake,
         request: &Request,
         until: impl FnOnce(Moment) -> Moment,
         attempt: impl Fn(Request) -> F,
     ) -> Result<T> {
-        self.in_lane(lane, |answer_by| {
+        self.limited(class, |answer_by| {
             let limit = answer_by.since(self.clock.now());
             self.retry(stake, until(answer_by)).run(move || attempt(request.clone().with_op_timeout(limit)))
         })
@@ -212,57 +204,77 @@ impl Store {
         key: Option<&LockKey>,
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let answer = self.in_turn(|answer_by| self.read_by(answer_by, request)).await;
+        let answer = self.limited(Class::New, |answer_by| self.read_by(answer_by, request)).await;
         answer.map_err(|error| error.with_backend(self.backend.name()).during(operation, key))
     }
 
     /// Reads a further item of a listing. Most items have come with an earlier one. Only a poll tells, and it also sends the request for
-    /// the next page. So that request waits for no turn, but takes one from the requests after it.
+    /// the next page. So that request waits for no slot, but takes one from the requests after it.
     pub(super) async fn read_on<T>(&self, item: impl Future<Output = Result<T>>) -> Result<T> {
         let mut item = pin!(item);
         let answer = match item.as_mut().now_or_never() {
             Some(answer) => answer,
             None => {
-                let slot = self.admission.count(Lane::Usual);
-                self.read_by(slot.answer_by, item).await.inspect(|_| self.answered(Some(slot)))
+                let slot = self.limiter.count(Class::New);
+                self.read_by(slot.answer_by, item).await.inspect(|_| self.answered(Some(&slot)))
             }
         };
         answer.map_err(|error| error.with_backend(self.backend.name()).during("list", None))
     }
 
-    async fn read_by<T>(&self, answer_by: Moment, request: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(super) async fn read_by<T>(&self, answer_by: Moment, request: impl Future<Output = Result<T>>) -> Result<T> {
         self.clock.timeout_at(answer_by, request).await.unwrap_or_else(|| {
             let limit = humantime::format_duration(self.settings.op_timeout);
             Err(Error::new(ErrorKind::Unavailable, format!("the store did not answer within {limit}")))
         })
     }
 
-    pub(crate) async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
-        self.in_turn(|answer_by| self.clock.reply_by(answer_by, Effect::Unknown, self.backend.break_lock(key, holder)))
-            .await
+    pub(crate) async fn break_lock(&self, class: Class, key: &LockKey, holder: &HolderId) -> Result<bool> {
+        let request = |answer_by| self.clock.reply_by(answer_by, Effect::Unknown, self.backend.break_lock(key, holder));
+        self.limited(class, request).await
     }
 
-    /// Repeats the request with the same holder id until the store replies.
-    pub(super) async fn try_acquire(self: &Arc<Self>, request: &Request) -> Result<Attempt> {
-        let slot = self.admit(request).await;
-        let until = slot.answer_by;
-        // A last-moment retry would time out, and the timeout would hide the original, more helpful error.
-        let last_retry = until - request.op_timeout() / 2;
-        let answer = self
-            .retry(Stake::Nothing, last_retry)
-            .run(|| async {
-                // `op_timeout` limits the total time of all attempts.
-                let asked = request.clone().with_op_timeout(until.since(self.clock.now()));
-                let answer = self.backend.try_acquire(&asked).await;
-                answer.inspect_err(|error| request.record_effect(error))
-            })
-            .await
-            .inspect(|_| self.answered(Some(slot)));
+    /// Repeats the request with the same holder id until the store replies, its caller leaves, or `ends_by` has come.
+    pub(super) async fn try_acquire(self: &Arc<Self>, request: &Request, ends_by: Moment) -> Result<Attempt> {
+        // A request that is sent later would probably be wasted.
+        let admitted = self.clock.timeout_at(ends_by - request.op_timeout() / 5, self.admit(Class::New, request)).await;
+        let slot = admitted.flatten().ok_or_else(overloaded)??;
+        let answer = tokio::select! {
+            biased;
+            answer = slot.run(self.repeat_try(&slot, request, slot.answer_by.min(ends_by))) => answer,
+            never = report_cancel(&slot, request) => match never {},
+        };
+        if answer.is_ok() {
+            self.answered(Some(&slot));
+        }
         self.withdraw_old_ids(request);
         if request.is_in_doubt() && !matches!(answer, Ok(Attempt::Acquired(_))) {
             self.withdraw(request);
         }
         answer
+    }
+
+    async fn repeat_try(&self, slot: &Slot<'_>, request: &Request, until: Moment) -> Result<Attempt> {
+        // A last-moment retry would time out, and the timeout would hide the original, more helpful error.
+        let mut retry = self.retry(Stake::Nothing, until - request.op_timeout() / 2);
+        let mut effect = Effect::NotApplied;
+        loop {
+            let asked = request.clone().with_op_timeout(until.since(self.clock.now()));
+            let error = match self.backend.try_acquire(&asked).await {
+                Err(error) => error,
+                answer => return answer,
+            };
+            slot.failed();
+            request.record_effect(&error);
+            if error.effect() == Effect::Unknown {
+                effect = Effect::Unknown;
+            }
+            tokio::select! {
+                biased;
+                () = request.cancel().fired() => return Err(error),
+                paused = retry.after(error.clone().with_effect(effect)) => paused?,
+            }
+        }
     }
 
     /// After an outage of `op_timeout`, or after refusals, the release continues in the background.
@@ -279,7 +291,7 @@ impl Store {
                 Ok(Release::AlreadyLost)
             }
             _ => {
-                self.in_lane(Lane::Release, |until| self.retry(Stake::Hold, until).run(move || lease.release(until)))
+                self.limited(Class::Release, |until| self.retry(Stake::Hold, until).run(move || lease.release(until)))
                     .await
             }
         };
@@ -301,7 +313,7 @@ impl Store {
             let lease = unreleased.lease.clone();
             // A late renewal may have extended the lease in the store (rule V3).
             let last = store.clock.now() + lease.ttl() + store.settings.op_timeout;
-            let release = || store.in_lane(Lane::Release, |answer_by| lease.release(answer_by));
+            let release = || store.limited(Class::Release, |answer_by| lease.release(answer_by));
             unreleased.settle(store.retry(Stake::Background, last).resume(error, release).await);
         });
     }
@@ -329,12 +341,15 @@ impl Store {
         self.calls.in_background(async move {
             let last = store.clock.now() + request.ttl().get() + request.op_timeout();
             let withdraw = || async {
-                let Some(_slot) = store.clock.timeout_at(last, store.withdrawals.acquire()).await else {
+                let Some(slot) = store.clock.timeout_at(last, store.limiter.admit(Class::Withdrawal)).await else {
                     // The TTL has already expired, so there is nothing to cancel.
                     return Ok(());
                 };
-                let answer = store.backend.withdraw(&request).await;
-                if answer.is_err() && store.withdrawals.available_permits() == 0 {
+                let slot = slot?;
+                let answer = slot.run(store.backend.withdraw(&request)).await;
+                if answer.is_ok() {
+                    slot.answered();
+                } else if slot.has_waited {
                     store.clock.sleep(WITHDRAWAL_PAUSE).await;
                 }
                 answer
@@ -342,6 +357,19 @@ impl Store {
             store.retry(Stake::Background, last).run(withdraw).await
         });
     }
+}
+
+/// Tells the limiter when no task wants the answer any more. The request still runs to its end.
+pub(super) async fn report_cancel(slot: &Slot<'_>, request: &Request) -> Infallible {
+    request.cancel().fired().await;
+    slot.abandoned();
+    std::future::pending().await
+}
+
+fn overloaded() -> Error {
+    let message =
+        "the store has not answered the client's earlier requests in time; check its load, or raise op_timeout";
+    Error::new(ErrorKind::Unavailable, message)
 }
 
 /// Warns if the tries to release a lease end while the lease still blocks others.

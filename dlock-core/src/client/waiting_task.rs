@@ -1,6 +1,5 @@
 //! [`WaitingTask`]: a task that waits in a [`LocalQueue`].
 
-use super::call::Calls;
 use super::claim::Claim;
 use super::machine::{Action, TaskId, Wanted};
 use super::queue::{LocalQueue, Terms};
@@ -44,17 +43,10 @@ impl LocalQueue {
         }
     }
 
-    /// Resolves if the request has not begun after `op_timeout`, because the client's runtime is parked or blocked. The waiting task polls
-    /// this future, so a task that was blocked together with the runtime just goes on waiting.
+    /// Resolves if the client's runtime does not begin the request, because it is parked or blocked.
     fn stalled(self: &Arc<Self>) -> crate::BoxFuture<()> {
         let queue = self.clone();
-        Box::pin(async move {
-            let Calls { runtime, stall_clock, op_timeout, .. } = &queue.store.calls;
-            stall_clock.sleep(*op_timeout).await;
-            if !queue.waits_for_runtime() || runtime.is_running(stall_clock, *op_timeout / 10).await {
-                std::future::pending::<()>().await;
-            }
-        })
+        self.store.calls.stalled(move || queue.waits_for_runtime())
     }
 }
 

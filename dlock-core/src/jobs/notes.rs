@@ -2,7 +2,7 @@
 
 use crate::backend::{Note, NoteStore};
 use crate::client::store::Store;
-use crate::flow::admission::Lane;
+use crate::flow::limiter::Class;
 use crate::flow::retry::Stake;
 use crate::types::ledger::Ledger;
 use crate::types::orders::Orders;
@@ -20,7 +20,7 @@ pub(super) struct JobNotes {
     pub(super) store: Arc<Store>,
     /// The key of the job's lock, with the prefix.
     pub(super) name: LockKey,
-    lane: Lane,
+    class: Class,
 }
 
 /// What to do with a changed ledger, and the answer for the caller.
@@ -41,12 +41,12 @@ pub(super) fn stable_hash(text: &str) -> u64 {
 
 impl JobNotes {
     pub(super) fn new(store: Arc<Store>, name: LockKey) -> Self {
-        Self { store, name, lane: Lane::Notes }
+        Self { store, name, class: Class::Notes }
     }
 
     /// The same notes for the holder of the job's lock, whose requests don't wait behind those of standbys (rule K5).
     pub(super) fn of_holder(&self) -> Self {
-        Self { lane: Lane::NotesOfHolder, ..self.clone() }
+        Self { class: Class::RunRecord, ..self.clone() }
     }
 
     pub(super) fn in_op_timeout(&self) -> Moment {
@@ -63,11 +63,11 @@ impl JobNotes {
         let end = if self.has_long_name() { format!("~{:016x}{ORDERS}", stable_hash(name)) } else { ORDERS.to_owned() };
         let kept = (0..=Note::MAX_NAME_BYTES - end.len()).rev().find_map(|length| name.get(..length));
         let name = LockKey::new(format!("{}{end}", kept.unwrap_or_default()))?;
-        Ok(Self { store: self.store.clone(), name, lane: self.lane })
+        Ok(Self { store: self.store.clone(), name, class: self.class })
     }
 
     async fn ask<T>(&self, effect: Effect, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.store.in_lane(self.lane, |answer_by| self.store.clock.reply_by(answer_by, effect, request)).await
+        self.store.limited(self.class, |answer_by| self.store.clock.reply_by(answer_by, effect, request)).await
     }
 
     async fn try_read(&self) -> Result<(Option<Note>, Ledger)> {

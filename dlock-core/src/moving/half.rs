@@ -2,6 +2,7 @@
 
 use super::pair::Side;
 use crate::backend::Parked;
+use crate::flow::renewal::RenewalSchedule;
 use crate::{Cancel, ErrorKind, Lease, Lifetime, LockKey, Moment, Release, Request, Result, backoff};
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select};
@@ -75,47 +76,43 @@ impl Half {
 
     /// Whether the lease needs a renewal now, as it does after a wait (rule E6).
     pub(super) fn is_due(&self, now: Moment) -> bool {
-        self.has_own_ttl() && now >= self.renew_at()
+        self.has_own_ttl() && self.schedule(Duration::MAX).is_due(self.lease.deadline().at(), now)
     }
 
-    fn renew_at(&self) -> Moment {
-        self.lease.deadline().at() - self.lease.ttl() * 2 / 3
+    fn schedule(&self, op_timeout: Duration) -> RenewalSchedule {
+        RenewalSchedule { validity: self.lease.ttl(), op_timeout }
     }
 
     /// Keeps the lease alive until `stop` resolves or the lease is lost. A renewal in flight is never dropped.
     pub(super) async fn keep(&self, key: &LockKey, op_timeout: Duration, stop: impl Future<Output = ()>) {
         let clock = self.side.backend.clock();
         let deadline = self.lease.deadline();
-        let has_own_ttl = self.has_own_ttl();
+        let schedule = self.schedule(op_timeout);
         let mut stop = pin!(stop);
-        let mut pauses = backoff();
-        let mut not_before = Moment::MIN;
+        let mut due = if self.has_own_ttl() { schedule.next(deadline.at(), clock.now()) } else { Moment::MAX };
         while clock.now() < deadline.at() {
-            let next = if has_own_ttl { self.renew_at().max(not_before) } else { Moment::MAX };
             tokio::select! {
                 biased;
                 () = &mut stop => return,
                 _ = deadline.ended() => return,
-                () = clock.sleep_until(next.min(deadline.at())) => {}
+                () = clock.sleep_until(due.min(deadline.at())) => {}
             }
-            let now = clock.now();
-            if !self.is_due(now) {
+            if clock.now() < due {
                 continue;
             }
-            // Leave time for two more attempts (rule K1).
-            match self.renew(now + op_timeout.min(deadline.at().since(now) / 3)).await {
+            due = match self.renew(schedule.answer_by(deadline.at(), clock.now())).await {
                 Ok(()) => {
                     self.side.outage_log.count_success();
-                    pauses = backoff();
+                    schedule.next(deadline.at(), clock.now())
                 }
                 Err(error) if error.kind() == ErrorKind::LeaseLost => return deadline.mark_gone(clock.now()),
                 Err(error) => {
                     if self.side.outage_log.count_failure("renewal", &error, clock.now()) {
                         tracing::warn!(key = %key, error = %error.chain(), "could not renew the lock; trying again");
                     }
+                    schedule.retry_at(deadline.at(), clock.now())
                 }
-            }
-            not_before = clock.now() + pauses.next().unwrap_or_default().min(self.lease.ttl() / 12);
+            };
         }
     }
 }

@@ -8,6 +8,7 @@ use super::retry::ChangeKind;
 use super::update::{Update, Updated, crowded};
 use super::{AcquireKind, AcquireOutcome, Entry, ExpiryView, MAX_ENTRIES, Record, RecordStore, time_to_next_read};
 use crate::backend::lease::queue_ttl;
+use crate::flow::limiter::{Class, Slot};
 use crate::{Attempt, Error, ErrorKind, Lease, LockInfo, Mode, Moment, Request, Result, Subscription};
 use futures_util::future::join;
 use std::sync::Arc;
@@ -68,22 +69,18 @@ impl<S: RecordStore> RecordBackend<S> {
         let mut last_token = 0;
         let mut speed = QueueSpeed::default();
         while !request.cancel().is_fired() {
-            // The first request has had its turn in the client.
-            let mut turn = None;
+            let mut slot = None;
             if request.was_queued() {
                 let is_granted = standing == EntryState::Granted;
                 tokio::select! {
                     biased;
-                    slot = Box::pin(self.0.waiter_turns.wait(request, &subscription, is_granted)) => turn = Some(slot),
                     () = request.cancel().fired() => break,
+                    admitted = Box::pin(admit(request, &subscription, is_granted)) => slot = admitted,
                 }
             }
-            let updated = self.request(request, kind, standing, gate.as_ref(), grants).await?;
+            let updated = in_slot(slot, self.request(request, kind, standing, gate.as_ref(), grants)).await?;
             if updated.is_none() && request.cancel().is_fired() {
                 break;
-            }
-            if let Some(turn) = turn {
-                turn.answered();
             }
             let Some(updated) = updated else {
                 // The store works, and other clients keep the lock busy.
@@ -204,9 +201,6 @@ impl<S: RecordStore> RecordBackend<S> {
         update.terms.is_bulk = request.is_bulk && standing != EntryState::Granted;
         update.gate = gate.map(|gate| (&**gate, Then::Keep));
         update.acquisition = Some(request);
-        if kind != AcquireKind::Try {
-            update.cancel = Some(request.cancel());
-        }
         let Some(updated) = update.run(acquire).await? else { return Ok(None) };
         match updated.answer {
             AcquireOutcome::ModeConflict(other) => Err(request.mode_conflict(other)),
@@ -269,9 +263,8 @@ impl<S: RecordStore> RecordBackend<S> {
                 () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => false,
                 _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => false,
             };
-            let turn = Box::pin(updater.waiter_turns.wait(request, subscription, is_woken)).await;
-            snapshot = updater.read(key, updater.clock.now() + request.op_timeout()).await?;
-            turn.answered();
+            let slot = Box::pin(admit(request, subscription, is_woken)).await;
+            snapshot = in_slot(slot, updater.read(key, updater.clock.now() + request.op_timeout())).await?;
             view = updater.view(key, &snapshot)?;
             if let Some(holder) = snapshot.record.holder(&id) {
                 // The lease expires when the queue entry would have expired (rule E6).
@@ -280,5 +273,25 @@ impl<S: RecordStore> RecordBackend<S> {
         };
         updater.cache(key, snapshot);
         Ok(taken)
+    }
+}
+
+/// Each waiter reads and refreshes its entry every few seconds, and a thousand of them could overrun the store (rule
+/// K5). A waiter that is woken, before this call or during it, does not wait behind those that only keep their places.
+async fn admit<'a>(request: &'a Request, subscription: &Subscription, is_woken: bool) -> Option<Slot<'a>> {
+    if !is_woken {
+        tokio::select! {
+            biased;
+            slot = request.admit(Class::Standby) => return slot,
+            () = subscription.notified() => {}
+        }
+    }
+    request.admit(Class::Holder).await
+}
+
+async fn in_slot<T>(slot: Option<Slot<'_>>, request: impl Future<Output = Result<T>>) -> Result<T> {
+    match slot {
+        Some(slot) => slot.run(request).await.inspect(|_| slot.answered()),
+        None => request.await,
     }
 }

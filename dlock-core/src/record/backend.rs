@@ -55,7 +55,6 @@ impl<S: RecordStore> RecordBackend<S> {
         }
         let deadline = Deadline::new(self.0.valid_until(holder, sent, ttl));
         self.0.notifier.add_holder(&holder.entry.id, &deadline);
-        self.0.waiter_turns.protect(request);
         Arc::new(RecordLease {
             updater: self.0.clone(),
             key: request.key().clone(),

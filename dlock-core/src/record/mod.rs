@@ -53,7 +53,6 @@
 // - update.rs: one call's change of a record, from its first attempt to its last
 // - writer.rs, round.rs: the changes of a record that wait in a client go out as one compare-and-swap
 // - updater.rs: what the updates of a client share
-// - waiter_turns.rs: keeps a crowd of waiters from overrunning the store
 // - batches.rs: requests that gather go out as one
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
@@ -84,7 +83,6 @@ mod streaks;
 mod transitions;
 mod update;
 mod updater;
-mod waiter_turns;
 mod writer;
 
 pub use crate::backend::notifier::WaiterNotifier;
@@ -92,6 +90,7 @@ pub use crate::compat::HandOver;
 #[doc(hidden)]
 #[allow(deprecated)]
 pub use crate::compat::{HasNew, HasOpen, StoreReading};
+pub use crate::flow::throttling::{retry_throttled, warn_of_throttling};
 #[doc(hidden)]
 pub use crate::flow::urgency::is_urgent;
 pub use backend::RecordBackend;
@@ -99,7 +98,7 @@ pub use connect::Connect;
 pub use document::{Entry, Holder, Record, Waiter};
 pub use expiry::{ExpiryTracker, ExpiryView};
 pub use planner::{UpdatePlan, plan_update, time_to_next_read};
-pub use polling::{Polling, retry_throttled, warn_of_throttling};
+pub use polling::Polling;
 pub use purge::{Purge, Purger};
 pub use store::{Change, RecordStore, Snapshot, SwapOutcome};
 pub use store_clock::{ClockReading, StoreClock, StoreNow, StoreTime};

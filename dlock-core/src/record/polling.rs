@@ -1,10 +1,9 @@
-//! Helpers for stores that can't notify waiters, such as HTTP services. They handle polling, clock readings and retries.
+//! Helpers for stores that can't notify waiters, such as HTTP services. They handle polling and clock readings.
 
 use super::{ClockReading, StoreTime};
-use crate::time::once_a_minute::OnceAMinute;
 use crate::{
     Capabilities, Clock, Error, ErrorKind, InspectFields, Lifetime, Moment, Result, StoreUrl, TokenSurvives, Ttl,
-    TtlRange, Wake, backoff,
+    TtlRange, Wake,
 };
 use std::time::{Duration, SystemTime};
 
@@ -140,46 +139,9 @@ impl Polling {
     }
 }
 
-/// Sends a request, and retries it while the store throttles it. Retries are safe, because a store does not carry out throttled
-/// requests.
-///
-/// Retries stop before `answer_by`, so that the caller gets the store's throttling error instead of a timeout.
-///
-/// # Cancel safety
-/// If the future is dropped, the store may still carry out the request.
-pub async fn retry_throttled<T, F: Future<Output = T>>(
-    clock: &Clock,
-    answer_by: Moment,
-    is_throttled: impl Fn(&T) -> bool,
-    mut send: impl FnMut() -> F,
-) -> T {
-    let begun = clock.now();
-    let last_try = begun + answer_by.since(begun) * 3 / 4;
-    let mut pauses = backoff();
-    loop {
-        let reply = send().await;
-        let next_try = clock.now() + pauses.next().unwrap_or_default();
-        if !is_throttled(&reply) || next_try >= last_try {
-            return reply;
-        }
-        warn_of_throttling();
-        clock.sleep_until(next_try).await;
-    }
-}
-
-/// Warns that a throttled request is sent again, but at most once a minute in this process.
-#[doc(hidden)]
-pub fn warn_of_throttling() {
-    static WARNING: OnceAMinute = OnceAMinute::new();
-    if WARNING.pass(Clock::system().now()) {
-        tracing::warn!("the store throttles requests; sending the request again");
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation::warnings;
 
     const DEFAULTS: Polling = Polling {
         interval: Duration::from_millis(500),
@@ -208,21 +170,5 @@ mod tests {
             let error = DEFAULTS.with_url(&url.parse().unwrap()).unwrap_err();
             assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains(word), "{url}: {error}");
         }
-    }
-
-    #[tokio::test]
-    async fn throttled_request_is_repeated_while_there_is_time_and_warns_once() {
-        warnings::take();
-        let clock = Clock::system();
-        for (time, replies, tries) in
-            [(Duration::from_secs(600), [true, true, false], 3), (Duration::ZERO, [true; 3], 1)]
-        {
-            let mut left = replies.into_iter();
-            let answer_by = clock.now() + time;
-            let send = || std::future::ready(left.next().unwrap());
-            let is_throttled = retry_throttled(&clock, answer_by, |is_throttled| *is_throttled, send).await;
-            assert_eq!((is_throttled, replies.len() - left.len()), (replies[tries - 1], tries));
-        }
-        assert_eq!(warnings::take().len(), 1);
     }
 }

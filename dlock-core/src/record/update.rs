@@ -6,6 +6,7 @@ use super::updater::RecordUpdater;
 use super::writer::{Apply, Member, Patience, Writer};
 use super::{Entry, ExpiryView, Holder, Record, RecordStore, Snapshot};
 use crate::flow::batcher::yield_once;
+use crate::flow::throttling;
 use crate::time::backoff::jitter;
 use crate::{Cancel, Effect, Error, ErrorKind, HolderId, LockKey, Moment, Request, Result, backoff, locked};
 use std::sync::{Arc, Mutex};
@@ -35,10 +36,9 @@ pub(super) struct Update<'a, S: RecordStore> {
     purpose: ChangeKind,
     pub(super) terms: WriteOptions,
     pub(super) gate: Through<'a, S::Version>,
-    /// The request on whose behalf the update asks for the lock.
+    /// The request on whose behalf the update asks for the lock. Its `cancel` ends the update, except while its write
+    /// is in flight (rule T3).
     pub(super) acquisition: Option<&'a Request>,
-    /// Ends the update, except while its write is in flight.
-    pub(super) cancel: Option<&'a Cancel>,
     is_repeated: bool,
 }
 
@@ -59,7 +59,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
             ChangeKind::Acquire(_) | ChangeKind::Renew(_) => {}
         }
         let terms = WriteOptions::new(purpose, first_round, answer_by);
-        Self { updater, writer, purpose, terms, gate: None, acquisition: None, cancel: None, is_repeated: false }
+        Self { updater, writer, purpose, terms, gate: None, acquisition: None, is_repeated: false }
     }
 
     /// Applies `transition` to the record. Returns `None` if the update has changed nothing, because it was cancelled or the writes of
@@ -99,6 +99,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
                     return Ok(Some(Updated { answer, snapshot, view, sent, is_repeated: self.is_repeated }));
                 }
                 Swapped::Throttled(error) => {
+                    throttling::report();
                     now = clock.now();
                     // If the store has carried out a release, the release must not report a loss (rule R4).
                     self.is_repeated |= matches!(self.purpose, ChangeKind::Release { .. });
@@ -143,7 +144,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
         transition: &impl Transition<T>,
     ) -> Result<Attempted<T, S::Version>> {
         let Self { updater, terms, gate, .. } = *self;
-        if self.cancel.is_some_and(Cancel::is_fired) {
+        if self.is_cancelled() {
             return Ok(None);
         }
         let mut observe = |basis: &Basis<S::Version>| {
@@ -176,7 +177,7 @@ impl<'a, S: RecordStore> Update<'a, S> {
         let mut answer = None;
         let apply = |record: &mut Record, view: &ExpiryView, basis: &Basis<S::Version>| {
             observe(basis);
-            answer = Some(transition(record, view));
+            answer = (!self.is_cancelled()).then(|| transition(record, view));
         };
         let outcome = Round { updater, turn, terms, gate }.run(apply).await?;
         Ok(answer.map(|answer| (outcome, answer)))
@@ -193,9 +194,11 @@ impl<'a, S: RecordStore> Update<'a, S> {
         let apply: Arc<Apply> = Arc::new({
             let answer = answer.clone();
             let clock = updater.clock.clone();
+            let cancel = self.acquisition.map(|request| request.cancel().clone());
             // The round may outlast this update, whose change must not be sent after its time limit (rule P6).
             move |record: &mut Record, view: &ExpiryView| {
-                *locked(&answer) = (clock.now() < terms.answer_by).then(|| transition(record, view));
+                let is_wanted = clock.now() < terms.answer_by && !cancel.as_ref().is_some_and(Cancel::is_fired);
+                *locked(&answer) = is_wanted.then(|| transition(record, view));
             }
         });
         let own = Arc::downgrade(&apply);
@@ -215,13 +218,21 @@ impl<'a, S: RecordStore> Update<'a, S> {
         // The member with the most time stays to the end, because a write must not be dropped.
         let leaves_at = if terms.answer_by < round.answer_by { terms.answer_by } else { Moment::MAX };
         let outcome = updater.clock.reply_by(leaves_at, Effect::Unknown, round.outcome).await?;
-        let answer = locked(&answer).take().ok_or_else(|| Error::no_answer(Effect::NotApplied))?;
-        Ok(Some((outcome, answer)))
+        let answer = locked(&answer).take();
+        match answer {
+            Some(answer) => Ok(Some((outcome, answer))),
+            None if self.is_cancelled() => Ok(None),
+            None => Err(Error::no_answer(Effect::NotApplied)),
+        }
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.acquisition.is_some_and(|request| request.cancel().is_fired())
     }
 
     async fn cancelled(&self) {
-        match self.cancel {
-            Some(cancel) => cancel.fired().await,
+        match self.acquisition {
+            Some(request) => request.cancel().fired().await,
             None => std::future::pending().await,
         }
     }

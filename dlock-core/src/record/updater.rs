@@ -3,7 +3,6 @@
 use super::batches::{Batches, Read};
 use super::planner::{age_of_newest_lease, pause_behind_long_hold};
 use super::streaks::Streaks;
-use super::waiter_turns::WaiterTurns;
 use super::writer::Writers;
 use super::{ClockReading, ExpiryTracker, ExpiryView, Holder, Record, RecordStore, Snapshot, WaiterNotifier};
 use crate::flow::batcher::Batching;
@@ -25,7 +24,6 @@ pub(super) struct RecordUpdater<S: RecordStore> {
     /// Each lease has a clone until its release begins.
     pub(super) leases: Arc<()>,
     pub(super) batches: Batches<S>,
-    pub(super) waiter_turns: WaiterTurns,
     pub(super) writers: Arc<Writers<S::Version>>,
     expiry: Mutex<ExpiryTracker>,
     /// Recently used records. Most updates start from a cached record, which saves a read (rule E4).
@@ -51,7 +49,6 @@ impl<S: RecordStore> RecordUpdater<S> {
             notifier: store.notifier(),
             leases: Arc::default(),
             batches: Batches::new(&store),
-            waiter_turns: WaiterTurns::new(clock.clone()),
             writers: Writers::new(clock.clone()),
             expiry: Mutex::new(ExpiryTracker::new(store.clock_margin())),
             cache: Mutex::new(LruCache::unbounded()),
@@ -86,7 +83,6 @@ impl<S: RecordStore> RecordUpdater<S> {
 
     /// Returns how long the request took.
     pub(super) fn record_round_trip(&self, sent: Moment) -> Duration {
-        self.waiter_turns.record_answer();
         let took = u64::try_from(self.clock.now().since(sent).as_nanos()).unwrap_or(u64::MAX);
         // The value grows slowly, so that it follows a store that has become slower, but not one slow reply.
         let fastest = self.round_trip.load(Ordering::Relaxed);

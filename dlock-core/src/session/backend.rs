@@ -225,6 +225,10 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
     async fn try_acquire(&self, request: &Request) -> Result<Attempt> {
         let answer_by = self.0.clock.now() + request.op_timeout();
         let entry = self.need_entry(request, answer_by).await?;
+        if entry.is_unwanted(request) {
+            entry.forget();
+            return Ok(Attempt::Held(LockInfo::free(request.key().clone())));
+        }
         match self.try_enqueue(&entry, request, answer_by).await {
             Ok(TryEnqueue::Holds(own)) => self.grant(entry, own, request).await,
             Ok(TryEnqueue::Held(info)) => {
@@ -247,6 +251,10 @@ impl<S: SessionStore> LockBackend for SessionBackend<S> {
         let mut pauses = backoff();
         while !request.cancel().is_fired() {
             let entry = self.need_entry(request, clock.now() + request.op_timeout()).await?;
+            if entry.is_unwanted(request) {
+                entry.forget();
+                break;
+            }
             match self.enqueue_and_wait(&entry, request).await {
                 Ok(WaitOutcome::Holds(own)) => return self.grant(entry, own, request).await,
                 Ok(WaitOutcome::Disagrees(other)) => {

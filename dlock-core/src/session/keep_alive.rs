@@ -4,15 +4,12 @@ use super::SessionStore;
 use super::open_session::OpenSession;
 use crate::backend::lease::slowest_reply;
 use crate::flow::outage_log::OutageLog;
+use crate::flow::renewal::RenewalSchedule;
 use crate::flow::retry::{Retry, Stake};
 use crate::{Cancel, LostCause, Moment, backoff};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// The shortest timeout for a keep-alive, and the shortest pause after a failure.
-const SHORTEST: Duration = Duration::from_millis(10);
 
 /// What becomes of a session that has no entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -56,9 +53,8 @@ pub(super) async fn keep_alive<S: SessionStore>(
 /// Sends three keep-alives per TTL. Returns once the deadline has passed.
 async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
     let clock = &session.clock;
-    let next = || session.deadline.at() - session.ttl * 2 / 3;
-    let mut due = next();
-    let mut pauses = backoff();
+    let schedule = RenewalSchedule { validity: session.ttl, op_timeout: session.op_timeout };
+    let mut due = schedule.next(session.deadline.at(), clock.now());
     let mut attempts = FuturesUnordered::new();
     loop {
         let ended = tokio::select! {
@@ -67,29 +63,28 @@ async fn renew<S: SessionStore>(session: &OpenSession<S>, log: &OutageLog) {
             () = clock.sleep_until(due.min(session.deadline.at())) => None,
         };
         let now = clock.now();
-        let left = session.deadline.at().since(now);
-        if left.is_zero() {
+        let deadline = session.deadline.at();
+        if now >= deadline {
             return;
         }
         due = match ended {
-            // A slow reply still counts, but two more attempts begin before the deadline (rule K1).
+            // A slow reply still counts, but further attempts begin before the deadline (rule K1).
             None => {
-                attempts.push(session.renew(now + slowest_reply(session.ttl, session.op_timeout).max(SHORTEST)));
-                now + (left / 3).max(SHORTEST)
+                let attempt = session.renew(now + slowest_reply(session.ttl, session.op_timeout));
+                attempts.push(async move { (deadline, attempt.await) });
+                schedule.answer_by(deadline, now)
             }
-            Some(Ok(())) => {
+            Some((_, Ok(()))) => {
                 log.count_success();
-                pauses = backoff();
-                // Otherwise, each slow reply would start an attempt besides those in flight, and their number would grow.
-                if attempts.is_empty() { next() } else { next().max(due) }
+                schedule.next(deadline, now)
             }
-            // A later attempt has succeeded.
-            Some(Err(_)) if now < next() => next(),
-            Some(Err(error)) => {
+            // Another attempt has succeeded since this one began.
+            Some((before, Err(_))) if before < deadline => due,
+            Some((_, Err(error))) => {
                 if session.is_in_use() && log.count_failure("renewal", &error, now) {
                     tracing::warn!(error = %error.chain(), "could not renew the locks of a session; trying again");
                 }
-                due.min(now + pauses.next().unwrap_or_default().min(left / 8).max(SHORTEST))
+                due.min(schedule.retry_at(deadline, now))
             }
         };
     }

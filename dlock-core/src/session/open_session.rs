@@ -4,7 +4,8 @@ use super::SessionStore;
 use crate::backend::lease::slowest_reply;
 use crate::types::mutex::locked;
 use crate::{
-    Clock, Deadline, Effect, Error, ErrorKind, HolderId, LockKey, LostCause, Moment, Result, drift, valid_until,
+    Clock, Deadline, Effect, Error, ErrorKind, HolderId, LockKey, LostCause, Moment, Request, Result, drift,
+    valid_until,
 };
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
@@ -183,6 +184,11 @@ impl<S: SessionStore> EntryRef<S> {
             self.forget();
         }
         added
+    }
+
+    /// Whether the caller has left before the entry was added, for example while the session was opened (rule T3).
+    pub(super) fn is_unwanted(&self, request: &Request) -> bool {
+        !self.is_repeated && request.cancel().is_fired()
     }
 
     /// Marks the entry as absent from the store.

@@ -16,11 +16,19 @@ pub(super) struct Host {
     pauses: Mutex<Vec<Range<Moment>>>,
     /// The pauses, and the faults of the process's links, in the order of their beginnings.
     troubles: Mutex<Vec<Range<Moment>>>,
+    /// On the host of the network: when an overloaded store will have served the requests that it has.
+    pub(super) busy_until: Mutex<Moment>,
 }
 
 impl Host {
     pub(super) fn new(clock: Clock, runtime: Handle) -> Arc<Self> {
-        Arc::new(Self { clock, runtime, pauses: Mutex::default(), troubles: Mutex::default() })
+        Arc::new(Self {
+            clock,
+            runtime,
+            pauses: Mutex::default(),
+            troubles: Mutex::default(),
+            busy_until: Mutex::new(Moment::MIN),
+        })
     }
 
     pub(super) fn pause(&self, time: Range<Moment>) {

@@ -9,6 +9,7 @@
 //! | `work`, `scopes`, `jobs`, `schedules`, `deployments`, `tickets`, `elections` | what the programs do |
 //! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
 //! | `pressure` | a service with bursts of calls and short time limits, during an outage and after it |
+//! | `overload` | several clients whose callers give up, on a store of limited capacity |
 //! | `hand_overs` | the watches that grant a lock, and a search of its own among the waiters of one lock |
 //! | `model` | judges what the programs have seen |
 //! | `audit` | compares that with what the stores contain, at every moment |
@@ -35,6 +36,7 @@ mod model;
 mod network;
 mod notes;
 mod observer;
+mod overload;
 mod phases;
 mod pressure;
 mod progress;

@@ -24,6 +24,8 @@ pub(super) enum Condition {
     Slow,
     /// Each reply takes this long.
     Lagging(Duration),
+    /// The store serves one request after another from all such links, and needs this long for each.
+    Overloaded(Duration),
     Refusing,
     /// The store carries out each request, but the connection is reset before the reply.
     Resetting,
@@ -141,17 +143,30 @@ impl Link {
                 clock.sleep(delay).await;
                 Ok(answer)
             }
+            Condition::Overloaded(each) => {
+                let served = {
+                    let mut busy_until = locked(&self.network.busy_until);
+                    *busy_until = clock.now().max(*busy_until) + each;
+                    *busy_until
+                };
+                Ok(self.answer_after(served.since(clock.now()), request).await)
+            }
             Condition::Slow => {
                 let slowness = || up_to(pick(&[1, 400, 1_000, 3_000]));
-                let (sender, reply) = tokio::sync::oneshot::channel();
-                self.deliver(slowness() / 2, move || drop(sender.send(request())));
-                let Ok(answer) = reply.await else { pending().await };
+                let answer = self.answer_after(slowness() / 2, request).await;
                 clock.sleep(slowness()).await;
                 Ok(answer)
             }
             Condition::Healthy | Condition::Lossy | Condition::AboutToBreak | Condition::AboutToPause => Ok(request()),
         };
         clock.sleep(latency()).await;
+        answer
+    }
+
+    async fn answer_after<T: Send + 'static>(&self, time: Duration, request: impl FnOnce() -> T + Send + 'static) -> T {
+        let (sender, reply) = tokio::sync::oneshot::channel();
+        self.deliver(time, move || drop(sender.send(request())));
+        let Ok(answer) = reply.await else { pending().await };
         answer
     }
 

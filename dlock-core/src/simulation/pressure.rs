@@ -7,7 +7,7 @@ use super::chance::{one_in, pick, up_to};
 use super::model::Rule;
 use super::network::Condition;
 use super::world::{Process, World};
-use crate::flow::admission::Lane;
+use crate::flow::limiter::Class;
 use crate::{ErrorKind, Lock, Locks, Moment, Result};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -110,9 +110,9 @@ impl Service {
         let World { settings, clock, .. } = &*self.world;
         clock.sleep(settings.latest_request() + (settings.ttl + settings.op_timeout) * 2).await;
         self.world.model().meet(Rule::UsedClientWorksLikeANewOne);
-        let turns = free_turns(&self.process.locks);
-        if turns < free_turns(&self.world.operator_client().locks) {
-            let what = format!("the idle process {} has only {turns} turns", self.process.id);
+        let slots = free_slots(&self.process.locks);
+        if slots < free_slots(&self.world.operator_client().locks) {
+            let what = format!("the idle process {} has only {slots} slots", self.process.id);
             self.world.model().violation(Rule::UsedClientWorksLikeANewOne, what);
         }
         let call = |index| {
@@ -153,8 +153,8 @@ impl Service {
 }
 
 /// How many requests the client would send at once.
-fn free_turns(locks: &Locks) -> usize {
-    let slots: Vec<_> = std::iter::from_fn(|| locks.0.store.admission.admit(Lane::Usual).now_or_never()).collect();
+fn free_slots(locks: &Locks) -> usize {
+    let slots: Vec<_> = std::iter::from_fn(|| locks.0.store.limiter.admit(Class::New).now_or_never()?.ok()).collect();
     slots.len()
 }
 

@@ -37,6 +37,7 @@ rules! {
     CallEndsAtItsLimit: "a call reaches its wait_at_most",
     HealthyCallSucceeds: "a call runs after the faults have ended",
     UsedClientWorksLikeANewOne: "a service with short time limits has met an outage",
+    OverloadLeavesProgress: "several clients send five times the calls that the store can serve",
     FreeLockIsGranted: "a lock becomes free for a waiter",
     WaiterOutlastsRefusals: "a queued call meets a short fault in a run with refusals",
     AbandonedEntryIsRemoved: "a process no longer wants a lock, soon after a fault",

@@ -43,7 +43,7 @@ pub(crate) struct Grant<L> {
 pub(crate) enum Progress {
     /// The client's runtime runs the request.
     Running,
-    /// The request has waited for its turn, and is about to be sent (rule K5).
+    /// The request has waited for its slot, and is about to be sent (rule K5).
     Admitted,
     /// The request has not joined the queue yet, but the store has shown that other clients are in the way.
     Outrun,

@@ -21,7 +21,8 @@ pub(super) struct Extra {
 }
 
 impl<T, L: Clone> Machine<T, L> {
-    /// An extra request is about to be sent. So it may also serve the tasks that came while it waited for its turn (rule T2).
+    /// An extra request is about to be sent. So it may also serve the tasks that came while it waited for its slot
+    /// (rule T2).
     pub(crate) fn extra_is_admitted(&mut self, id: ExtraId) {
         if let Some(extra) = self.extras.iter_mut().find(|extra| extra.id == id) {
             extra.serves_below = self.next_task;

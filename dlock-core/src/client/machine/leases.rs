@@ -2,7 +2,8 @@
 
 use super::action::{Action, Grant, Rules};
 use crate::client::hold::{Hold, HoldState, LONGEST_HAND_OVER, LeaseId};
-use crate::{FencingToken, HolderInfo, Lifetime, LostCause, Mode, Moment, valid_until};
+use crate::flow::renewal::RenewalSchedule;
+use crate::{FencingToken, HolderInfo, Lifetime, LostCause, Mode, Moment, drift, valid_until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,9 +37,6 @@ struct User {
     /// Whether [`Action::Lasts`] was emitted.
     is_watched: bool,
 }
-
-/// The minimum and maximum pause between two attempts to renew a lease.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
 /// When a lease that has inherited the time of its queue entry gets its full TTL. Shorter holds don't pay for that write.
 const TOP_UP_AFTER: Duration = Duration::from_millis(500);
@@ -78,8 +76,12 @@ impl<L: Clone> Leases<L> {
         let may_pass = rules.mode == Mode::Exclusive && !grant.is_in_doubt;
         let window = if may_pass { rules.local_window.min(valid_for / 3 * 2) } else { Duration::ZERO };
         let is_short = grant.follows_wait && grant.deadline.at() + USUAL_REPLY < valid_until(now, grant.ttl);
-        let first_pause = if is_short { TOP_UP_AFTER.min(valid_for / 3) } else { valid_for / 3 };
-        let renew_at = if rules.lifetime == Lifetime::Lease { aligned(now, first_pause) } else { Moment::MAX };
+        let due = grant.schedule(rules).next(grant.deadline.at() - rules.margin, now);
+        let renew_at = match rules.lifetime {
+            Lifetime::Lease if is_short => due.min(now + TOP_UP_AFTER),
+            Lifetime::Lease => due,
+            _ => Moment::MAX,
+        };
         let id = self.next_id;
         self.next_id += 1;
         self.used_tokens = 0;
@@ -169,9 +171,7 @@ impl<L: Clone> Leases<L> {
         if lease.users.iter().any(|user| !user.is_reported) {
             if now >= lease.renew_at {
                 lease.renew_at = Moment::MAX;
-                // Leave time for two more attempts (rule K1).
-                let left = (lease.grant.deadline.at() - rules.margin).since(now);
-                let answer_by = now + (left / 3).clamp(PAUSE.0, rules.op_timeout.max(PAUSE.0));
+                let answer_by = lease.grant.schedule(rules).answer_by(lease.grant.deadline.at() - rules.margin, now);
                 actions.push(Action::Renew { id, lease: lease.grant.lease.clone(), answer_by });
             }
             next = next.min(lease.renew_at);
@@ -184,15 +184,11 @@ impl<L: Clone> Leases<L> {
     pub(super) fn renewed(&mut self, id: LeaseId, outcome: Renewal, rules: &Rules, now: Moment) {
         // If the lease is being released, a missing entry does not mean that the lock was lost (rule R4).
         let Some(lease) = self.all.get_mut(&id) else { return };
-        let left = (lease.grant.deadline.at() - rules.margin).since(now);
+        let schedule = lease.grant.schedule(rules);
+        let deadline = lease.grant.deadline.at() - rules.margin;
         match outcome {
-            Renewal::Extended => {
-                // The lease has lost the time of its reply. The next renewal may need two such replies, for a read and a write (rule C3).
-                let reply = lease.grant.ttl.saturating_sub(lease.grant.deadline.at().since(now));
-                let spare = left.saturating_sub(reply.saturating_mul(9) / 4);
-                lease.renew_at = aligned(now, spare.clamp(left / 6, left / 3));
-            }
-            Renewal::Failed => lease.renew_at = aligned(now, (left / 8).clamp(PAUSE.0, PAUSE.1)),
+            Renewal::Extended => lease.renew_at = schedule.next(deadline, now),
+            Renewal::Failed => lease.renew_at = schedule.retry_at(deadline, now),
             Renewal::Gone => lease.grant.deadline.mark_gone(now),
         }
     }
@@ -226,6 +222,13 @@ pub(crate) enum Renewal {
     Failed,
     /// The store no longer has the lease.
     Gone,
+}
+
+impl<L> Grant<L> {
+    fn schedule(&self, rules: &Rules) -> RenewalSchedule {
+        let validity = self.ttl.saturating_sub(drift(self.ttl) + rules.margin);
+        RenewalSchedule { validity, op_timeout: rules.op_timeout }
+    }
 }
 
 impl<L> LeaseUse<L> {
@@ -269,32 +272,5 @@ impl User {
                 held: self.since.map(|since| now.since(since)),
             });
         }
-    }
-}
-
-/// Returns `now + pause`, rounded down. The rounding makes leases with similar TTLs due for renewal at the same time. A backend can then
-/// renew them with one request.
-fn aligned(now: Moment, pause: Duration) -> Moment {
-    let due = (now + pause).as_nanos();
-    let tenth = u64::try_from(pause.as_nanos()).unwrap_or(u64::MAX) / 10;
-    let grid = 1 << tenth.max(1).ilog2();
-    Moment::from_nanos(due / grid * grid)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn leases_that_are_due_at_similar_times_are_renewed_together() {
-        let start = Moment::from_nanos(5_000_000_000_000);
-        let interval = Duration::from_secs(10);
-        let mut due: Vec<_> = (0..1000).map(|at| aligned(start + interval * at / 1000, interval)).collect();
-        for (at, due) in due.iter().enumerate() {
-            let exact = start + interval * u32::try_from(at).unwrap() / 1000 + interval;
-            assert!(*due <= exact && exact.since(*due) <= interval / 10, "{at}: {due:?} for {exact:?}");
-        }
-        due.dedup();
-        assert!(due.len() <= 20, "{} different moments", due.len());
     }
 }

@@ -5,6 +5,7 @@
 
 use super::borrowed::Borrowed;
 use super::{Ticket, key_for, used_up};
+use crate::flow::limiter::Class;
 use crate::types::label;
 use crate::{Effect, Error, ErrorKind, Lock, LockGuard, LockKey, Locks, Moment, Result};
 use std::sync::Arc;
@@ -53,8 +54,10 @@ impl Locks {
             let steps = step.key().clone();
             let step = step.into_claim();
             let lease = Borrowed::new(store.clone(), own, steps, lock.ttl());
-            let lease =
-                store.in_turn(|answer_by| lease.begin(step.deadline(), answer_by)).await?.ok_or_else(used_up)?;
+            let lease = store
+                .limited(Class::Holder, |answer_by| lease.begin(step.deadline(), answer_by))
+                .await?
+                .ok_or_else(used_up)?;
             let guard = lock.guard_apart(Arc::new(lease), asked)?;
             Ok([guard, LockGuard::new(step)])
         };
@@ -123,7 +126,7 @@ impl Locks {
     async fn stop_steps(&self, ticket: &Ticket, key: &str, limit: Option<Duration>) -> Result<Option<LockGuard>> {
         let mut steps = self.steps_of(ticket, key).label(ticket.label_of_release());
         steps.0.wait_at_most = limit;
-        steps.0.expects_refusal = true;
+        steps.0.is_for_adopter = true;
         let take = async {
             match steps.acquire().await {
                 // A store that refuses everything for a moment must not let the adopter start beside a step.

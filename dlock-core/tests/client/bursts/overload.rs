@@ -1,6 +1,6 @@
 //! Calls with a time limit arrive faster than the server can serve them.
 
-use super::{EACH, TTL, acquire_many, run};
+use super::{EACH, OP_TIMEOUT, TTL, acquire_many, burst, run};
 use crate::support::SECOND;
 use dlock_core::{Error, ErrorKind, JobOutcome, Locks, Result};
 use futures_util::TryStreamExt;
@@ -146,6 +146,97 @@ async fn release_does_not_wait_behind_a_burst() {
             guard.release().await.unwrap();
             assert!(locks.clock().now().since(began) < SECOND);
         });
+    })
+    .await;
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Caller {
+    DropsItsTry,
+    WaitsASecond,
+    WaitsForNothing,
+}
+
+/// Spreads calls for new keys over the clients. Returns for each call whether it got its lock, and its time.
+async fn send_to(clients: &[Locks], caller: Caller, rate: u32, seconds: u32) -> Vec<(bool, Duration)> {
+    let clock = clients[0].clock();
+    let began = clock.now();
+    let mut calls = JoinSet::new();
+    for (number, locks) in (0..rate * seconds).zip(clients.iter().cycle()) {
+        clock.sleep_until(began + SECOND * number / rate).await;
+        let lock = locks.lock(format!("{began:?}/{number}"));
+        let clock = clock.clone();
+        calls.spawn(async move {
+            let asked = clock.now();
+            let guard = match caller {
+                Caller::DropsItsTry => {
+                    clock.timeout_at(asked + SECOND, lock.try_acquire()).await.and_then(|tried| tried.ok()?)
+                }
+                Caller::WaitsASecond => lock.wait_at_most(SECOND).acquire().await.ok(),
+                Caller::WaitsForNothing => lock.wait_at_most(Duration::ZERO).acquire().await.ok(),
+            };
+            (guard.is_some(), clock.now().since(asked))
+        });
+    }
+    calls.join_all().await
+}
+
+/// The clients have the default settings.
+fn fleet(locks: &Locks, count: usize) -> Vec<Locks> {
+    (0..count).map(|_| Locks::builder(locks.backend().clone()).build().unwrap()).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn fleet_keeps_its_rate_and_its_locks_in_an_overload_and_then_recovers() {
+    for caller in [Caller::DropsItsTry, Caller::WaitsASecond, Caller::WaitsForNothing] {
+        for count in [1, 10, 20] {
+            run(|locks, _| async move {
+                let clients = fleet(&locks, count);
+                let mut held = Vec::new();
+                for (index, client) in clients.iter().enumerate() {
+                    held.push(client.lock(format!("held/{index}")).acquire().await.unwrap());
+                }
+                let results = send_to(&clients, caller, 5 * CAPACITY, 20).await;
+                let served: u32 = results.iter().map(|(is_served, _)| u32::from(*is_served)).sum();
+                println!("{caller:?}, {count} clients: served {served} of {}", 20 * CAPACITY);
+                // With twenty clients, one request of each already takes most of a caller's second.
+                assert!(served >= 20 * CAPACITY * 6 / 10 || count == 20);
+                let longest = results.iter().map(|(_, time)| *time).max().unwrap();
+                assert!(longest <= OP_TIMEOUT || count > 1, "{longest:?}");
+                locks.clock().sleep(5 * SECOND).await;
+                assert!(send_to(&clients, caller, CAPACITY / 2, 4).await.iter().all(|(is_served, _)| *is_served));
+                held.iter().for_each(|guard| guard.check().unwrap());
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn bursts_of_ten_patient_clients_cost_no_lock() {
+    run(|locks, _| async move {
+        let work = async |(index, client): (usize, Locks)| {
+            let held = client.lock(format!("held/{index}")).acquire().await.unwrap();
+            let call = |key| client.lock(format!("{index}/{key}")).run(async |_| {});
+            burst((0..150).map(call)).await;
+            held.check().unwrap();
+        };
+        futures_util::future::join_all(fleet(&locks, 10).into_iter().enumerate().map(work)).await;
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_that_is_dropped_while_it_waits_for_a_slot_is_never_sent() {
+    run(|locks, _| async move {
+        let tries: JoinSet<_> = (0..200).map(|key| locks.lock(format!("k{key}")).try_acquire()).collect();
+        locks.clock().sleep(EACH).await;
+        drop(tries);
+        let began = locks.clock().now();
+        locks.close().await.unwrap();
+        // The first window of requests is finished and released.
+        assert!(locks.clock().now().since(began) < 50 * EACH);
+        assert!(locks.backend().list("").try_collect::<Vec<_>>().await.unwrap().is_empty());
     })
     .await;
 }
