@@ -33,6 +33,7 @@ const STORES: &[(&str, &str)] = &[
 
 /// The stores of the overview.
 const MAIN_STORES: &[&str] = &["redis", "etcd", "zookeeper", "dynamodb", "postgres"];
+const CALLERS: [&str; 4] = ["waits", "tries", "permits", "unlimited"];
 const PARTS: [&str; 3] = ["one-key", "new-keys", "standbys"];
 
 /// Keeps the SDKs of AWS from looking for real credentials.
@@ -72,6 +73,9 @@ pub(crate) struct Bench {
     /// The calls per second that the slowed server can serve [default: 40]
     #[arg(long, requires = "overload", value_parser = clap::value_parser!(u32).range(10..))]
     capacity: Option<u32>,
+    /// Measure the overload only with these callers
+    #[arg(long, requires = "overload", value_delimiter = ',', value_parser = CALLERS)]
+    callers: Vec<String>,
     /// Ask for 100 permits at once, and let three replicas spawn 250 jobs on PostgreSQL
     #[arg(long, group = "kind", conflicts_with = "rounds")]
     bursts: bool,

@@ -21,6 +21,9 @@ use std::time::Instant;
 const ZOOKEEPER: &str =
     "-Dzookeeper.forceSync=yes\n-XX:TieredStopAtLevel=4\n-Xmx1g\n-Dznode.container.checkIntervalMs=86400000";
 
+/// DynamoDB once more, behind a relay that throttles its writes.
+const THROTTLED_TABLE: &str = "throttled-table";
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Overview,
@@ -78,6 +81,9 @@ pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
     if stores.is_empty() {
         stores = kind.default_stores().to_vec();
     }
+    if kind == Kind::Overload && stores.contains(&"dynamodb") {
+        stores.push(THROTTLED_TABLE);
+    }
     provide_all(&stores.iter().copied().map(server_programs).collect::<TaskResult<Vec<_>>>()?.concat())?;
     let has_peers = !options.alone && matches!(kind, Kind::Overview | Kind::Grid | Kind::ManyKeys);
     let peers = has_peers.then(|| folder.join("peers"));
@@ -109,7 +115,7 @@ fn server_programs(store: &str) -> TaskResult<&'static [&'static str]> {
         "redis" => Ok(&["redis-server"]),
         "etcd" => Ok(&["etcd"]),
         "zookeeper" => Ok(&["zookeeper.jar", "java"]),
-        "dynamodb" => Ok(&["dynamo-server"]),
+        "dynamodb" | THROTTLED_TABLE => Ok(&["dynamo-server"]),
         "postgres" => Ok(&["postgres"]),
         "mariadb" => Ok(&["mariadbd"]),
         "mongodb" => Ok(&["mongod"]),
@@ -155,7 +161,7 @@ impl Benchmark<'_> {
     }
 
     fn command(&self, store: &str, server: &dyn TestServer) -> Command {
-        let Bench { parts, holds, clients, rounds, delay, warm_up, capacity, .. } = self.options;
+        let Bench { parts, holds, clients, rounds, delay, warm_up, capacity, callers, .. } = self.options;
         let mut command = Command::new(&self.program);
         match self.kind {
             Kind::Overview => command.args(["network", "--parts", &parts.join(",")]),
@@ -163,6 +169,9 @@ impl Benchmark<'_> {
             Kind::ManyKeys | Kind::Compaction => command.args(["network", "--parts", self.kind.name()]),
             Kind::Overload | Kind::Bursts => command.arg(self.kind.name()),
         };
+        command.args((store == THROTTLED_TABLE).then_some("--throttled"));
+        command.args(callers.iter().map(|caller| format!("--callers={caller}")));
+        let store = if store == THROTTLED_TABLE { "dynamodb" } else { store };
         let needs_set_up = ["postgres", "mariadb", "dynamodb"].contains(&store);
         let url = with_parameters(&server.url(), if needs_set_up { "create=true" } else { "" });
         command.args([store, url.as_str(), "--port", &server.port().to_string()]).envs(AWS_VARIABLES);
@@ -192,7 +201,7 @@ impl Benchmark<'_> {
             "mongodb" => Box::new(MongoServer::start()),
             "etcd" => Box::new(EtcdServer::start()),
             "zookeeper" => Box::new(ZooKeeperServer::start_with(ZOOKEEPER)),
-            "dynamodb" => Box::new(DynamoServer::start()),
+            "dynamodb" | THROTTLED_TABLE => Box::new(DynamoServer::start()),
             // These tables show each server with its default durability, and Redis only takes snapshots by default.
             _ if matches!(self.kind, Kind::Grid | Kind::ManyKeys) => {
                 let snapshots = ["--save", "3600 1 300 100 60 10000"];

@@ -9,8 +9,8 @@ use std::path::Path;
 const INK: RGBColor = RGBColor(0x76, 0x7d, 0x86);
 const WIN: RGBColor = RGBColor(0x2b, 0x7f, 0xe0);
 const LOSS: RGBColor = RGBColor(0xd5, 0x5e, 0x00);
-const LINES: [RGBColor; 5] =
-    [LOSS, WIN, RGBColor(0x00, 0x96, 0x6e), RGBColor(0xb0, 0x5c, 0xc8), RGBColor(0xa0, 0x84, 0x00)];
+const LINES: [RGBColor; 6] =
+    [LOSS, WIN, RGBColor(0x00, 0x96, 0x6e), RGBColor(0xb0, 0x5c, 0xc8), RGBColor(0xa0, 0x84, 0x00), INK];
 const WIDTH: u32 = 900;
 const BAR_HEIGHT: u32 = 26;
 
@@ -61,12 +61,12 @@ pub(super) fn ratios(pairs: &[Pair<'_>], path: &Path) -> Drawn {
     Ok(area.present()?)
 }
 
-/// Draws a panel for each kind of call, with a line for each store.
+/// Draws a panel for one client and one for ten, with a line for each store.
 pub(super) fn overload(rows: &[Value], path: &Path) -> Drawn {
     let area = SVGBackend::new(path, (WIDTH, 380)).into_drawing_area();
     let (panels, legend) = area.split_vertically(346);
     let stores: Vec<_> = rows.chunk_by(|one, next| one["store"] == next["store"]).zip(LINES.iter().cycle()).collect();
-    for (load, panel) in ["own keys", "permits"].into_iter().zip(panels.split_evenly((1, 2))) {
+    for (load, panel) in ["tries, 1 client", "tries, 10 clients"].into_iter().zip(panels.split_evenly((1, 2))) {
         let points = |rows: &[Value]| Vec::from_iter(rows.iter().filter(|row| row["load"] == load).flat_map(steps));
         let highest = points(rows).iter().map(|(_, rate)| *rate).fold(1.0, f64::max);
         let mut chart = ChartBuilder::on(&panel)
@@ -90,7 +90,7 @@ pub(super) fn overload(rows: &[Value], path: &Path) -> Drawn {
             chart.draw_series(LineSeries::new(points(of_store), colour.filled().stroke_width(2)).point_size(3))?;
         }
     }
-    for (left, (of_store, colour)) in (60..).step_by(140).zip(stores) {
+    for (left, (of_store, colour)) in (20..).step_by(120).zip(stores) {
         legend.draw(&PathElement::new([(left, 16), (left + 24, 16)], colour.stroke_width(3)))?;
         legend.draw_text(&text(&of_store[0], "store"), &font(17), (left + 32, 10))?;
     }

@@ -126,13 +126,13 @@ pub(super) fn overload(rows: &[Value], plot: &Path) -> TaskResult<String> {
         "held locks lost",
         "failures from 5 s afterwards",
         "warnings",
-        "heap in MB: before / peak / after",
+        "heap in MB: before / peak",
     ];
     let cells = rows.iter().map(|row| {
         let rates: Vec<f64> = steps(row).iter().map(|(_, share)| share * number(row, "capacity")).collect();
         let best = rates.iter().copied().fold(0.0, f64::max);
         let last = rates.last().copied().unwrap_or_default();
-        let heap = ["heap_before", "heap_peak", "heap_after"].map(|field| format!("{:.1}", number(row, field) / 1e6));
+        let heap = ["heap_before", "heap_peak"].map(|field| format!("{:.1}", number(row, field) / 1e6));
         [
             text(row, "store"),
             text(row, "load"),

@@ -2,13 +2,14 @@
 //!
 //! The rules are in docs/reference/costs.md. The server's own `ConsumedCapacity` would lack the refused writes.
 
+use super::message::Message;
 use super::meter::Counts;
 use dlock_bench::Result;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, PoisonError};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::BufReader;
 use tokio::net::{TcpListener, TcpStream};
 
 const KEY: &str = "lock_key";
@@ -65,11 +66,10 @@ impl CapacityMeter {
 
 impl Bill {
     fn add(&mut self, request: &Message, reply: &Message) {
-        let target = header(&request.head, "x-amz-target").unwrap_or_default();
         let key = &request.body.get("Item").unwrap_or(&request.body["Key"])[KEY];
         let stored = self.sizes.entry(key.to_string()).or_default();
         let units = |size: usize, unit: usize| size.div_ceil(unit).max(1) as f64;
-        match target.rsplit('.').next().unwrap_or_default() {
+        match request.operation() {
             "GetItem" => {
                 // A read of some attributes costs as much as the whole item.
                 if request.body["ProjectionExpression"].is_null() {
@@ -100,30 +100,4 @@ fn size(item: &Value) -> usize {
         _ => value.to_string().len(),
     };
     item.as_object().into_iter().flatten().map(|(name, value)| name.len() + of_value(value)).sum()
-}
-
-struct Message {
-    head: String,
-    body: Value,
-}
-
-impl Message {
-    async fn forward(from: &mut BufReader<TcpStream>, to: &mut BufReader<TcpStream>) -> Result<Self> {
-        let mut head = String::new();
-        while !head.ends_with("\r\n\r\n") {
-            if from.read_line(&mut head).await? == 0 {
-                return Err("the connection was closed".into());
-            }
-        }
-        let length = header(&head, "content-length").ok_or("the message has no length")?.parse()?;
-        let mut body = vec![0; length];
-        from.read_exact(&mut body).await?;
-        to.write_all(&[head.as_bytes(), &body].concat()).await?;
-        Ok(Self { head, body: serde_json::from_slice(&body)? })
-    }
-}
-
-fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
-    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-    headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
 }

@@ -2,6 +2,7 @@
 
 mod capacity;
 mod load;
+mod message;
 mod meter;
 mod probe;
 mod program;
@@ -11,6 +12,7 @@ mod row;
 mod tasks;
 
 pub(crate) use load::{HOLD, Keys, Load};
+pub(crate) use message::Message;
 pub(crate) use probe::Probe;
 pub(crate) use relay::Relay;
 pub(crate) use rival::{DLOCK, Rival, Rivals};
