@@ -85,7 +85,13 @@ fn inherited() -> Vec<Holding> {
 /// The locks of the jobs that this process is a part of. A daemon inherits the variable too, but nothing would end it with the lock.
 pub(crate) fn outer_locks() -> Vec<Holding> {
     #[cfg(unix)]
-    return inherited().into_iter().filter(|outer| crate::supervisor::is_in_job_of(outer.process)).collect();
+    {
+        let mut holdings = inherited();
+        let mut processes: std::collections::HashSet<_> = holdings.iter().map(|outer| outer.process).collect();
+        processes.retain(|process| crate::supervisor::is_in_job_of(*process));
+        holdings.retain(|outer| processes.contains(&outer.process));
+        holdings
+    }
     #[cfg(not(unix))]
     Vec::new()
 }

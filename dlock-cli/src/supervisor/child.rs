@@ -4,11 +4,12 @@ use super::Settings;
 use super::handoff::Handoff;
 use super::job::{Job, Member, is_terminating, names};
 use super::launcher::Launcher;
+use super::membership::{Question, Questions};
 use super::message::{Instruction, Report};
 use super::process::Process;
 use crate::exit::{self, SIGNAL, SOFTWARE};
 use crate::signals::Signals;
-use crate::text;
+use crate::{messages, text};
 use dlocks::{Clock, Moment};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, getpid, setpgid, setsid, wait};
@@ -23,6 +24,14 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The shortest and the longest pause between two checks whether the job has ended. The supervisor must poll, because nothing notifies
 /// it when a process leaves the session.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(250));
+/// The shortest and the longest pause between two looks for the sessions of wrappers, while the command runs.
+const LOOK_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
+/// The pause while a wrapper is about to start its command, which may exit after a millisecond.
+const FORK_INTERVAL: Duration = Duration::from_micros(100);
+/// A wrapper that has not forked in this time is waiting for something, such as a password.
+const TIME_TO_FORK: Duration = Duration::from_secs(1);
+/// The looks at a job with thousands of threads take at most this part of the time.
+const LOOK_SHARE: u32 = 50;
 /// Two events that are at most this far apart are taken to be caused by the same signal.
 const SAME_SIGNAL: Duration = Duration::from_millis(500);
 
@@ -50,7 +59,12 @@ struct Supervisor {
     last_signal: Option<Signal>,
     /// Reports that are not sent yet. The supervisor never prints, because a blocked standard error must not delay SIGKILL.
     reports: Vec<Report>,
-    has_reported_other_user: bool,
+    /// The sessions that `dlock` knows.
+    reported_sessions: Vec<Pid>,
+    started_at: Moment,
+    /// Since when a wrapper is about to start its command.
+    forking_since: Option<Moment>,
+    next_look: Moment,
 }
 
 /// The command has exited, but other members of the job may still run.
@@ -91,6 +105,7 @@ impl Supervisor {
             setsid()?;
         }
         let mut supervisor = Self {
+            started_at: clock.now(),
             clock,
             settings,
             job,
@@ -101,7 +116,9 @@ impl Supervisor {
             terminated_at: None,
             last_signal: None,
             reports: vec![Report::Starting(launcher.pid)],
-            has_reported_other_user: false,
+            reported_sessions: Vec::new(),
+            forking_since: None,
+            next_look: Moment::MAX,
         };
         let start = || launcher.run_command(&handoff);
         let report = match supervisor.watch(&mut instructions, &mut reports, &mut signals, start).await? {
@@ -126,6 +143,7 @@ impl Supervisor {
         start: impl Fn() -> io::Result<()>,
     ) -> io::Result<Report> {
         let mut children = signal(SignalKind::child())?;
+        let questions = Questions::listen();
         let mut is_connected = true;
         let mut own_signal = None;
         let mut has_reported_signal = false;
@@ -134,14 +152,10 @@ impl Supervisor {
             if signals.was_told_to_end() && !std::mem::replace(&mut has_reported_signal, true) {
                 self.reports.push(Report::Signalled);
             }
-            if let Some(report) = self.check() {
+            let last_report = self.check();
+            self.report_news(is_connected);
+            if let Some(report) = last_report {
                 return Ok(report);
-            }
-            if self.job.has_other_user && !std::mem::replace(&mut self.has_reported_other_user, true) {
-                self.notice(
-                    "the command runs as another user, so dlock can't signal or end it; run dlock itself as that user"
-                        .into(),
-                );
             }
             for report in self.reports.drain(..) {
                 report.write_if_possible(reports).await;
@@ -150,7 +164,11 @@ impl Supervisor {
                 biased;
                 number = signals.next() => own_signal = Some((number, self.clock.now())),
                 instruction = Instruction::read(instructions), if is_connected => match instruction {
-                    Some(Instruction::Start) if self.terminated_at.is_none() => start()?,
+                    Some(Instruction::Start) if self.terminated_at.is_none() => {
+                        start()?;
+                        self.started_at = self.clock.now();
+                        self.next_look = self.started_at;
+                    }
                     Some(Instruction::Start) => {}
                     Some(Instruction::Deadline(at)) => self.deadline = self.deadline.max(Moment::from_nanos(at)),
                     Some(Instruction::Signal(signal)) => self.forward(signal),
@@ -169,9 +187,44 @@ impl Supervisor {
                     }
                 },
                 _ = children.recv() => {}
+                question = questions.next() => question.into_iter().for_each(|question| self.answer(question)),
                 () = self.clock.sleep_until(self.next_check()) => {}
             }
         }
+    }
+
+    fn report_news(&mut self, is_connected: bool) {
+        match self.job.take_refusals() {
+            Some(text) if is_connected => self.notice(text),
+            // `dlock` is gone. A thread of its own prints this message.
+            Some(text) => messages::queue(&text),
+            None => {}
+        }
+        let sessions = self.job.sessions.leaders();
+        if sessions != self.reported_sessions {
+            self.reports.push(Report::Sessions(sessions.clone()));
+            self.reported_sessions = sessions;
+        }
+    }
+
+    fn answer(&mut self, question: Question) {
+        if self.job.members().iter().filter_map(Member::process).any(|process| process.pid == question.from) {
+            question.confirm();
+        }
+    }
+
+    /// Lets the job remember the sessions of its wrappers before these exit. Most wrappers start with the command, so
+    /// the pauses grow with its age.
+    fn look_for_sessions(&mut self, now: Moment) {
+        let is_forking = self.job.members().iter().any(|member| member.is_about_to_fork);
+        self.forking_since = if is_forking { self.forking_since.or(Some(now)) } else { None };
+        let (shortest, longest) = LOOK_INTERVALS;
+        let looked = self.clock.now();
+        let pause = match self.forking_since {
+            Some(since) if now < since + TIME_TO_FORK => FORK_INTERVAL,
+            _ => (now.since(self.started_at) / 10).clamp(shortest, longest.max(looked.since(now) * LOOK_SHARE)),
+        };
+        self.next_look = looked + pause;
     }
 
     /// Sends the signals that are due. Returns the last report if the job has ended.
@@ -187,10 +240,13 @@ impl Supervisor {
             self.job.kill();
         } else if self.terminated_at.is_some() {
             // A member may have forked while the job was being signalled.
-            self.job.terminate(&unsignalled(self.job.members()));
+            self.job.with_members(|job, members| job.terminate(&unsignalled(members)));
         } else if now >= self.deadline - self.settings.grace {
             self.terminate();
         } else {
+            if now >= self.next_look {
+                self.look_for_sessions(now);
+            }
             self.end_leftovers(now);
         }
         None
@@ -210,8 +266,8 @@ impl Supervisor {
             (Some(_), _) if now >= self.kill_at() => poll(self.kill_at()),
             (Some(at), _) => poll(at).min(self.kill_at()),
             (None, exit) => {
-                let term_at = self.kill_at().min(self.deadline - self.settings.grace);
-                exit.as_ref().map_or(term_at, |exit| poll(exit.at).min(term_at))
+                let latest = self.kill_at().min(self.deadline - self.settings.grace).min(self.next_look);
+                exit.as_ref().map_or(latest, |exit| poll(exit.at).min(latest))
             }
         }
     }
@@ -220,7 +276,7 @@ impl Supervisor {
     fn terminate(&mut self) {
         if self.terminated_at.is_none() {
             self.terminated_at = Some(self.clock.now());
-            self.job.terminate(&self.job.members());
+            self.job.with_members(|job, members| job.terminate(&members));
         }
     }
 
@@ -239,8 +295,13 @@ impl Supervisor {
         if !is_wait_reported && let Some(names) = names(&stopping) {
             self.notice(format!("keeping the lock while these processes stop: {names}"));
         }
-        let fresh = unsignalled(others.clone());
-        self.job.terminate(&fresh);
+        let mut fresh = unsignalled(others.clone());
+        if !fresh.is_empty() {
+            self.job.with_members(|job, members| {
+                fresh = unsignalled(members);
+                job.terminate(&fresh);
+            });
+        }
         if let Some(names) = names(&fresh) {
             self.reports.push(Report::EndingLeftovers);
             self.notice(if was_cut_short {
@@ -254,7 +315,7 @@ impl Supervisor {
         // A process that is stopping may still need the others.
         if now >= kill_at && stopping.is_empty() && fresh.is_empty() {
             self.job.signal(&deaf, Signal::KILL);
-            if !self.job.has_other_user
+            if !self.job.has_other_user()
                 && let Some(names) = names(&deaf)
             {
                 self.notice(format!("sent SIGKILL to what ignored SIGTERM: {names}"));
@@ -266,9 +327,12 @@ impl Supervisor {
     fn forward(&mut self, signal: Signal) {
         let takes_the_commands_place = self.exit.is_some() && is_terminating(signal);
         if self.settings.signal_all || takes_the_commands_place {
-            let members = self.job.members();
-            self.job.signal(&members, signal);
-            if takes_the_commands_place && let Some(names) = names(&members) {
+            let mut receivers = None;
+            self.job.with_members(|job, members| {
+                job.signal(&members, signal);
+                receivers = names(&members);
+            });
+            if takes_the_commands_place && let Some(names) = receivers {
                 self.notice(format!("passed signal {} on to what the command left running: {names}", signal.as_raw()));
             }
         } else if self.exit.is_none() {
@@ -323,7 +387,8 @@ impl Supervisor {
     fn reaped(&mut self, pid: Pid, status: WaitStatus) {
         if status.stopping_signal() == Some(Signal::TSTP.as_raw()) {
             // The user pressed Ctrl-Z. A suspended command would hold the lock without doing any work.
-            self.job.signal(&self.job.members(), Signal::CONT);
+            let members = self.job.members();
+            self.job.signal(&members, Signal::CONT);
         }
         let code = status.exit_status().or(status.terminating_signal().map(|number| i32::from(SIGNAL) + number));
         if pid == self.command

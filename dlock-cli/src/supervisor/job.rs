@@ -1,12 +1,14 @@
 //! [`Job`]: the processes that run under the lock, and the signals that they have received.
 
 use super::process::{Process, children};
+use super::wrapper::{Sessions, Wrapper};
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
-use std::collections::HashMap;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group};
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 
-/// The command and its descendants, in whichever process group they are. A process leaves the job by starting a session, as daemons do.
+/// The command and its descendants, in whichever process group they are. A process leaves the job by starting a
+/// session, as daemons do, unless a [`Wrapper`] opens that session for its command.
 ///
 /// On Linux, the root adopts every orphan of the job, so all members are its descendants. Without `/proc`, the job is only the
 /// command's process group.
@@ -15,14 +17,18 @@ pub(super) struct Job {
     root: Pid,
     /// The session of `dlock`. `None` if `/proc` is not available.
     session: Option<i32>,
+    /// The job's further sessions. They stay in the job when their wrappers have exited.
+    pub(super) sessions: Sessions,
     /// The command's process group, unless the command runs in the caller's group.
     own_group: Option<Pid>,
     /// Children of the root that the command did not start.
     outsiders: Vec<Pid>,
     /// The last termination signal that each member has received, and whether the member ignored it.
     signalled: HashMap<(Pid, u64), (Signal, Reaction)>,
-    /// Whether a member could not be signalled, because it runs as another user.
-    pub(super) has_other_user: bool,
+    /// The members that could not be signalled, because they run as another user.
+    refused: HashSet<(Pid, u64)>,
+    /// Those of them that no message has named yet.
+    unreported: Vec<Target>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +45,20 @@ pub(super) struct Member {
     pub(super) is_stopping: bool,
     /// Whether this process or one of its ancestors has received a termination signal and ignored it.
     pub(super) has_ignored_signal: bool,
-    /// Whether this is `timeout` with a child. It would pass SIGTERM on twice more, and it exits anyway when its child does.
+    /// Whether this is `timeout` or a wrapper, with a child that gets SIGTERM itself. It exits anyway when its child
+    /// does. `timeout` would pass SIGTERM on twice more, and `su` would kill its child after two seconds.
     pub(super) is_relay: bool,
+    /// Whether this is a wrapper that has not started its command yet.
+    pub(super) is_about_to_fork: bool,
+}
+
+/// A process below the root, which may be a daemon.
+struct Descendant {
+    member: Member,
+    /// An index among the descendants.
+    parent: Option<usize>,
+    /// `None` also for a wrapper that a daemon has started.
+    wrapper: Option<Wrapper>,
 }
 
 #[derive(Clone, Debug)]
@@ -54,40 +72,87 @@ enum Target {
 impl Job {
     pub(super) fn new(root: Pid, own_group: Option<Pid>, outsiders: Vec<Pid>) -> Self {
         let session = Process::own().map(|own| own.session);
-        Self { root, session, own_group, outsiders, signalled: HashMap::new(), has_other_user: false }
+        Self {
+            root,
+            session,
+            sessions: Sessions::default(),
+            own_group,
+            outsiders,
+            signalled: HashMap::new(),
+            refused: HashSet::new(),
+            unreported: Vec::new(),
+        }
     }
 
-    /// Lists the members, parents first.
+    /// Lists the members, parents first, and remembers the sessions of the wrappers among them.
     ///
     /// A zombie counts as a member until it is reaped. So the list is never empty while a member is alive, even if processes fork and
     /// exit during the call: the oldest member stays a child of the root until the root reaps it.
-    pub(super) fn members(&self) -> Vec<Member> {
-        let mut members = Vec::new();
-        if let Some(session) = self.session {
-            let top = children(self.root).into_iter().filter(|pid| !self.outsiders.contains(pid));
-            let mut unvisited: Vec<(Pid, Option<Member>)> = top.map(|pid| (pid, None)).collect();
-            while let Some((pid, parent)) = unvisited.pop() {
-                let target = match Process::read(pid) {
-                    Some(process) => Target::Process(process),
-                    None if parent.is_none() => Target::Hidden(pid),
-                    None => continue,
-                };
-                let children = children(pid);
-                let mut member = self.member(target, parent.as_ref());
-                member.is_relay =
-                    !children.is_empty() && member.process().is_some_and(|process| process.name == "timeout");
-                let is_daemon = |member: &Member| member.process().is_some_and(|process| process.session != session);
-                // A daemon may have forked before it left the session, and may never reap that child.
-                let is_abandoned = member.is_zombie() && parent.as_ref().is_some_and(is_daemon);
-                unvisited.extend(children.into_iter().map(|child| (child, Some(member.clone()))));
-                if !is_daemon(&member) && !is_abandoned {
-                    members.push(member);
+    pub(super) fn members(&mut self) -> Vec<Member> {
+        if self.session.is_none() {
+            let group = self.own_group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH));
+            return group.map(|group| self.member(Target::Group(group), None)).into_iter().collect();
+        }
+        self.sessions.begin_look();
+        let mut found: Vec<Descendant> = Vec::new();
+        let top = children(self.root).into_iter().filter(|pid| !self.outsiders.contains(pid));
+        let mut unvisited: Vec<(Pid, Option<usize>)> = top.map(|pid| (pid, None)).collect();
+        while let Some((pid, parent)) = unvisited.pop() {
+            let target = match Process::read(pid) {
+                Some(process) => Target::Process(process),
+                None if parent.is_none() => Target::Hidden(pid),
+                None => continue,
+            };
+            let children = children(pid);
+            let mut member = self.member(target, parent.map(|parent| &found[parent].member));
+            let mut wrapper = None;
+            if let Some(process) = member.process() {
+                if let Some(parent) = parent.map(|parent| &mut found[parent])
+                    && parent.wrapper.is_some_and(|wrapper| wrapper.opens_session_for(process))
+                {
+                    self.sessions.add(pid);
+                    parent.member.is_relay = test_kill_process(pid).is_ok();
                 }
+                if self.has_session(process.session) {
+                    wrapper = Wrapper::of(process);
+                }
+                member.is_relay = process.name == "timeout" && !children.is_empty();
+                member.is_about_to_fork = wrapper.is_some() && children.is_empty();
             }
-        } else if let Some(group) = self.own_group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH)) {
-            members.push(self.member(Target::Group(group), None));
+            unvisited.extend(children.into_iter().map(|child| (child, Some(found.len()))));
+            found.push(Descendant { member, parent, wrapper });
+        }
+        // An orphan may come before the wrapper that shows whose session it has.
+        let mut is_daemon =
+            |member: &Member| member.process().is_some_and(|process| !self.has_session(process.session));
+        let mut members = Vec::new();
+        for Descendant { member, parent, .. } in &found {
+            // A daemon may have forked before it left the session, and may never reap that child.
+            let is_abandoned = member.is_zombie() && parent.is_some_and(|parent| is_daemon(&found[parent].member));
+            if !is_daemon(member) && !is_abandoned {
+                members.push(member.clone());
+            }
         }
         members
+    }
+
+    fn has_session(&mut self, session: i32) -> bool {
+        self.session == Some(session) || self.sessions.confirm(session)
+    }
+
+    /// Calls `send` with all members. A wrapper that forked between the look and its signal would leave a session that
+    /// nobody has seen, so it is suspended meanwhile.
+    pub(super) fn with_members(&mut self, send: impl FnOnce(&mut Self, Vec<Member>)) {
+        let mut members = self.members();
+        let wrappers = members.iter().filter(|member| member.is_about_to_fork).map(|member| member.target.id().0);
+        let suspended: Vec<_> = wrappers.filter(|pid| kill_process(*pid, Signal::STOP).is_ok()).collect();
+        if !suspended.is_empty() {
+            members = self.members();
+        }
+        send(self, members);
+        for wrapper in suspended {
+            let _ = kill_process(wrapper, Signal::CONT);
+        }
     }
 
     fn member(&self, target: Target, parent: Option<&Member>) -> Member {
@@ -95,16 +160,36 @@ impl Job {
         Member {
             target,
             is_relay: false,
+            is_about_to_fork: false,
             is_stopping: reaction == Some(Reaction::Stops) || parent.is_some_and(|parent| parent.is_stopping),
             has_ignored_signal: reaction == Some(Reaction::Ignores)
                 || parent.is_some_and(|parent| parent.has_ignored_signal),
         }
     }
 
+    pub(super) fn has_other_user(&self) -> bool {
+        !self.refused.is_empty()
+    }
+
+    /// A message about the members that could not be signalled since the last call.
+    pub(super) fn take_refusals(&mut self) -> Option<String> {
+        let refused = std::mem::take(&mut self.unreported);
+        let members: Vec<_> = refused.into_iter().map(|target| self.member(target, None)).collect();
+        Some(format!(
+            "dlock may not signal or end what runs as another user: {}; run dlock itself as that user, or as root",
+            names(&members)?
+        ))
+    }
+
     /// Sends a signal to the command only.
     pub(super) fn signal_command(&mut self, command: Pid, signal: Signal) {
         let process = self.session.and_then(|_| Process::read(command));
-        self.send(&process.map_or(Target::Hidden(command), Target::Process), signal);
+        let target = process.map_or(Target::Hidden(command), Target::Process);
+        if is_terminating(signal) {
+            self.with_members(|job, _| job.send(&target, signal));
+        } else {
+            self.send(&target, signal);
+        }
     }
 
     pub(super) fn signal(&mut self, members: &[Member], signal: Signal) {
@@ -124,9 +209,10 @@ impl Job {
 
     /// Sends SIGKILL to all members. Call this until no member is left, because a member may fork during the call.
     pub(super) fn kill(&mut self) {
-        let members = self.members();
-        self.signal_own_group(&members, Signal::KILL);
-        self.signal(&members, Signal::KILL);
+        self.with_members(|job, members| {
+            job.signal_own_group(&members, Signal::KILL);
+            job.signal(&members, Signal::KILL);
+        });
     }
 
     /// Skips a group that has no member left, because its id may belong to another program by now.
@@ -163,7 +249,10 @@ impl Job {
             _ => kill_process(target.id().0, signal),
         };
         // Errors other than `PERM` mean that the process has ended.
-        self.has_other_user |= send(signal) == Err(Errno::PERM);
+        let is_refused = send(signal) == Err(Errno::PERM);
+        if is_refused && self.refused.insert(target.id()) {
+            self.unreported.push(target.clone());
+        }
         if is_terminating(signal) {
             // A suspended process handles the signal only after SIGCONT.
             let _ = send(Signal::CONT);

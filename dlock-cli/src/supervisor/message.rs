@@ -27,6 +27,8 @@ pub(super) enum Instruction {
 pub(super) enum Report {
     /// The process with this id will become the command.
     Starting(Pid),
+    /// The leaders of all sessions that wrappers have opened. `dlock` needs them if it must kill the job itself.
+    Sessions(Vec<Pid>),
     /// A message for the user.
     Notice(String),
     /// The supervisor itself has received a termination signal, as when systemd signals every process of a service.
@@ -79,6 +81,9 @@ impl Report {
     pub(super) async fn write(&self, to: &mut (impl AsyncWrite + Unpin)) {
         let line = match self {
             Report::Starting(pid) => format!("starting {pid}\n"),
+            Report::Sessions(leaders) => {
+                format!("sessions {}\n", leaders.iter().map(Pid::to_string).collect::<Vec<_>>().join(" "))
+            }
             Report::Notice(text) => format!("notice {}\n", crate::text::printable(text)),
             Report::Signalled => "signalled \n".to_owned(),
             Report::Exited(status) => format!("exited {status}\n"),
@@ -101,6 +106,9 @@ impl Report {
         let line = from.next_line().await.ok()??;
         match line.split_once(' ')? {
             ("starting", pid) => Pid::from_raw(pid.parse().ok()?).map(Report::Starting),
+            ("sessions", leaders) => {
+                Some(Report::Sessions(leaders.split(' ').filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()))
+            }
             ("notice", text) => Some(Report::Notice(text.to_owned())),
             ("signalled", _) => Some(Report::Signalled),
             ("exited", status) => status.parse().ok().map(Report::Exited),
@@ -133,6 +141,8 @@ mod tests {
         let mut here = BufReader::new(here).lines();
         for report in [
             Report::Starting(Pid::from_raw(42).unwrap()),
+            Report::Sessions(Vec::new()),
+            Report::Sessions([7, 42].into_iter().filter_map(Pid::from_raw).collect()),
             Report::Notice("two words".to_owned()),
             Report::Signalled,
             Report::Exited(1),

@@ -6,7 +6,8 @@
 //!            └─ witness
 //! ```
 //!
-//! The *job* is the command and all its descendants in the same session ([`job`]). The supervisor exits when the job has ended.
+//! The *job* is the command and all its descendants, except daemons ([`job`]). The supervisor exits when the job has
+//! ended.
 //!
 //! The supervisor's standard input is a socket. `dlock` uses this socket to send instructions and to pass on the command's standard
 //! input. With a local store, `dlock` also passes a file descriptor. The lock stays held as long as any process has that descriptor
@@ -21,6 +22,7 @@ mod job;
 mod launcher;
 mod leases;
 mod leash;
+mod membership;
 mod message;
 mod parent;
 mod process;
@@ -28,11 +30,12 @@ mod reaper;
 mod start_error;
 mod terminal;
 mod witness;
+mod wrapper;
 
 pub(crate) use leases::Leases;
 pub(crate) use leash::{Fate, Leash, Step};
+pub(crate) use membership::is_in_job_of;
 pub(crate) use parent::{Output, SupervisedCommand};
-pub(crate) use process::is_in_job_of;
 pub(crate) use reaper::reap_orphans;
 pub(crate) use terminal::has_terminal;
 

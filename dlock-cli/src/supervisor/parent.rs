@@ -61,6 +61,10 @@ pub(crate) struct SupervisedCommand {
     foreground: Option<Foreground>,
     /// The supervisor's last report, kept until the supervisor itself has exited.
     last_report: Option<Report>,
+    /// The leaders of the sessions that wrappers have opened for the job.
+    sessions: Vec<Pid>,
+    /// Whether `dlock` has killed the job itself. It may then have seen sessions that the supervisor has not.
+    has_killed: bool,
     /// Whether `dlock` has already warned that the command runs as another user.
     has_reported_other_user: bool,
     /// Whether the supervisor has ended processes that the command left running.
@@ -168,6 +172,8 @@ impl SupervisedCommand {
             witness: None,
             foreground: None,
             last_report: None,
+            sessions: Vec::new(),
+            has_killed: false,
             has_reported_other_user: false,
             has_ended_leftovers: false,
         }
@@ -217,11 +223,20 @@ impl SupervisedCommand {
     }
 
     /// Kills the job directly, and resumes the supervisor if it was suspended.
-    pub(super) fn kill(&self) {
+    pub(super) fn kill(&mut self) {
         if let Some(supervisor) = pid_of(&self.supervisor) {
-            Job::new(supervisor, self.own_group(), Vec::new()).kill();
+            self.has_killed = true;
+            self.kill_below(supervisor, Vec::new());
             let _ = kill_process(supervisor, Signal::CONT);
         }
+    }
+
+    fn kill_below(&mut self, root: Pid, outsiders: Vec<Pid>) -> Job {
+        let mut job = Job::new(root, self.own_group(), outsiders);
+        job.sessions = self.sessions.iter().copied().collect();
+        job.kill();
+        self.sessions = job.sessions.leaders();
+        job
     }
 
     async fn instruct(&mut self, instruction: Instruction) {
@@ -242,6 +257,8 @@ impl SupervisedCommand {
                     self.command = Some(command);
                     return Ok(Event::Ready);
                 }
+                Some(Report::Sessions(leaders)) if self.has_killed => self.sessions.extend(leaders),
+                Some(Report::Sessions(leaders)) => self.sessions = leaders,
                 Some(Report::Notice(text)) => messages::queue(&text),
                 Some(Report::EndingLeftovers) => self.has_ended_leftovers = true,
                 Some(Report::Signalled) if self.is_unattended => {
@@ -259,6 +276,9 @@ impl SupervisedCommand {
         let pid = pid_of(&self.supervisor);
         let signal = self.supervisor.wait().await.ok().and_then(|status| status.signal());
         locked(&SUPERVISORS).retain(|other| Some(*other) != pid);
+        if self.has_killed && !self.sessions.is_empty() {
+            self.kill_adopted_job().await;
+        }
         match (&self.last_report, self.command, signal) {
             (Some(Report::Ended(status)), ..) => Ok(Event::Ended(*status)),
             (Some(Report::NotExecuted(status)), ..) => Ok(Event::NotExecuted(*status)),
@@ -276,21 +296,20 @@ impl SupervisedCommand {
     }
 
     async fn kill_adopted_job(&mut self) {
-        while let Some(job) = self.kill_adopted_members() {
-            if job.has_other_user && !std::mem::replace(&mut self.has_reported_other_user, true) {
-                messages::queue(
-                    "the supervisor process was killed, and the command still runs as another user; waiting until it ends",
-                );
+        while let Some(mut job) = self.kill_adopted_members() {
+            if let Some(refusals) = job.take_refusals()
+                && !std::mem::replace(&mut self.has_reported_other_user, true)
+            {
+                messages::queue(&format!("the supervisor process is gone, so dlock waits for the job; {refusals}"));
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
     /// Returns the job, unless it has ended. The jobs of other supervisors go on, and none can start meanwhile.
-    fn kill_adopted_members(&self) -> Option<Job> {
+    fn kill_adopted_members(&mut self) -> Option<Job> {
         let others = locked(&SUPERVISORS);
-        let mut job = Job::new(getpid(), self.own_group(), [&self.outsiders[..], &others[..]].concat());
-        job.kill();
+        let mut job = self.kill_below(getpid(), [&self.outsiders[..], &others[..]].concat());
         job.members().iter().filter_map(|member| Some(member.process()?.pid)).for_each(reaper::reap);
         (!job.members().is_empty()).then_some(job)
     }

@@ -1,6 +1,6 @@
 //! [`Process`]: what Linux reports about a process in `/proc`.
 
-use rustix::process::{Pid, Signal, getpid, getsid};
+use rustix::process::{Pid, Signal, getpid};
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -52,20 +52,19 @@ impl Process {
         })
     }
 
+    pub(super) fn parent(&self) -> Option<Self> {
+        Self::read(Pid::from_raw(self.parent)?)
+    }
+
+    /// The command line, beginning with the program. Empty if the process is exiting.
+    pub(super) fn arguments(&self) -> Vec<String> {
+        let bytes = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).split_terminator('\0').map(str::to_owned).collect()
+    }
+
     pub(super) fn ignores(&self, signal: Signal) -> bool {
         self.ignored_signals & (1 << (signal.as_raw() - 1)) != 0
     }
-}
-
-/// Whether this process is a member of the job of the `dlock run` with this id: a descendant in the same session.
-pub(crate) fn is_in_job_of(dlock: u32) -> bool {
-    let Some(dlock) = i32::try_from(dlock).ok().and_then(Pid::from_raw) else { return false };
-    let Some(own) = Process::own() else {
-        // On Linux, the session may have no id in this PID namespace.
-        return cfg!(not(target_os = "linux")) && getsid(Some(dlock)).is_ok_and(|session| getsid(None) == Ok(session));
-    };
-    let parent = |process: &Process| Process::read(Pid::from_raw(process.parent)?);
-    std::iter::successors(parent(&own), parent).any(|ancestor| ancestor.pid == dlock && ancestor.session == own.session)
 }
 
 /// The children of all threads of a process, including zombies.

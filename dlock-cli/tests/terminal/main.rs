@@ -8,6 +8,7 @@ mod common;
 mod job;
 mod newcomer;
 mod pty;
+mod wrappers;
 
 use common::TestStore;
 use pty::Terminal;

@@ -35,6 +35,10 @@ const PACKAGED: &[Packaged] = &[
     packaged("cjson.so", &["lua-cjson"], None),
     packaged("nft", &["nftables"], None),
     packaged("ip", &["iproute2"], None),
+    packaged("su", &["util-linux"], None),
+    packaged("runuser", &["util-linux"], None),
+    packaged("sudo", &["sudo"], None),
+    packaged("script", &["bsdutils"], None),
     packaged("etcd", &["etcd-server"], Some("etcd=3.4.16")),
     packaged("etcdctl", &["etcd-client"], Some("etcd=3.4.16")),
     packaged("protoc", &["protobuf-compiler", "libprotobuf-dev"], Some("libprotobuf")),
@@ -59,6 +63,9 @@ const PACKAGED: &[Packaged] = &[
     packaged("go", &[], Some(GO)),
 ];
 
+/// The programs under which the tests of the command run their jobs.
+pub(crate) const WRAPPERS: &[&str] = &["su", "runuser", "sudo", "script"];
+
 const GO: &str = "go-nocgo=1.26";
 const GET_MICROMAMBA: &str = "install micromamba (https://mamba.readthedocs.io), which needs no root";
 
@@ -71,7 +78,8 @@ pub(crate) struct Install {
 
 /// `cargo xtask install`: installs and builds the servers of all stores.
 pub(crate) fn install(options: &Install) -> TaskResult {
-    let missing = provide(&programs_of(Store::each()), options.yes)?;
+    let programs = [&programs_of(Store::each())[..], WRAPPERS].concat();
+    let missing = provide(&programs, options.yes)?;
     require(&missing)?;
     build_programs()
 }

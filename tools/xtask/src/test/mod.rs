@@ -8,7 +8,7 @@ mod versions;
 mod weight;
 mod workspace;
 
-use crate::install::{go, programs_of, provide};
+use crate::install::{WRAPPERS, go, programs_of, provide};
 use crate::package::target_folder;
 use crate::shell::{TaskResult, cargo, path_with, root, xtask};
 use dlock_fixtures::{Store, program};
@@ -135,6 +135,9 @@ pub(crate) fn test(mut options: Test) -> TaskResult {
     programs.extend(workspace.needs_protoc().then_some("protoc"));
     programs.extend((options.full && stores.iter().any(|store| HAVE_GO_CLIENTS.contains(&store.name))).then_some("go"));
     programs.extend((options.full && options.selects_package("dlock-redis")).then_some("valkey-server"));
+    if options.selects_package("dlock-cli") {
+        programs.extend(WRAPPERS);
+    }
     if options.full && options.selects_package("dlock-cli") {
         programs.extend(["prometheus", "promtool"]);
     }

@@ -1,0 +1,116 @@
+//! [`Sessions`]: the sessions that `su`, `runuser`, `sudo` and `script` have opened for their commands.
+//!
+//! Such a *wrapper* calls `setsid` to keep its command away from the caller's terminal, and not to start a daemon. The
+//! kernel does not record who has started a session, so only a session whose wrapper is still its parent can be
+//! recognized. The supervisor therefore looks while the command runs, and remembers what it has seen.
+
+use super::process::Process;
+use rustix::process::Pid;
+use std::collections::BTreeMap;
+
+/// A session is forgotten when this many looks in a row have found no process in it, because its id may be reused. One
+/// look can miss a process whose parent is just exiting.
+const EMPTY_LOOKS: u8 = 20;
+
+/// A program that opens a session for its command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wrapper {
+    /// `su`, `runuser` and `script`: the child starts the session, and becomes the command.
+    Direct,
+    /// With a terminal, `sudo` starts a copy of itself, which leads the session. Otherwise, it opens none.
+    Sudo,
+}
+
+impl Wrapper {
+    pub(super) fn of(process: &Process) -> Option<Self> {
+        let name = process.name.as_str();
+        if process.is_zombie || !["su", "runuser", "sudo", "script"].contains(&name) {
+            return None;
+        }
+        let arguments = process.arguments();
+        // A user's script with such a name has its interpreter here.
+        let is_program = arguments.first().is_none_or(|program| program.rsplit('/').next() == Some(name));
+        match name {
+            _ if !is_program => None,
+            "sudo" => Some(Self::Sudo),
+            "script" => Some(Self::Direct),
+            _ => su_opens_session(&arguments).then_some(Self::Direct),
+        }
+    }
+
+    /// Whether this child leads the wrapper's session, or is about to.
+    pub(super) fn opens_session_for(self, child: &Process) -> bool {
+        match self {
+            Self::Direct => true,
+            Self::Sudo => child.session == child.pid.as_raw_pid() && Self::of(child) == Some(Self::Sudo),
+        }
+    }
+}
+
+/// `su` and `runuser` open a session with `--command` or `--pty`. In `runuser -u USER setsid DAEMON`, they don't.
+fn su_opens_session(arguments: &[String]) -> bool {
+    let mut options = arguments.iter().skip(1).take_while(|argument| *argument != "--");
+    options.any(|option| match (option.strip_prefix("--"), option.strip_prefix('-')) {
+        (Some(long), _) => {
+            let name = long.split_once('=').map_or(long, |(name, _)| name);
+            "command".starts_with(name) || "pty".starts_with(name)
+        }
+        // After these letters, the rest of the word is a value.
+        (None, Some(letters)) => letters.chars().take_while(|c| !"gGsuw".contains(*c)).any(|c| "cP".contains(c)),
+        (None, None) => false,
+    })
+}
+
+/// Each session's id, and the number of looks since it was last seen.
+#[derive(Debug, Default)]
+pub(super) struct Sessions(BTreeMap<i32, u8>);
+
+impl Sessions {
+    pub(super) fn add(&mut self, leader: Pid) {
+        self.0.insert(leader.as_raw_pid(), 0);
+    }
+
+    /// Returns whether the session is a wrapper's, and notes that it still has a process.
+    pub(super) fn confirm(&mut self, session: i32) -> bool {
+        self.0.get_mut(&session).map(|looks| *looks = 0).is_some()
+    }
+
+    pub(super) fn begin_look(&mut self) {
+        self.0.values_mut().for_each(|looks| *looks += 1);
+        self.0.retain(|_, looks| *looks <= EMPTY_LOOKS);
+    }
+
+    pub(super) fn leaders(&self) -> Vec<Pid> {
+        self.0.keys().copied().filter_map(Pid::from_raw).collect()
+    }
+}
+
+impl FromIterator<Pid> for Sessions {
+    fn from_iter<I: IntoIterator<Item = Pid>>(leaders: I) -> Self {
+        Self(leaders.into_iter().map(|leader| (leader.as_raw_pid(), 0)).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_command_or_a_terminal_makes_su_open_a_session() {
+        for (line, opens) in [
+            ("su -s /bin/sh nobody -c work", true),
+            ("su - app -lc work", true),
+            ("su app --command=work", true),
+            ("su app --comm work", true),
+            ("runuser -P -u app work", true),
+            ("runuser --pty -u app -- work", true),
+            ("runuser -u app -- setsid sh -c work", false),
+            ("runuser -ucron work", false),
+            ("su -s/bin/csh app --session-command work", false),
+            ("su --preserve-environment app ./work", false),
+        ] {
+            let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(su_opens_session(&arguments), opens, "{line}");
+        }
+    }
+}
