@@ -46,6 +46,7 @@ impl Config {
         check(&config, |_| Ok(())).map_err(wrong_url)?;
         ttl.map(Ttl::new).transpose().map_err(in_argument("ttl"))?;
         config.prefix = prefix;
+        config.is_prefix_checked = true;
         config.ttl = ttl;
         config.op_timeout = op_timeout;
         config.label = label.or_else(|| config.url.param("label").map(str::to_owned));
@@ -60,7 +61,9 @@ impl Config {
 
     fn warnings(&self) -> Vec<String> {
         // The warning about `memory:` is for the command. A program chooses that store for its tests.
-        if self.0.url.scheme() == "memory" { Vec::new() } else { self.0.url.warnings() }
+        let mut warnings = if self.0.url.scheme() == "memory" { Vec::new() } else { self.0.url.warnings() };
+        warnings.extend(self.0.prefix.as_deref().and_then(dlocks::__private::prefix_warning));
+        warnings
     }
 
     fn check_margin(&self, lock: &LockSettings) -> Raises<()> {

@@ -332,6 +332,7 @@ impl LocksBuilder {
     /// A prefix can be up to 64 bytes long, and must not contain slashes or control characters.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.settings.prefix = prefix.into();
+        crate::url::spelling::log_prefix_warning(&self.settings.prefix);
         self
     }
 

@@ -42,6 +42,9 @@ pub struct Config {
     /// Has no effect.
     #[doc(hidden)]
     pub local_queue: Option<bool>,
+    /// Whether the caller has already warned about a slip in `prefix`.
+    #[doc(hidden)]
+    pub is_prefix_checked: bool,
 }
 
 impl Config {
@@ -62,6 +65,7 @@ impl Config {
             own_thread: None,
             lazy: None,
             local_queue: None,
+            is_prefix_checked: false,
         }
     }
 

@@ -32,6 +32,8 @@ struct Table {
     lazy: Option<bool>,
     #[serde(default)]
     local_queue: Option<bool>,
+    #[serde(skip)]
+    is_prefix_checked: bool,
 }
 
 impl<'de> Deserialize<'de> for Config {

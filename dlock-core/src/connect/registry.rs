@@ -122,6 +122,9 @@ impl Registry {
     /// `own_thread` is the client's runtime, if the caller has already started one for it.
     pub(crate) async fn connect_on(&self, own_thread: Option<ClientRuntime>, config: &Config) -> Result<Locks> {
         let url = self.described(config.url.clone())?;
+        if let (Some(prefix), false) = (&config.prefix, config.is_prefix_checked) {
+            crate::url::spelling::log_prefix_warning(prefix);
+        }
         let mut settings = Config { url: url.clone(), ..config.clone() };
         settings.fill_from_url().map_err(|error| url.without_doubtful_parts(error))?;
         if let Some(op_timeout) = settings.op_timeout {

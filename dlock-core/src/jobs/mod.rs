@@ -22,6 +22,7 @@
 //! | `spawn`, `runner` | call a job whenever it is due |
 //! | `announce` | stores a replica's schedule as the job's plan |
 //! | `command`, `crontab` | what only `dlock run` or `dlock cron` needs |
+//! | `overlap` | records the result of a line that runs without its lock |
 //! | `history` | shows the runs |
 //! | `steer` | pauses, resumes, retries and forgets a job |
 //! | `notes` | reads and changes a job's notes |
@@ -41,6 +42,7 @@ pub mod internal;
 pub(crate) mod job;
 mod notes;
 mod outlook;
+pub(crate) mod overlap;
 pub(crate) mod period;
 mod plan;
 mod report;

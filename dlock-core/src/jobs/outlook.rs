@@ -195,6 +195,7 @@ pub(super) fn history(key: LockKey, facts: Facts<'_>) -> JobHistory {
     history.pause = orders.pause_at(now);
     if let Some(outlook) = Outlook::for_operator(facts) {
         history.status = outlook.status();
+        history.schedule = outlook.in_force.times.clone();
         history.next_at = outlook.timetable().next_at().map(time_at);
         history.missed_at = outlook.missed_at().map(time_at);
         // The runs alone give the earliest time. Pauses and a new schedule can only delay it.

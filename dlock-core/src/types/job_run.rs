@@ -32,6 +32,22 @@ pub struct JobHistory {
     pub pause: Option<JobPause>,
     #[serde(skip)]
     pub(crate) status: JobStatus,
+    /// An index of `runs`.
+    #[serde(skip)]
+    pub(crate) open_failure: Option<usize>,
+    #[serde(skip)]
+    pub(crate) schedule: Option<String>,
+}
+
+/// The run of a line with `overlap` that has failed or was interrupted, unless a newer run has ended since.
+pub fn open_failure(history: &JobHistory) -> Option<&JobRun> {
+    history.runs.get(history.open_failure?)
+}
+
+/// The times and the zone of each schedule that is in force. A duration has an empty zone, and a zone without a name
+/// is its offset in seconds. Empty if the store does not know the schedule.
+pub fn stored_schedule(history: &JobHistory) -> Vec<(&str, &str)> {
+    history.schedule.iter().flat_map(|text| text.split(';')).filter_map(|one| one.split_once('|')).collect()
 }
 
 /// How a job's present time stands, apart from a pause that is in force.

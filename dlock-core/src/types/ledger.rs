@@ -175,6 +175,7 @@ impl Run {
     }
 
     pub(crate) fn public(&self) -> JobRun {
+        let (state, detail) = self.result().unwrap_or((self.state, self.detail.as_deref()));
         JobRun {
             label: self.label.clone().unwrap_or_default(),
             token: self.token,
@@ -182,8 +183,8 @@ impl Run {
             period: self.span().map(|period| time_at(period.start)),
             started: time_at(self.started),
             duration: if self.state == RunState::NeverEnded { None } else { self.took().map(Duration::from_millis) },
-            state: self.state,
-            detail: self.detail.clone(),
+            state,
+            detail: detail.map(str::to_owned),
         }
     }
 }
@@ -261,11 +262,33 @@ impl Ledger {
     pub(crate) fn end(&mut self, ended: &Run) -> bool {
         let Some(index) = self.runs.iter().position(|run| run.identity() == ended.identity()) else { return false };
         let run = &mut self.runs[index];
+        // A quick command may have recorded its result before its start is confirmed.
+        if run.result().is_some() {
+            return true;
+        }
         if index > 0 && ended.state == RunState::Succeeded && run.state != RunState::Succeeded {
             return false;
         }
         *run = Run { number: run.number, holder: None, ..ended.clone() };
         true
+    }
+
+    /// Records the result of an overlapping run. If its entry has made room for newer runs, it comes back, unless it
+    /// was forgotten. Returns whether the ledger has the run.
+    pub(crate) fn add_result(&mut self, ended: &Run) -> bool {
+        let Some(scheduled_at) = ended.span().map(|period| period.start) else { return false };
+        let is_own = |run: &Run| run.token == ended.token && run.span().is_some_and(|own| own.start == scheduled_at);
+        if let Some(run) = self.runs.iter_mut().find(|run| is_own(run)) {
+            let Run { number, attempt, started, occasion, times, .. } = run.clone();
+            *run = Run { number, attempt, started, occasion, times, ..ended.clone() };
+            return true;
+        }
+        let newer = self.runs.partition_point(|run| run.number > ended.number);
+        let has_made_room = newer > 0 && self.last_forgotten() < scheduled_at;
+        if has_made_room {
+            self.runs.insert(newer, ended.clone());
+        }
+        has_made_room
     }
 
     pub(crate) fn forget(&mut self) {
@@ -287,7 +310,8 @@ impl Ledger {
         self.runs.extend(other.runs);
         self.runs.retain(|run| !self.erased.contains(&run.number));
         // A run's own end knows more than its successor does.
-        let doubt = |run: &Run| (run.state == RunState::Running, run.state == RunState::NeverEnded);
+        let doubt =
+            |run: &Run| (run.state == RunState::Running, run.state == RunState::NeverEnded, run.result().is_none());
         self.runs.sort_by_key(|run| (run.identity(), doubt(run), Reverse(run.number)));
         self.runs.dedup_by_key(|run| run.identity());
         self.runs.sort_by_key(|run| Reverse(run.number));
@@ -306,7 +330,7 @@ impl Ledger {
         for run in runs.iter_mut().skip(usize::from(is_held)).filter(|run| run.state == RunState::Running) {
             run.state = RunState::NeverEnded;
         }
-        let last_success = self.successes().next().map(Run::public);
+        let last_success = self.last_success().map(Run::public);
         let overdue_at = self.overdue_at(now).map(time_at);
         JobHistory {
             key,
@@ -317,6 +341,8 @@ impl Ledger {
             missed_at: None,
             pause: None,
             status: JobStatus::default(),
+            open_failure: self.open_failure(),
+            schedule: None,
         }
     }
 
@@ -357,19 +383,25 @@ impl Ledger {
     /// attempts go last.
     pub(crate) fn into_text(mut self) -> String {
         let essential = self.essential();
-        let wanted = &essential | &self.counting();
+        let mut wanted = &essential | &self.counting();
+        wanted.extend(self.open_failure().map(|index| self.runs[index].identity()));
+        wanted.extend(self.last_known_success().map(Run::identity));
         let mut index = 0..;
         self.runs.retain(|run| index.next() < Some(RECENT_RUNS) || wanted.contains(&run.identity()));
         let latest = self.runs.first().and_then(|newest| self.latest_period(newest.started)).map(Run::identity);
         self.runs.iter_mut().filter(|run| Some(run.identity()) != latest).for_each(|run| run.times = None);
         let mut text = encode(&self);
-        for kept in [wanted, essential] {
+        for (kept, keeps_results) in [(wanted, true), (essential, false)] {
             for oldest in (0..self.runs.len()).rev() {
                 if text.len() <= Note::MAX_BYTES {
                     break;
                 }
                 let run = &mut self.runs[oldest];
-                (run.label, run.detail, run.times) = (None, None, None);
+                (run.label, run.times) = (None, None);
+                // Without its detail, an overlapping run would pass for a known success.
+                if !(keeps_results && (run.is_only_started() || run.result().is_some())) {
+                    run.detail = None;
+                }
                 if !kept.contains(&run.identity()) {
                     self.runs.remove(oldest);
                 }

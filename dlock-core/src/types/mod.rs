@@ -16,6 +16,7 @@ pub(crate) mod mutex;
 pub(crate) mod note;
 pub(crate) mod op_timeout;
 pub(crate) mod orders;
+pub(crate) mod overlap;
 pub(crate) mod span;
 pub(crate) mod tls_mismatch;
 pub(crate) mod ttl;

@@ -4,7 +4,7 @@ mod clean;
 pub(crate) mod display;
 pub(crate) mod hints;
 pub(crate) mod parse;
-mod spelling;
+pub(crate) mod spelling;
 pub(crate) mod table;
 pub(crate) mod two_stores;
 

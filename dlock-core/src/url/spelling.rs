@@ -165,6 +165,18 @@ impl StoreUrl {
     }
 }
 
+/// The warning that a prefix from outside the URL would get in the URL.
+pub fn prefix_warning(prefix: &str) -> Option<String> {
+    let slip = slip(prefix, false)?;
+    Some(format!("the prefix has {slip}, so clients without it get other locks; correct it in all clients at once"))
+}
+
+pub(crate) fn log_prefix_warning(prefix: &str) {
+    if let Some(warning) = prefix_warning(prefix) {
+        tracing::warn!("{warning}");
+    }
+}
+
 /// Describes what is probably not meant to be part of a name.
 fn slip(name: &str, is_file: bool) -> Option<&'static str> {
     let mut parts = name.split('/');

@@ -18,6 +18,7 @@ mod lines;
 mod moves;
 #[cfg(feature = "calendar")]
 mod period_ends;
+mod prefixes;
 #[cfg(feature = "calendar")]
 mod schedules;
 mod service;
