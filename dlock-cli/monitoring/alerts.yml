@@ -38,7 +38,9 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last run of the job {{ $labels.key }} has failed"
-          description: "`dlock jobs KEY` shows its last runs, and `dlock retry KEY` repeats it. The alert ends with the next success, or with `dlock forget KEY`."
+          description: >-
+            `dlock jobs KEY` shows its last runs, and `dlock retry KEY` repeats it, unless its line has `overlap`.
+            The alert ends with the next success, or with `dlock forget KEY`.
       - alert: DlockStoreDown
         expr: dlock_store_up == 0
         for: 2m

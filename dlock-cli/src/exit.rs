@@ -1,6 +1,6 @@
 //! The exit codes of `dlock`, and its error messages. The codes have the same meaning as in `sysexits.h` and in shells.
 
-use dlocks::{Error, ErrorKind};
+use dlocks::{Effect, Error, ErrorKind};
 use std::process::ExitCode;
 
 /// `dlock show --quiet` found that the lock is free.
@@ -34,11 +34,13 @@ pub(crate) struct Failure {
     pub(crate) message: String,
     /// Whether the table for the locks does not exist yet.
     pub(crate) is_not_set_up: bool,
+    /// Whether a request may have taken a lock although its reply has not come.
+    pub(crate) is_in_doubt: bool,
 }
 
 impl Failure {
     pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), is_not_set_up: false }
+        Self { code, message: message.into(), is_not_set_up: false, is_in_doubt: false }
     }
 
     /// An error whose cause is on the command line.
@@ -66,7 +68,8 @@ impl From<Error> for Failure {
             _ => SOFTWARE,
         };
         let hint = if error.kind() == ErrorKind::OutOfAttempts { ", with --force" } else { "" };
-        Self { code, message: error.chain() + hint, is_not_set_up: error.is_not_set_up() }
+        let is_in_doubt = error.effect() == Effect::Unknown;
+        Self { code, message: error.chain() + hint, is_not_set_up: error.is_not_set_up(), is_in_doubt }
     }
 }
 
@@ -84,8 +87,14 @@ pub(crate) fn fail(failure: Failure) -> ExitCode {
 
 /// Prints a message to standard error.
 pub(crate) fn print_message(message: &str) {
+    print_after("", message);
+}
+
+/// Prints a message with `margin` in front of each of its lines.
+pub(crate) fn print_after(margin: &str, message: &str) {
     use std::io::Write;
     let lines: Vec<_> = message.lines().map(crate::text::printable).collect();
+    let text = format!("{margin}dlock: {}\n", lines.join(&format!("\n{margin}")));
     // One write keeps the message in one piece if the command prints at the same time.
-    let _ = std::io::stderr().write_all(format!("dlock: {}\n", lines.join("\n")).as_bytes());
+    let _ = std::io::stderr().write_all(text.as_bytes());
 }

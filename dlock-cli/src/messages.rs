@@ -2,15 +2,16 @@
 //!
 //! A separate thread writes them, so that a blocked standard error delays neither renewals nor signals.
 
-use crate::exit::print_message;
+use crate::exit::print_after;
 use std::collections::HashMap;
 use std::fmt::{Debug, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::oneshot;
 use tracing::field::{Field, Visit};
-use tracing::{Event, Subscriber};
+use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
@@ -36,13 +37,17 @@ const NOT_PRINTED: [&str; 6] = [
 /// A command with a single job has its own message for this warning.
 const PAUSED: &str = "the job is paused";
 
+/// The only event below a warning that the log of `dlock cron` has.
+const OUTAGE_IS_OVER: &str = "the store answers again";
+
 enum Entry {
-    Message(String),
+    Message { margin: String, text: String },
     Flush(oneshot::Sender<()>),
 }
 
 static QUEUE: OnceLock<SyncSender<Entry>> = OnceLock::new();
 static PREFIX: OnceLock<String> = OnceLock::new();
+static HAS_TIMES: AtomicBool = AtomicBool::new(false);
 
 /// Prints a message to standard error without waiting.
 pub(crate) fn queue(message: &str) {
@@ -51,14 +56,16 @@ pub(crate) fn queue(message: &str) {
         let _ = std::thread::Builder::new().spawn(move || {
             for entry in entries {
                 match entry {
-                    Entry::Message(message) => print_message(&message),
+                    Entry::Message { margin, text } => print_after(&margin, &text),
                     Entry::Flush(done) => drop(done),
                 }
             }
         });
         queue
     });
-    let _ = queue.try_send(Entry::Message(message.to_owned()));
+    let has_time = HAS_TIMES.load(Ordering::Relaxed);
+    let margin = if has_time { crate::text::time(SystemTime::now()) + " " } else { String::new() };
+    let _ = queue.try_send(Entry::Message { margin, text: message.to_owned() });
 }
 
 /// Waits until the queued messages are written, unless standard error is blocked.
@@ -74,8 +81,9 @@ pub(crate) fn print_library_events(verbose: bool) {
     print_events(verbose, false);
 }
 
-/// Prints the library's warnings, each after its key, for a command that has many jobs.
-pub(crate) fn print_warnings_with_keys() {
+/// Begins the log of a service with many jobs. Each message has its time, and each of the library's warnings its key.
+pub(crate) fn begin_log() {
+    HAS_TIMES.store(true, Ordering::Relaxed);
     print_events(false, true);
 }
 
@@ -86,8 +94,12 @@ pub(crate) fn leave_out_prefix(prefix: &str) {
 }
 
 fn print_events(verbose: bool, names_keys: bool) {
-    let is_printed =
-        filter_fn(move |event| event.target().starts_with("dlock") && (verbose || *event.level() <= LevelFilter::WARN));
+    let lowest = match (verbose, names_keys) {
+        (true, _) => LevelFilter::TRACE,
+        (false, true) => LevelFilter::INFO,
+        (false, false) => LevelFilter::WARN,
+    };
+    let is_printed = filter_fn(move |event| event.target().starts_with("dlock") && *event.level() <= lowest);
     let sentences = Sentences { verbose, names_keys, last_printed: Mutex::default() };
     // A program that embeds the command may have its own subscriber.
     let _ = tracing_subscriber::registry()
@@ -106,8 +118,10 @@ impl<S: Subscriber> Layer<S> for Sentences {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut sentence = Sentence::default();
         event.record(&mut sentence);
-        let is_needless =
-            NOT_PRINTED.contains(&sentence.message.as_str()) || sentence.message == PAUSED && !self.names_keys;
+        let ends_outage = sentence.message == OUTAGE_IS_OVER;
+        let is_needless = NOT_PRINTED.contains(&sentence.message.as_str())
+            || sentence.message == PAUSED && !self.names_keys
+            || *event.metadata().level() > Level::WARN && !ends_outage;
         if is_needless && !self.verbose {
             return;
         }
@@ -116,7 +130,7 @@ impl<S: Subscriber> Layer<S> for Sentences {
             let key = sentence.key.strip_prefix(prefix).unwrap_or(&sentence.key);
             sentence.message = format!("{key}: {}", sentence.message);
         }
-        if !self.verbose {
+        if !self.verbose && !ends_outage {
             let mut last_printed = self.last_printed.lock().unwrap_or_else(PoisonError::into_inner);
             if last_printed.get(&sentence.message).is_some_and(|at| at.elapsed() < REPEAT_AFTER) {
                 return;

@@ -94,7 +94,7 @@ impl<'a> Wanted<'a> {
         };
         let Some(seen) = self.look().await else {
             let message = format!("could not get {}{within}, and the store did not answer at the end", self.name());
-            return Err(Failure::new(UNAVAILABLE, message));
+            return Err(Failure { is_in_doubt: true, ..Failure::new(UNAVAILABLE, message) });
         };
         let seen = seen?;
         if error.lock_info().is_none() && seen.iter().all(may_have_room) {
@@ -148,7 +148,7 @@ impl<'a> Wanted<'a> {
             let held = self.holders(&seen).map_or_else(String::new, |holders| format!(", {holders}"));
             let is_own = seen.iter().flat_map(|info| &info.holders).any(|holder| environment::is_from(&holder.id));
             let hint = if is_own {
-                "; that holder has started this command, which is not a part of its job (setsid, sudo?)"
+                "; that holder has started this command, which is not a part of its job (setsid?)"
             } else {
                 ""
             };

@@ -4,13 +4,15 @@ use super::ls::{as_json, collect, report_unreadable, screen_width};
 use crate::cli::StoreArgs;
 use crate::exit::{Failure, HELD_BY_OTHERS, print_message};
 use crate::{keys, store, text};
-use dlocks::__private::{JobState, JobStatus, status};
-use dlocks::{JobHistory, JobPause, JobRun, RunState};
+use dlocks::__private::{JobState, JobStatus, ONLY_STARTED, open_failure, status, stored_schedule};
+use dlocks::{JobHistory, JobPause, JobRun, Locks, RunState};
 use std::process::ExitCode;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
-/// The detail of each success of a crontab line with `overlap`.
-pub(super) const ONLY_STARTED: &str = "only started (overlap); the result is in the replica's log";
+/// Each replica of `dlock cron` holds this shared lock. No job has this key, because no name has an `@`.
+pub(super) const REPLICAS: &str = "cron/@replicas";
+/// How many keys a suggestion names.
+const MOST_SUGGESTIONS: usize = 3;
 
 pub(crate) async fn jobs(store: &StoreArgs, prefix: &str, json: bool) -> Result<ExitCode, Failure> {
     let locks = store::connect_to_look(store, print_message).await?;
@@ -20,13 +22,45 @@ pub(crate) async fn jobs(store: &StoreArgs, prefix: &str, json: bool) -> Result<
         keys::explain_pattern(prefix);
         let under = if prefix.is_empty() { String::new() } else { format!(" under {prefix:?}") };
         text::print(&if json { String::new() } else { format!("no job has a recorded run{under}\n") })?;
+        if !json && let Some(suggestion) = suggestion(&locks, prefix).await {
+            print_message(&suggestion);
+        }
     }
-    text::print(&if json { as_json(&found)? } else { as_text(&found, prefix) })?;
+    let chosen = found.iter().find(|job| job.key.as_str() == prefix);
+    let has_replica = match chosen {
+        Some(job) if !json => has_living_replica(&locks, job).await,
+        _ => false,
+    };
+    text::print(&if json { as_json(&found)? } else { as_text(&found, prefix, has_replica) })?;
     Ok(report_unreadable(unreadable))
 }
 
+/// Names the jobs whose keys have `name` after a slash, as `cron/report` has `report`.
+pub(super) async fn suggestion(locks: &Locks, name: &str) -> Option<String> {
+    if name.is_empty() {
+        return None;
+    }
+    let part = format!("/{name}");
+    let (jobs, _) = collect(locks.jobs("")).await;
+    let mut keys: Vec<_> = jobs.iter().map(|job| job.key.as_str()).filter(|key| key.contains(&part)).collect();
+    keys.sort_by_key(|key| (!key.ends_with(&part), *key));
+    let quoted: Vec<_> = keys.iter().take(MOST_SUGGESTIONS).map(|key| format!("{key:?}")).collect();
+    if quoted.is_empty() { None } else { Some(format!("did you mean {}?", quoted.join(" or "))) }
+}
+
+/// Whether the store shows a replica of the crontab that has this line. After an error, it shows none.
+pub(super) async fn has_living_replica(locks: &Locks, job: &JobHistory) -> bool {
+    let key = job.key.as_str();
+    let prefix = match key.find("/cron/") {
+        _ if key.starts_with("cron/") => "",
+        Some(end) => &key[..=end],
+        None => return false,
+    };
+    locks.inspect(&format!("{prefix}{REPLICAS}")).await.is_ok_and(|info| info.is_held())
+}
+
 /// Each job has one line. If one is too wide for the screen, the keys get lines of their own. The job with the key `chosen` shows more.
-fn as_text(jobs: &[JobHistory], chosen: &str) -> String {
+fn as_text(jobs: &[JobHistory], chosen: &str, has_replica: bool) -> String {
     let width = screen_width().unwrap_or(usize::MAX);
     let one_line = |job: &JobHistory| format!("{}: {}", job.key, summary(job).join(", "));
     let is_stacked = jobs.iter().any(|job| one_line(job).chars().count() > width);
@@ -39,12 +73,8 @@ fn as_text(jobs: &[JobHistory], chosen: &str) -> String {
             lines.push(one_line(job));
         }
         if job.key.as_str() == chosen {
-            if is_only_started(job) {
-                let remark = "its last time has started, and may still run; only the replica's log has the result";
-                lines.extend(filled(remark.split(' '), " ", width));
-            } else if running(job).is_none() {
-                lines.extend(filled(format!("not running: {}", why_not_running(job)).split(' '), " ", width));
-            }
+            let remarks = schedules(job).into_iter().chain(remark(job, has_replica));
+            lines.extend(remarks.flat_map(|remark| filled(remark.split(' '), " ", width)));
             lines.extend(runs(job, width));
         }
     }
@@ -74,21 +104,64 @@ pub(super) fn is_line(job: &JobHistory) -> bool {
     job.key.as_str().starts_with("cron/") || job.key.as_str().contains("/cron/")
 }
 
-fn is_only_started(job: &JobHistory) -> bool {
-    status(job).state == JobState::Done
-        && job.runs.first().is_some_and(|run| run.detail.as_deref() == Some(ONLY_STARTED))
+fn schedules(job: &JobHistory) -> Vec<String> {
+    let described = |(times, zone): (&str, &str)| {
+        if let Some(millis) = times.strip_suffix("ms").and_then(|number| number.parse().ok()) {
+            return format!("schedule: every {}", humantime::format_duration(Duration::from_millis(millis)));
+        }
+        let times = match times {
+            "1months" => "month",
+            "12months" => "year",
+            // The store has the seconds too, which a crontab's five fields leave out.
+            _ => times.strip_prefix("0 ").unwrap_or(times),
+        };
+        let zone = match zone.parse::<i32>() {
+            Ok(offset) => {
+                let sign = if offset < 0 { '-' } else { '+' };
+                format!("UTC{sign}{:02}:{:02}", offset.abs() / 3_600, offset.abs() / 60 % 60)
+            }
+            Err(_) => zone.to_owned(),
+        };
+        format!("schedule: '{times}' in {zone}")
+    };
+    stored_schedule(job).into_iter().map(described).collect()
 }
 
-fn why_not_running(job: &JobHistory) -> String {
+/// Says why the job does not hold its lock now.
+fn remark(job: &JobHistory, has_replica: bool) -> Option<String> {
+    let is_only_started = job.runs.first().is_some_and(|run| run.detail.as_deref() == Some(ONLY_STARTED));
+    if running(job).is_some() {
+        None
+    } else if is_only_started && status(job).state == JobState::Done {
+        Some("its last time has started, and has no result yet".to_owned())
+    } else {
+        Some(format!("not running: {}", why_not_running(job, has_replica)))
+    }
+}
+
+fn why_not_running(job: &JobHistory, has_replica: bool) -> String {
     let JobStatus { state, scheduled_at, is_polled } = status(job);
     let time = scheduled_at.map_or_else(|| "its last time".to_owned(), text::time);
     match state {
         JobState::Retired => "it is retired, because its line has left the crontab".to_owned(),
         _ if job.pause.is_some() => "it is paused; `dlock resume` ends that".to_owned(),
         JobState::OnDemand => "it has no schedule, and runs only when it is called".to_owned(),
+        JobState::Done if open_failure(job).is_some() => {
+            format!("{time} has started, and a line with overlap starts each time only once")
+        }
         JobState::Done => format!("the work for {time} is done"),
         JobState::NotDue => "it waits for the first time of its schedule".to_owned(),
         JobState::Covered => format!("a pause has covered {time}; `dlock retry` runs it"),
+        JobState::Due if has_replica && job.missed_at.is_some() => format!(
+            "{time} is late, although a replica runs; it may wait for an earlier line, or late= may forbid it, which \
+             `dlock retry` lifts; the replica's log has the reason"
+        ),
+        JobState::Due if has_replica => {
+            format!("{time} is due, and a replica runs; if the time is late, earlier late lines go first")
+        }
+        JobState::Unfinished if has_replica => {
+            format!("{time} waits for an earlier late line, or has no attempt left; `dlock retry` gives new attempts")
+        }
         JobState::Due if is_polled && job.missed_at.is_some() && is_line(job) => {
             format!("no replica has started {time}; check that one runs, or if late= forbids it, use `dlock retry`")
         }
@@ -109,7 +182,7 @@ fn why_not_running(job: &JobHistory) -> String {
 
 /// What the list says of a job, beginning with the last outcome.
 fn summary(job: &JobHistory) -> Vec<String> {
-    let last = job.runs.first();
+    let last = open_failure(job).or(job.runs.first());
     let success = match &job.last_success {
         _ if last.is_none_or(|last| last.state == RunState::Succeeded) => None,
         Some(run) => Some(format!("last success {}", text::ago(Some(run.started)))),
@@ -168,7 +241,8 @@ pub(crate) async fn forget(store: &StoreArgs, key: &str) -> Result<ExitCode, Fai
         return Err(Failure::new(HELD_BY_OTHERS, message));
     }
     if !locks.job(key).forget().await? {
-        let message = format!("the job {key:?} has no recorded run; `dlock jobs` lists the jobs");
+        let advice = suggestion(&locks, key).await.unwrap_or_else(|| "`dlock jobs` lists the jobs".to_owned());
+        let message = format!("the job {key:?} has no recorded run; {advice}");
         return Err(Failure::new(HELD_BY_OTHERS, message));
     }
     text::print(&format!("forgot all runs of the job {key:?}\n"))?;

@@ -86,7 +86,7 @@ fn wait_limit(command: &Command) -> Option<Duration> {
 fn print_warnings(command: &Command) {
     match command {
         Command::Run(args) => messages::print_library_events(args.verbose),
-        Command::Cron(_) => messages::print_warnings_with_keys(),
+        Command::Cron(args) if !args.check => messages::begin_log(),
         // These commands examine the store, and report its risks in their own form.
         Command::Doctor { .. } | Command::Init | Command::Check { .. } | Command::Move(_) => {}
         Command::Show { quiet: true, .. } => {}

@@ -4,17 +4,18 @@ use super::jobs;
 use crate::cli::{PauseArgs, StoreArgs};
 use crate::exit::{Failure, HELD_BY_OTHERS, USAGE, print_message};
 use crate::{store, text};
-use dlocks::__private::{JobState, status};
+use dlocks::__private::{JobState, open_failure, status};
 use dlocks::internal::utc_offset;
-use dlocks::{Job, JobHistory, Period};
+use dlocks::{ErrorKind, JobHistory, Locks, Period};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 pub(crate) async fn pause(store: &StoreArgs, args: &PauseArgs) -> Result<ExitCode, Failure> {
     let until = end_of(args)?;
     let key = &args.key;
-    let job = job(store, key).await?;
-    job.pause(args.reason.as_deref(), until).await?;
+    let locks = store::connect_existing(store, print_message).await?;
+    let job = locks.job(key);
+    with_suggestion(job.pause(args.reason.as_deref(), until).await, &locks, key).await?;
     let end = until.map_or_else(|| "`dlock resume`".to_owned(), text::time);
     text::print(&format!("paused the job {key:?} until {end}\n"))?;
     // The pause is made, so a failure of this read must not look like its failure.
@@ -27,11 +28,13 @@ pub(crate) async fn pause(store: &StoreArgs, args: &PauseArgs) -> Result<ExitCod
 }
 
 pub(crate) async fn resume(store: &StoreArgs, key: &str) -> Result<ExitCode, Failure> {
-    let job = job(store, key).await?;
+    let locks = store::connect_existing(store, print_message).await?;
+    let job = locks.job(key);
     if job.resume().await? {
         text::print(&format!("resumed the job {key:?}; the times in its pause are not made up for\n"))?;
     } else if is_unknown(&job.history().await?) {
-        return Err(Failure::new(USAGE, format!("the job {key:?} is unknown; `dlock jobs` lists the jobs")));
+        let advice = jobs::suggestion(&locks, key).await.unwrap_or_else(|| "`dlock jobs` lists the jobs".to_owned());
+        return Err(Failure::new(USAGE, format!("the job {key:?} is unknown; {advice}")));
     } else {
         text::print(&format!("the job {key:?} is not paused\n"))?;
     }
@@ -39,14 +42,18 @@ pub(crate) async fn resume(store: &StoreArgs, key: &str) -> Result<ExitCode, Fai
 }
 
 pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Failure> {
-    let job = job(store, key).await?;
+    let locks = store::connect_existing(store, print_message).await?;
+    let job = locks.job(key);
     let history = job.history().await?;
     let status = status(&history);
-    if !job.retry().await? {
+    if !with_suggestion(job.retry().await, &locks, key).await? {
         let advice = match status.state {
             JobState::Retired => {
                 "is retired, so no replica would run it; if its line has changed, retry the new key that `dlock jobs` shows, or else \
                  run the command by hand"
+            }
+            _ if open_failure(&history).is_some() => {
+                "has overlap, which starts each time only once; run the line's command by hand"
             }
             _ if jobs::is_line(&history) => "has no failed time to retry; run the line's command by hand",
             JobState::NotDue => "waits for the first time of its schedule; `dlock run --force` runs its command now",
@@ -63,10 +70,14 @@ pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Fail
         "call it again, unless a running service has spawned it"
     } else if !status.is_polled {
         "no replica waits for them, so call it again, for example with `dlock run`"
+    } else if jobs::has_living_replica(&locks, &history).await {
+        "a replica starts it within a minute, unless it must wait for a late line with an earlier time"
+    } else if jobs::is_line(&history) {
+        "check that a replica runs, which then starts it after the late lines with earlier times"
     } else if history.missed_at.is_some() {
         "it has missed a time, so check that a replica runs, which then starts it within a minute"
     } else {
-        "a running service or `dlock cron` uses them within a minute"
+        "a running service uses them within a minute"
     };
     text::print(&format!("the job {key:?} has new attempts{time}; {what_follows}\n"))?;
     if let Some(pause) = &history.pause {
@@ -75,8 +86,16 @@ pub(crate) async fn retry(store: &StoreArgs, key: &str) -> Result<ExitCode, Fail
     Ok(ExitCode::SUCCESS)
 }
 
-async fn job(store: &StoreArgs, key: &str) -> Result<Job, Failure> {
-    Ok(store::connect_existing(store, print_message).await?.job(key))
+/// Adds the keys that the user may have meant to the error about an unknown job.
+async fn with_suggestion<T>(result: dlocks::Result<T>, locks: &Locks, key: &str) -> Result<T, Failure> {
+    let error = match result {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+    let suggestion = if error.kind() == ErrorKind::InvalidKey { jobs::suggestion(locks, key).await } else { None };
+    let mut failure = Failure::from(error);
+    failure.message.extend(suggestion.map(|suggestion| format!("; {suggestion}")));
+    Err(failure)
 }
 
 fn is_unknown(history: &JobHistory) -> bool {

@@ -127,7 +127,13 @@ impl Machine {
         };
         let is_account = first == "root" || self.accounts.iter().any(|account| account == first);
         let second = first_word(rest).0;
-        let advice = "dlock does not switch users, so remove the name, and run dlock as that user";
+        let advice = match first {
+            "root" => "dlock does not switch users, so remove the name, and run dlock as root".to_owned(),
+            user => format!(
+                "dlock does not switch users, so write `su -s /bin/sh {user} -c 'COMMAND'` and run dlock as root, or \
+                 remove the name and run dlock as that user"
+            ),
+        };
         match (is_account, is_program(first)) {
             (true, false) => {
                 return Err(format!("{first:?} is an account and no program, as in /etc/crontab; {advice}"));

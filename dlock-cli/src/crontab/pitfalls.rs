@@ -5,11 +5,50 @@ use super::command::{program, shell_words, split_unquoted};
 /// Capistrano, Deployer and similar tools make a new folder in one of these at each deployment.
 const RELEASE_FOLDERS: [&str; 5] = ["releases", "release", "revisions", "deployments", "deploys"];
 
+/// Programs that lock a file.
+const FILE_LOCKERS: [&str; 6] = ["flock", "lockf", "setlock", "lckdo", "with-lock-ex", "dotlockfile"];
+
+/// Also splits within quotes, which may hold the command of `su -c` or `bash -c`.
+fn all_words(command: &str) -> impl Iterator<Item = &str> {
+    command.split(|c: char| c.is_whitespace() || "'\";&|<>()`".contains(c))
+}
+
+/// The first of these programs that the command names.
+fn find_program<'a>(command: &'a str, programs: &[&str]) -> Option<&'a str> {
+    let mut names = all_words(command).map(|word| word.rsplit_once("bin/").map_or(word, |(_, name)| name));
+    names.find(|name| programs.contains(name))
+}
+
+/// In `su -c 'work &'`, the wrapper may exit before the supervisor has seen its session.
+pub(super) fn warn_of_background_in_session(command: &str, warnings: &mut Vec<String>) {
+    let ends_in_background = shell_words(command)
+        .into_iter()
+        .any(|word| word.strip_suffix(['\'', '"']).is_some_and(|quoted| quoted.trim_end().ends_with('&')));
+    if ends_in_background
+        && find_program(command, &["setsid"]).is_none()
+        && let Some(program) = find_program(command, &["su", "runuser", "script"])
+    {
+        warnings.push(format!(
+            "the command of {program} ends in &, so its work may run without the lock; remove the &, or start a daemon \
+             with `setsid -f`"
+        ));
+    }
+}
+
+/// The other user of the file may be another line, or any script.
+pub(super) fn warn_of_file_lock(command: &str, warnings: &mut Vec<String>) {
+    if let Some(program) = find_program(command, &FILE_LOCKERS) {
+        warnings.push(format!(
+            "{program} excludes only this machine's processes, but each run may land on another replica; to take turns \
+             with other lines, write `dlock run KEY -c 'COMMAND'` instead, and otherwise remove {program}"
+        ));
+    }
+}
+
 /// For a line without a name, whose key is a hash of its command.
 pub(super) fn warn_of_changing_key(command: &str, warnings: &mut Vec<String>) {
-    let words = command.split(|c: char| c.is_whitespace() || "'\";&|<>()".contains(c));
     // The URL of a health check has an id that stays.
-    if words.filter(|word| !word.contains("://")).any(has_release_stamp) {
+    if all_words(command).filter(|word| !word.contains("://")).any(has_release_stamp) {
         warnings.push(
             "the command seems to have the path of one release, so the next deployment changes the job's key, which loses its pause \
              and its history; use a stable path such as /app/current, or put `# dlock: name=NAME` above the line"

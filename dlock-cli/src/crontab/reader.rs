@@ -150,7 +150,9 @@ impl Reader<'_> {
         }
         if is_shared {
             pitfalls::warn_of_final_filter(&command, warnings);
+            pitfalls::warn_of_file_lock(&command, warnings);
         }
+        pitfalls::warn_of_background_in_session(&command, warnings);
         let name = name.unwrap_or_else(|| command::default_name(&command, bytes.as_encoded_bytes()));
         let (key, schedules) = match times {
             Times::Start if options.may_overlap || options.late.is_some() => {

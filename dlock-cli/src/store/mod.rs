@@ -113,6 +113,7 @@ pub(crate) fn lacks_its_file(store: &StoreArgs) -> Result<bool, Failure> {
 pub(crate) fn config(url: StoreUrl, store: &StoreArgs) -> Config {
     let mut config = Config::new(url);
     config.prefix = store.prefix.clone();
+    config.is_prefix_checked = true;
     // A URL that is shared with a service may have `lazy=true`, but every command needs the store at once.
     config.lazy = Some(false);
     config.wait_through_outages = Some(true);

@@ -46,10 +46,8 @@ pub(crate) fn given_url(store: &StoreArgs) -> Result<Option<StoreUrl>, Failure> 
     if let Some(url) = &url {
         WARNED.call_once(|| {
             url.warnings().iter().for_each(|warning| print_message(&format!("warning: {warning}")));
-            if store.prefix.as_deref().is_some_and(|prefix| prefix.trim() != prefix) {
-                print_message(
-                    "warning: --prefix has white space at its start or end, so clients without it get other locks",
-                );
+            if let Some(warning) = store.prefix.as_deref().and_then(dlocks::__private::prefix_warning) {
+                print_message(&format!("warning: {}", warning.replacen("the prefix", "--prefix", 1)));
             }
             if store.prefix.as_deref().zip(url.param("prefix")).is_some_and(|(option, parameter)| option != parameter) {
                 print_message(

@@ -1,7 +1,7 @@
 //! If the store is down, `dlock` must never report that another client holds the lock.
 
 use crate::common::{Replica, SOON, TestStore, stderr, wait_for_exit};
-use dlock_fixtures::{RedisServer, wait_until, with_parameters};
+use dlock_fixtures::{Disturbance, RedisServer, Relay, wait_until, with_parameters};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -169,4 +169,37 @@ fn each_kind_of_call_tries_for_as_long_as_the_manual_says() {
     }
     store.wait_for("cron runs", SOON);
     cron.stop();
+}
+
+/// The store grants the lock, and its replies then stall for two seconds longer than `op_timeout`.
+fn request_in_doubt_is_withdrawn(store: TestStore) {
+    let key = "in-doubt";
+    // ZooKeeper's first request for a new key only fails for want of its folder.
+    assert!(store.output(&["run", key, "--", "true"]).status.success());
+    let link = Relay::recording(store.server.as_ref().unwrap().port());
+    // The delay gives this test the time to hold back the reply.
+    link.disturb(Disturbance { delay: Duration::from_millis(300), ..Disturbance::default() });
+    let mut run = store.dlock(&["--url", &link.url(&store.url), "run"]);
+    let run = run.args(["--wait", "0", key, "--", "true"]).stderr(Stdio::piped()).spawn().unwrap();
+    let is_held = || store.output(&["show", "--quiet", key]).status.success();
+    wait_until("the request", SOON, || String::from_utf8_lossy(&link.sent()).contains(key));
+    link.disturb(Disturbance { holds_replies: true, ..Disturbance::default() });
+    std::thread::sleep(Duration::from_secs(7));
+    link.disturb(Disturbance::default());
+    let (code, text) = wait_for_exit(run, SOON);
+    assert_eq!(code, Some(69), "[delay] {text}");
+    assert!(!is_held(), "{text}");
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn stalled_replies_leave_no_lock_behind_on_redis() {
+    request_in_doubt_is_withdrawn(TestStore::redis());
+}
+
+#[test]
+#[cfg(feature = "zk")]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn stalled_replies_leave_no_lock_behind_on_zookeeper() {
+    request_in_doubt_is_withdrawn(TestStore::zk());
 }

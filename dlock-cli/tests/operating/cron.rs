@@ -241,3 +241,40 @@ fn first_process_of_a_container_reaps_orphans_and_loses_no_status() {
 fn first_process_of_a_container_has_no_zombie_after_a_thousand_runs() {
     first_process_leaves_no_zombie(1_000);
 }
+
+#[test]
+fn start_warns_about_flock_and_lines_that_follow_the_advice_take_turns() {
+    let store = TestStore::local();
+    let lines = |lock: &str| {
+        let line = |name| named(name, &format!("{lock} -c 'echo in >>$J; sleep 0.3; echo out >>$J'"));
+        line("dump") + &line("import")
+    };
+    let log = Replica::start(&store, "warned", &lines("false && flock -x dumps")).stop();
+    assert_eq!(log.matches("write `dlock run KEY").count(), 2, "{log}");
+
+    let crontab = lines(&format!("{} --prefix shop run dumps", env!("CARGO_BIN_EXE_dlock")));
+    let replicas = ["a", "b", "c"].map(|name| Replica::start(&store, name, &crontab));
+    wait_until("four runs", SOON, || store.journal().matches("out").count() >= 4);
+    drop(replicas.map(Replica::stop));
+    assert_eq!(store.journal().replace("in\nout\n", ""), "");
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn each_line_of_the_log_has_its_time_and_an_outage_its_end() {
+    let store = TestStore::redis();
+    let (link, url) = store.link();
+    let mut dlock = store.detached(&[]);
+    dlock.env("DLOCK_URL", dlock_fixtures::with_parameters(&url, "op_timeout=1s"));
+    link.cut();
+    let replica = Replica::start_as(dlock, &store, "r", &format!("{}MAILTO=a\nLATE=b\n", named("a", "true")));
+    replica.wait_for("could not begin the job");
+    link.mend();
+    replica.wait_for("dlock: the store answers again");
+    replica.wait_for("cron/a: succeeded");
+    let log = replica.stop();
+    for line in log.lines() {
+        let time = line.split_once(" dlock: ").and_then(|(time, _)| humantime::parse_rfc3339(time).ok());
+        assert!(time.is_some_and(|time| time.elapsed().is_ok_and(|age| age < 10 * SOON)), "{log}");
+    }
+}

@@ -164,3 +164,20 @@ fn retry_refuses_the_key_of_a_mended_line_and_runs_its_new_key() {
     let _other = shop.start("b");
     assert_eq!(shop.ran(2), ["old", "new"]);
 }
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs libfaketime; use `cargo xtask test`")]
+fn operator_learns_that_a_late_line_may_wait_for_an_earlier_one() {
+    let shop = Shop::after_downtime(&[("close", "0 2 * * *", UNTIL_GO), ("open", "30 2 * * *", "true")]);
+    assert!(shop.printed(&["jobs", "cron/open"]).contains("check that one runs"));
+    let replica = shop.start("a");
+    replica.wait_for("waits for cron/close");
+    wait_until("the replica shows", SOON, || shop.printed(&["ls"]).contains("cron/@replicas"));
+    let shown = shop.printed(&["jobs", "cron/open"]);
+    assert!(shown.contains("may wait for an earlier line") && !shown.contains("check that"), "{shown}");
+    let promise = shop.printed(&["retry", "cron/open"]);
+    assert!(promise.contains("unless it must wait for a late line") && !promise.contains("check that"), "{promise}");
+    assert_eq!(shop.ran(1), ["close"]);
+    go(&shop.store);
+    assert_eq!(shop.ran(2), ["close", "open"]);
+}

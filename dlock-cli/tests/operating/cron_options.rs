@@ -7,11 +7,12 @@ use dlock_fixtures::wait_until;
 use rustix::process::{Pid, Signal, test_kill_process};
 
 #[test]
-fn overlapping_runs_are_only_logged_and_a_shutdown_waits_for_them() {
+fn shutdown_waits_for_overlapping_runs_and_their_results() {
     let store = TestStore::local();
     let command = format!("echo a $DLOCK_SCHEDULED_AT [$DLOCK_TOKEN] >>$J; ({UNTIL_GO}; echo task ends >>$J) & exit 3");
     let mut replica = Replica::start(&store, "r", &named("a overlap", &command));
     store.wait_for_entries("a", 3);
+    assert!(shown(&store).contains("only started"), "{}", shown(&store));
     replica.signal(Signal::TERM);
     replica.wait_for("waiting for the present runs");
     go(&store);
@@ -24,7 +25,7 @@ fn overlapping_runs_are_only_logged_and_a_shutdown_waits_for_them() {
     assert_eq!(replica.log().matches("cron/a: failed with exit status 3").count(), starts.len());
     assert_eq!(replica.log().matches(", for 2").count(), starts.len());
     assert!(!replica.log().contains("warning"));
-    assert!(shown(&store).contains("only started"), "{}", shown(&store));
+    assert!(shown(&store).contains("exit status 3") && !shown(&store).contains("only started"), "{}", shown(&store));
 }
 
 #[test]
@@ -87,6 +88,17 @@ fn tagged_output_keeps_its_stream_and_has_whole_lines() {
         errors.contains("cron/a@reboot: refused\n") && errors.contains("cron/b@reboot: started (line 4)\n"),
         "{errors}"
     );
+}
+
+#[test]
+fn progress_bar_does_not_overwrite_its_tag() {
+    let store = TestStore::local();
+    let crontab = "# dlock: name=a\n@reboot printf 'one\\rtwo\\r\\n'; echo ran a >>$J\n";
+    std::fs::write(store.path("crontab"), crontab).unwrap();
+    let dlock = start(&store, "exec dlock --prefix shop cron --tag-output crontab 2>errors");
+    store.wait_for_entries("ran", 1);
+    terminate(&dlock);
+    assert_eq!(finish(dlock), (Some(0), "cron/a@reboot: one\rcron/a@reboot: two\r\n".to_owned()));
 }
 
 #[test]

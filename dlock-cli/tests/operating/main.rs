@@ -7,6 +7,7 @@ mod common;
 mod cron;
 mod cron_late;
 mod cron_options;
+mod cron_overlap;
 mod cron_retiring;
 mod crontab;
 #[cfg(feature = "exporter")]

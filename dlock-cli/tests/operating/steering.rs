@@ -122,3 +122,38 @@ fn missed_run_is_seen_soon_after_its_time_unless_the_job_is_paused() {
     let page = exporter.wait_for(r#"dlock_store_job_paused{key="y"} 1"#);
     assert!(page.contains(r#"job_missed{key="y"} 0"#) && page.contains(r#"job_overdue_seconds{key="y"} 0"#), "{page}");
 }
+
+#[test]
+fn operator_sees_the_schedule_and_the_zone() {
+    let store = TestStore::local();
+    for (key, period, shown) in [
+        ("a", "'0 3 * * 1-5' --time-zone Europe/Berlin", "  schedule: '0 3 * * 1-5' in Europe/Berlin\n"),
+        ("b", "month --time-zone UTC", "  schedule: 'month' in UTC\n"),
+        ("c", "90m", "  schedule: every 1h 30m\n"),
+    ] {
+        expect(&store, &format!("dlock run --once-per {period} {key} -- true && dlock jobs {key}"), 0, shown);
+    }
+}
+
+#[test]
+fn name_of_a_line_leads_to_its_key() {
+    let store = TestStore::local();
+    let crontab = "CRON_TZ=Asia/Tokyo\n# dlock: name=report\n0 3 * * * true\n";
+    let _replica = crate::common::Replica::start(&store, "r", crontab);
+    dlock_fixtures::wait_until("the job is known", crate::common::SOON, || !store.cron_job("report").is_null());
+    expect(&store, "dlock --prefix shop jobs cron/report", 0, "schedule: '0 3 * * *' in Asia/Tokyo");
+    for (command, code) in [("jobs", 0), ("pause", 64), ("resume", 64), ("retry", 64), ("forget", 75)] {
+        expect(&store, &format!("dlock --prefix shop {command} report"), code, r#"did you mean "cron/report"?"#);
+    }
+    expect(&store, "dlock jobs cron/report", 0, r#"did you mean "shop/cron/report"?"#);
+    assert!(!expect(&store, "dlock jobs other", 0, "no job").contains("did you mean"));
+}
+
+#[test]
+fn slip_in_the_prefix_gets_one_warning() {
+    let store = TestStore::local();
+    for (prefix, slip) in [("'shop '", "white space"), ("'${APP}'", "not expanded")] {
+        let text = expect(&store, &format!("dlock --prefix {prefix} run k -- true"), 0, slip);
+        assert_eq!(text.lines().count(), 1, "{text}");
+    }
+}

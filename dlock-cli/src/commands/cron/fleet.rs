@@ -3,6 +3,7 @@
 //! Each replica holds the shared lock [`REPLICAS`], whose label begins with a fingerprint of the replica's keys. While the fingerprints
 //! differ, as in a rollout, nothing is retired. Once they agree, a job that this replica lacks has left the whole fleet.
 
+use crate::commands::jobs::REPLICAS;
 use crate::crontab::KEYS;
 use crate::{messages, text};
 use dlocks::__private::{Retired, reinstate, retire};
@@ -12,8 +13,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// No job has this key, because no name has an `@`.
-const REPLICAS: &str = "cron/@replicas";
 const LOOK_EVERY: Duration = Duration::from_secs(15);
 /// The last replica with a removed job may leave at any moment, and the job must be retired before it shows as missed.
 const LOOK_IN_ROLLOUT: Duration = Duration::from_secs(2);

@@ -18,6 +18,10 @@ const LAST_LINES: Duration = Duration::from_millis(250);
 /// How long `dlock` waits at its exit for a slow reader.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// What progress bars print to write over their line: a carriage return, and the sequences that move to the first
+/// column or erase up to it.
+const REWINDS: [&[u8]; 6] = [b"\r", b"\x1b[G", b"\x1b[0G", b"\x1b[1G", b"\x1b[1K", b"\x1b[2K"];
+
 /// The number of threads that are not waiting for their command's output.
 static BUSY: AtomicUsize = AtomicUsize::new(0);
 
@@ -97,16 +101,36 @@ fn copy(from: impl Read, tag: &str, mut write: impl FnMut(&[u8])) -> io::Result<
     let mut lines = Vec::new();
     loop {
         lines.extend(tag.as_bytes());
+        let start = lines.len();
         if from.by_ref().take(LONGEST_LINE).read_until(b'\n', &mut lines)? == 0 {
             return Ok(());
         }
         if !lines.ends_with(b"\n") {
             end_line(&mut from, &mut lines);
         }
+        if lines[start..].contains(&b'\r') || lines[start..].contains(&0x1b) {
+            let line = lines.split_off(start);
+            repeat_tag(&line, tag, &mut lines);
+        }
         if lines.len() >= BATCH || !from.buffer().contains(&b'\n') {
             write(&lines);
             lines.clear();
         }
+    }
+}
+
+/// Copies a line, and writes the tag again wherever the command would overwrite it.
+fn repeat_tag(mut line: &[u8], tag: &str, to: &mut Vec<u8>) {
+    while !line.is_empty() {
+        let rewind = REWINDS.into_iter().find(|rewind| line.starts_with(rewind));
+        let (copied, rest) = line.split_at(rewind.map_or(1, <[u8]>::len));
+        to.extend(copied);
+        match (rewind, rest.first()) {
+            (None, _) | (Some(b"\r"), Some(b'\r' | b'\n')) => {}
+            (Some(b"\r"), _) => to.extend(tag.as_bytes()),
+            (Some(_), _) => to.extend(b"\r".iter().chain(tag.as_bytes())),
+        }
+        line = rest;
     }
 }
 
@@ -139,6 +163,13 @@ mod tests {
         assert_eq!(copied(""), "");
         assert_eq!(copied("a\n\nb\r\nc"), "k: a\nk: \nk: b\r\nk: c\n");
         assert_eq!(copied(&"ab\n".repeat(10_000)), "k: ab\n".repeat(10_000));
+    }
+
+    #[test]
+    fn tag_follows_whatever_would_overwrite_it() {
+        assert_eq!(copied("\r1%\r\r2%\r"), "k: \rk: 1%\r\rk: 2%\r\n");
+        assert_eq!(copied("1%\r\x1b[2K2%\x1b[1G3%\n"), "k: 1%\rk: \x1b[2K\rk: 2%\x1b[1G\rk: 3%\n");
+        assert_eq!(copied("\x1b[31mred\x1b[K\n"), "k: \x1b[31mred\x1b[K\n");
     }
 
     #[test]

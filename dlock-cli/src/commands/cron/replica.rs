@@ -4,11 +4,10 @@ use super::fleet::Fleet;
 use super::order::{Order, Peer};
 use super::run::{Run, Runs, log};
 use crate::cli::StoreArgs;
-use crate::commands::jobs::ONLY_STARTED;
 use crate::crontab::{CronJob, Crontab};
 use crate::exit::Failure;
 use crate::text;
-use dlocks::__private::{LineOptions, OpenTime, crontab_line};
+use dlocks::__private::{LineOptions, ONLY_STARTED, OpenTime, crontab_line};
 use dlocks::backend::locked;
 use dlocks::internal::{End, spawn_reporting, union};
 use dlocks::{Job, Locks, SpawnedJob};
@@ -134,14 +133,16 @@ impl Replica {
         let runs = self.runs.clone();
         let tags_output = self.tags_output;
         let read = present.clone();
+        let recorded = job.clone();
         let work = move |held| {
             let job = locked(&read).clone();
-            let run = Run { job, locks: locks.clone(), store: store.clone(), held, tags_output, signals: runs.join() };
+            let mut run =
+                Run { job, locks: locks.clone(), store: store.clone(), held, tags_output, signals: runs.join() };
             if !run.job.options.may_overlap {
-                return run.carry_out().boxed();
+                return async move { run.carry_out().await }.boxed();
             }
-            let permit = room.clone().try_acquire_owned();
-            tokio::spawn(run.carry_out().map(|_logged| drop(permit)));
+            let permit = room.clone().try_acquire_owned().ok();
+            tokio::spawn(run.carry_out_overlapping(recorded.clone(), permit));
             std::future::ready(End::Succeeded).boxed()
         };
         Ok(Spawned { handle: spawn_reporting(&crontab_line(job, options), work)?, peer, present })

@@ -7,12 +7,13 @@ use crate::environment::{self, Holding};
 use crate::exit::{Failure, LOST, SIGNAL};
 use crate::supervisor::{Fate, Leases, Leash, Output, Settings, Step, SupervisedCommand};
 use crate::{messages, text};
+use dlocks::__private::record_result;
 use dlocks::internal::{End, next_time};
-use dlocks::{Held, Locks, LostCause, Moment};
+use dlocks::{Held, Job, Locks, LostCause, Moment};
 use std::ffi::{OsStr, OsString};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::JoinSet;
 
 /// The present runs. Each holds a receiver of the last signal that they must get.
@@ -56,7 +57,7 @@ enum Outcome {
 
 impl Run {
     /// Only the command's own status and its timeout are a success or a failure. Whatever else ends it, another replica may run it again.
-    pub(super) async fn carry_out(mut self) -> End {
+    pub(super) async fn carry_out(&mut self) -> End {
         let started = self.locks.clock().now();
         match self.held.scheduled_at() {
             Some(time) => log(&self.job, &format!("started for {}", text::time(time))),
@@ -86,6 +87,18 @@ impl Run {
         };
         log(&self.job, &format!("failed with {detail} after {took}"));
         End::Failed { log: detail.clone(), detail }
+    }
+
+    /// Carries out a run whose start is already recorded as its success, and then adds the result to `job`'s history.
+    pub(super) async fn carry_out_overlapping(mut self, job: Job, permit: Option<OwnedSemaphorePermit>) {
+        let started = SystemTime::now();
+        let began = self.locks.clock().now();
+        let end = self.carry_out().await;
+        drop(permit);
+        let took = self.locks.clock().now().since(began);
+        if let Err(error) = Box::pin(record_result(&job, &self.held, started, took, end)).await {
+            log(&self.job, &format!("warning: only this log has the run's result: {}", error.chain()));
+        }
     }
 
     async fn supervise_with_output(&mut self) -> Result<Outcome, Failure> {

@@ -1,6 +1,6 @@
 //! [`Jobs`]: the jobs of one listing.
 
-use dlocks::__private::{JobState, status};
+use dlocks::__private::{JobState, open_failure, status};
 use dlocks::{JobHistory, JobRun, LockKey, RunState};
 use std::collections::{BTreeSet, HashSet};
 use std::time::SystemTime;
@@ -41,7 +41,8 @@ impl Jobs {
         let is_taken_over =
             |run: &&JobRun| is_running && [RunState::Cancelled, RunState::NeverEnded].contains(&run.state);
         let mut runs = history.runs.iter().filter(|run| !is_taken_over(run));
-        let has_failed = status(history).state != JobState::Retired && runs.find_map(has_failed).unwrap_or(false);
+        let has_failed = status(history).state != JobState::Retired
+            && (open_failure(history).is_some() || runs.find_map(has_failed).unwrap_or(false));
         let is_missed = history.missed_at.is_some();
         let is_paused = history.pause.is_some();
         if is_running {

@@ -28,7 +28,8 @@ pub(crate) async fn run(
     supervisor::reap_orphans()?;
     let plan = Plan::new(store, args)?;
     let status = run_under_lock(store, &plan, due, signals).await;
-    if status.is_err() {
+    // The caller closes the store without this limit, so that a request in doubt is withdrawn when the store is back.
+    if status.as_ref().is_err_and(|failure| !failure.is_in_doubt) {
         let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, store::close(store)).await;
     }
     status.map(ExitCode::from)

@@ -1,7 +1,7 @@
 //! What two releases must agree on. Each check gets both clients and a key of its own, and runs with the clients in both orders.
 
 use super::client::Client;
-use super::{crontab, jobs, moves, notes, parked, permits, spawned, steps};
+use super::{crontab, jobs, moves, notes, overlap, parked, permits, spawned, steps};
 use crate::shell::TaskResult;
 use std::time::{Duration, Instant};
 
@@ -36,6 +36,7 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("pause and retry", Needs::Orders, jobs::pause_and_retry),
     ("crontab keeps its key and its pause", Needs::Orders, crontab::line_keeps_its_key_and_its_pause),
     ("overlapping line starts each time once", Needs::LineOptions, crontab::overlapping_line_starts_each_time_once),
+    ("failed time with overlap is not repeated", Needs::LineOptions, overlap::failed_time_is_not_repeated),
     ("timeout and late limit a line", Needs::LineOptions, crontab::timeout_and_late_limit_a_line),
     ("removed line is retired after the rollout", Needs::LineOptions, crontab::removed_line_is_retired),
     ("move out of the store", Needs::Moves, moves::out_of_the_store),

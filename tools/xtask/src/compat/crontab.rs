@@ -81,7 +81,13 @@ pub(super) fn overlapping_line_starts_each_time_once(one: &Client, other: &Clien
     wait_for_runs(&[&second], second.lines().len() + 2)?;
     second.terminate()?;
     ensure_each_once([first.lines(), second.lines()].concat())?;
-    super::jobs::runs([&one, &other], "cron/line").map(drop)
+    // Release 7 shows a run's result only as the detail of its start.
+    let times = |client: &Client| -> TaskResult<Vec<_>> {
+        let job = client.json("jobs", "cron/line")?;
+        Ok(job["runs"].as_array().into_iter().flatten().map(|run| run["period"].clone()).collect())
+    };
+    let shown = [times(&one)?, times(&other)?];
+    ensure(!shown[0].is_empty() && shown[0] == shown[1], || format!("the releases show different runs: {shown:?}"))
 }
 
 /// One release ends a run at its timeout. The other one starts between two times, and does not make up for the first.

@@ -6,6 +6,7 @@ mod crontab;
 mod jobs;
 mod moves;
 mod notes;
+mod overlap;
 mod parked;
 mod permits;
 mod spawned;
