@@ -116,3 +116,12 @@ def test_each_kind_of_error_has_a_class():
     source = (ROOT / "dlock-core/src/types/error.rs").read_text()
     kinds = re.findall(r"^    (\w+),", source.split("pub enum ErrorKind {")[1].split("\n}")[0], re.MULTILINE)
     assert {getattr(dlocks, kind) for kind in kinds} == set(dlocks.Error.__subclasses__())
+
+
+def test_prefix_with_a_slip_gets_one_warning_and_stays_as_it_is(python):
+    process = python("""
+        with dlocks.connect("memory:", prefix="shop ") as other:
+            other.job("k").run(lambda held: print(held.key))
+    """)
+    output, errors = process.communicate()
+    assert (output, errors.count("the prefix has white space")) == ("shop /k\n", 1)

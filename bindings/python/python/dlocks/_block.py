@@ -107,8 +107,9 @@ class Block:
         return self.slot.give_up(type(error).__name__, isinstance(error, Exception))
 
 
-def _looks_successful(error: BaseException) -> bool:
-    return isinstance(error, SystemExit) and error.code in (None, 0)
+def looks_successful(error: BaseException) -> bool:
+    """Whether this exception would end the program with the status 0."""
+    return isinstance(error, SystemExit) and (error.code is None or (isinstance(error.code, int) and error.code == 0))
 
 
 def _report(failure: Error, error: BaseException | None) -> None:
@@ -116,7 +117,7 @@ def _report(failure: Error, error: BaseException | None) -> None:
     if not isinstance(failure, LeaseLost):
         _log.logger.warning("the block has ended, but its lock may stay held until it expires: %s", failure)
     # A forked child may leave its parent's block with `sys.exit()`.
-    elif error is None or (_looks_successful(error) and failure.lost_cause != "forked"):
+    elif error is None or (looks_successful(error) and failure.lost_cause != "forked"):
         raise failure
     elif not isinstance(error, LeaseLost):
         error.add_note(str(failure))

@@ -1,6 +1,7 @@
 """Jobs: work that succeeds once per period or id."""
 
 import functools
+import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -10,7 +11,7 @@ from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
 
 from . import _body, _deadlock, _info, _template, _worker
 from ._arguments import moment, optional, text
-from ._block import Block
+from ._block import Block, looks_successful
 from ._connection import Connection
 from ._context import Context
 from ._held import Held
@@ -18,7 +19,7 @@ from ._hung import HungThreads
 from ._info import JobHistory, JobRun, Json, LockInfo
 from ._log import logger
 from ._native import Call, JobSettings, Slot
-from ._waiting import wait, wait_async
+from ._waiting import is_exiting, wait, wait_async
 from ._worker import Worker
 
 T = TypeVar("T")
@@ -62,8 +63,18 @@ def current_job() -> Held:
 def _as_current(held: Held, job: JobSettings) -> Iterator[None]:
     held._job = job
     previous = _current.set(held)
+    process = os.getpid()
     try:
         yield
+    except SystemExit as error:
+        if looks_successful(error) and os.getpid() == process and not is_exiting():
+            logger.warning(
+                "the job %r has ended with SystemExit, which is no success because a signal handler may have raised "
+                "it, so the job may run again; return from the function instead of calling sys.exit(0), and call a "
+                "command of click with standalone_mode=False",
+                held.name,
+            )
+        raise
     finally:
         _current.reset(previous)
 
@@ -118,9 +129,9 @@ class SpawnedJob:
 class Job:
     """A job, from `Locks.job`. Call `spawn` or `run`, or use it as a decorator. A run that raises is not done.
 
-    That includes `sys.exit(0)`. The function must finish its work before it returns. If it returns a coroutine, a
-    generator or a future without a result, the run fails with `TypeError`. The package can't detect other unfinished
-    work, such as a running thread or a lazy query.
+    That includes `sys.exit(0)`, except in a plain function that is spawned. The function must finish its work before it
+    returns. If it returns a coroutine, a generator or a future without a result, the run fails with `TypeError`. The
+    package can't detect other unfinished work, such as a running thread or a lazy query.
     """
 
     def __init__(
@@ -164,7 +175,8 @@ class Job:
 
         With `schedule`, a new job waits for its first time. Otherwise, it runs at once if it has no success yet. An
         exception is logged, and the run is retried after a pause. Only `SystemExit` and `KeyboardInterrupt` in an async
-        function end the program, as in any task.
+        function end the program, as in any task. A plain function's own `sys.exit(0)` is a success, except under
+        gevent, where a signal handler may have raised it.
 
         A thread can't be stopped. If its lock is lost, for example in a long outage, the run does not count even if it
         finishes, and is repeated. Call `held.check()` between steps. Five seconds after the loss, the job stops waiting

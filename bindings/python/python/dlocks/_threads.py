@@ -1,4 +1,4 @@
-"""Finds out whether other threads may still use their locks while the interpreter exits."""
+"""Finds out what threads are, and whether others may still use their locks while the interpreter exits."""
 
 import os
 import sys
@@ -8,6 +8,11 @@ from weakref import WeakSet
 
 # The package's own threads that run no more code. `threading` may still list them for a moment.
 finished: WeakSet[threading.Thread] = WeakSet()
+
+
+def are_greenlets() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return bool(monkey and monkey.is_module_patched("threading"))
 
 
 def _is_from_program(thread: threading.Thread) -> bool:

@@ -17,7 +17,7 @@ from datetime import timedelta
 from typing import Any, TypeAlias
 
 from . import _body, _deadlock, _django, _threads
-from ._block import Block
+from ._block import Block, looks_successful
 from ._context import Context
 from ._errors import Closed, Deadlock, Error
 from ._held import Held
@@ -25,7 +25,7 @@ from ._hung import HungThreads
 from ._info import Json
 from ._log import logger
 from ._native import Runs, Slot
-from ._waiting import asyncio_dispatcher, wait, wait_async
+from ._waiting import asyncio_dispatcher, is_exiting, wait, wait_async
 
 Work: TypeAlias = Callable[[Held], Any]
 
@@ -152,13 +152,22 @@ class Worker:
                 if held:
                     started.set_result(held)
                     with self._around(held):
-                        _body.finished(self._work(held))
+                        self._call_work(held)
         except BaseException:
             self._log_failure(held)
         finally:
             # A later thread can get the same id.
             self._callers.discard(caller)
             _django.close_connections()
+
+    def _call_work(self, held: Held) -> None:
+        """The work's own `sys.exit(0)` is a success. No signal handler runs on this thread, except under gevent."""
+        try:
+            _body.finished(self._work(held))
+        except SystemExit as error:
+            is_own = os.getpid() == self._process and not is_exiting() and not _threads.are_greenlets()
+            if not (is_own and looks_successful(error)):
+                raise
 
     async def _serve_async(self) -> None:
         try:
