@@ -3,7 +3,9 @@
 use async_trait::async_trait;
 use dlock_conformance::{AnyRecordStore, Fault, Harness, Outcome, any_store, cases, run_case};
 use dlock_core::memory::Memory;
-use dlock_core::{Attempt, Capabilities, Clock, HolderId, Lifetime, LockBackend, LockInfo, LockKey, Request, Result};
+use dlock_core::{
+    Attempt, Capabilities, Clock, HolderId, Lifetime, LockBackend, LockInfo, LockKey, Locks, Request, Result,
+};
 use futures_util::stream::BoxStream;
 use std::sync::Arc;
 
@@ -130,4 +132,11 @@ fn only_a_record_store_is_told_to_add_its_fault() {
             assert_eq!(reasons(Backend::FromScratch(lifetime), group), ["no record store"]);
         }
     }
+}
+
+#[tokio::test]
+async fn job_on_a_store_without_notes_and_parking_is_not_told_to_use_at_least() {
+    let locks = Locks::builder(Arc::new(FromScratch(Memory::new(), Lifetime::Lease))).build().expect("a client");
+    let error = locks.job("a").history().await.expect_err("the store has no notes");
+    assert!(error.message().ends_with("use another store"), "{error}");
 }

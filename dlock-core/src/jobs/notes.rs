@@ -30,8 +30,11 @@ pub(super) enum Decision<T> {
 }
 
 pub(super) fn notes_of(store: &Store) -> Result<&dyn NoteStore> {
-    let message = "this store keeps no notes, so it can't remember a job's runs; use another store, or at_least";
-    store.backend.notes().ok_or_else(|| Error::new(ErrorKind::Unsupported, message))
+    store.backend.notes().ok_or_else(|| {
+        let advice = if store.backend.can_park() { "use another store, or at_least" } else { "use another store" };
+        let message = format!("this store keeps no notes, so it can't remember a job's runs; {advice}");
+        Error::new(ErrorKind::Unsupported, message)
+    })
 }
 
 /// FNV-1a. The result is stored, so it must never change.
