@@ -2,6 +2,7 @@
 
 use crate::Fault;
 use crate::context::CaseContext;
+use crate::step::Step;
 use crate::unchecked::{Gap, does_not_apply, stop};
 use dlock_core::{Capabilities, Lifetime, Wake};
 use futures_util::future::LocalBoxFuture;
@@ -19,6 +20,8 @@ pub struct Case {
     pub name: &'static str,
     pub(crate) requirements: &'static [Requirement],
     pub(crate) flags: &'static [Flag],
+    /// The shared steps that are this case's own assertion.
+    pub(crate) own_steps: &'static [Step],
     pub(crate) run: fn(CaseContext) -> LocalBoxFuture<'static, ()>,
 }
 
@@ -159,11 +162,6 @@ impl Case {
         self.flags.contains(&Flag::Slow)
     }
 
-    /// Whether the other cases rely on what this case checks.
-    pub(crate) fn is_basic(&self) -> bool {
-        ["harness::", "basics::", "record_store::"].iter().any(|group| self.name.starts_with(group))
-    }
-
     pub(crate) fn leaves_data(&self) -> bool {
         self.flags.contains(&Flag::Lasting)
     }
@@ -214,6 +212,8 @@ pub fn cases() -> Vec<Case> {
         crate::cases::validity::CASES,
         crate::cases::expiry::CASES,
         crate::cases::sessions::CASES,
+        crate::cases::hand_over::CASES,
+        crate::cases::watches::CASES,
         crate::cases::tokens::CASES,
         crate::cases::ranges::CASES,
         crate::cases::waiting::CASES,
@@ -256,8 +256,13 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// Declares the cases of a group. Each `name Flags [Requirements];` refers to an `async fn name(context: CaseContext)`.
+///
+/// If a case checks its requirement with a shared [`Step`], name that step after `=>`. The report then gives the case's
+/// cause for a failure of the step.
 macro_rules! declare {
-    ($group:ident: $($(#[$attribute:meta])* $name:ident $($flag:ident)* [$($requirement:expr),*];)*) => {
+    ($group:ident: $(
+        $(#[$attribute:meta])* $name:ident $($flag:ident)* [$($requirement:expr),*] $(=> $($step:ident),+)?;
+    )*) => {
         pub(crate) const CASES: &[crate::Case] = {
             #[allow(unused_imports)]
             use crate::{Fault::*, case::Requirement::*};
@@ -265,6 +270,7 @@ macro_rules! declare {
                 name: concat!(stringify!($group), "::", stringify!($name)),
                 requirements: &[$($requirement),*],
                 flags: &[$(crate::case::Flag::$flag),*],
+                own_steps: &[$($(crate::step::Step::$step),+)?],
                 run: |context| crate::case::start(context, &[$($requirement),*], |context| Box::pin($name(context))),
             }),*]
         };

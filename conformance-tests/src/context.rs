@@ -3,9 +3,10 @@
 pub(crate) use crate::delay::{Must, OrFail, PATIENCE, STALL, STEADY, check_time, eventually, in_time, retry, within};
 pub(crate) use crate::waiter::{Granted, Waiting, wait_for, wait_through_faults};
 
-use crate::delay::{failed, lost};
+use crate::delay::{failed, failed_in, lost};
 use crate::failure::Failure;
 use crate::proxy::Requests;
+use crate::step::Step;
 use crate::unchecked::does_not_apply;
 use crate::{Fault, Harness, Proxy};
 use dlock_core::{
@@ -64,7 +65,8 @@ impl CaseContext {
     }
 
     pub(crate) async fn client(&self) -> Client {
-        answered("Harness::client", || self.harness.client()).or_fail("Harness::client").await
+        let client = answered("Harness::client", || self.harness.client()).await;
+        client.unwrap_or_else(|error| failed_in(Step::Connect, "Harness::client", &error))
     }
 
     pub(crate) async fn clients<const N: usize>(&self) -> [Client; N] {
@@ -107,7 +109,8 @@ impl CaseContext {
 
     /// Connects a client whose requests don't time out.
     pub(crate) async fn client_through(&self, proxy: &Proxy) -> Client {
-        self.harness.proxied_client(proxy, PATIENCE).or_fail("Harness::proxied_client").await
+        let client = self.harness.proxied_client(proxy, PATIENCE).await;
+        client.unwrap_or_else(|error| failed_in(Step::Connect, "Harness::proxied_client", &error))
     }
 
     /// Connects a client that gives up a silent connection after [`OP_TIMEOUT`].
@@ -211,10 +214,8 @@ impl CaseContext {
             return sleep(self.hand_over_limit()).await;
         }
         let what = format!("inspect shows {count} waiting acquisitions");
-        eventually(PATIENCE + self.expiry_limit(self.short_ttl()), &what, async || {
-            waiters(client, &self.key(key)).await.len() == count
-        })
-        .await;
+        let is_shown = async || waiters(client, &self.key(key)).await.len() == count;
+        Step::ShowWaiters.run(eventually(PATIENCE + self.expiry_limit(self.short_ttl()), &what, is_shown)).await;
     }
 }
 
@@ -254,7 +255,9 @@ async fn acquire_free(client: &Client, request: &Request, repeat_until: Moment) 
     loop {
         match answered("try_acquire", || client.try_acquire(request)).await {
             Ok(Attempt::Acquired(lease)) => return lease,
-            Ok(Attempt::Held(info)) => panic!("{key:?} is free, but try_acquire answered that it is held: {info:?}"),
+            Ok(Attempt::Held(info)) => {
+                Step::TakeFree.wrong(format!("{key:?} is free, but try_acquire answered that it is held: {info:?}"))
+            }
             Err(error) if error.is_retryable() && now() < repeat_until => sleep(Duration::from_millis(20)).await,
             Err(error) => failed(&format!("try_acquire of the free lock {key:?}"), &error),
         }
@@ -269,7 +272,9 @@ pub(crate) async fn expect_held(client: &Client, request: &Request) -> LockInfo 
         .await
     {
         Attempt::Held(info) => info,
-        Attempt::Acquired(_) => panic!("{key:?} is held, but try_acquire granted it a second time"),
+        Attempt::Acquired(_) => {
+            Step::RefuseHeld.wrong(format!("{key:?} is held, but try_acquire granted it a second time"))
+        }
     }
 }
 
@@ -290,7 +295,9 @@ pub(crate) async fn waiters(client: &Client, key: &LockKey) -> Vec<HolderId> {
 /// Returns the lock's holder. Panics unless there is exactly one holder.
 pub(crate) async fn only_holder(client: &Client, key: &LockKey) -> HolderInfo {
     let mut holders = inspect(client, key).await.holders;
-    assert_eq!(holders.len(), 1, "one client holds {key}, but inspect shows these holders: {holders:?}");
+    if holders.len() != 1 {
+        Step::ShowHolders.wrong(format!("one client holds {key}, but inspect shows these holders: {holders:?}"));
+    }
     holders.remove(0)
 }
 
@@ -306,7 +313,9 @@ pub(crate) async fn expect_holders(client: &Client, key: &LockKey, leases: &[&Ar
     if seen.len() < expected.len() && seen.iter().all(|id| expected.contains(id)) && leases.iter().all(is_explained) {
         lost(&format!("a holder of {key} is missing"), LostCause::Expired);
     }
-    assert_eq!(seen, expected, "another client sees the wrong holders of {key} (left: seen, right: expected)");
+    if seen != expected {
+        Step::ShowHolders.wrong(format!("the holders of {key} are {expected:?}, but another client sees {seen:?}"));
+    }
 }
 
 fn has_expired(lease: &Arc<dyn Lease>) -> bool {

@@ -8,6 +8,7 @@
 
 use crate::context::{now, sleep};
 use crate::failure::Failure;
+use crate::step::Step;
 use dlock_core::{Error, ErrorKind, LostCause, Moment, Result};
 use futures_util::FutureExt;
 use std::time::Duration;
@@ -82,14 +83,23 @@ pub(crate) async fn retry<T>(what: &str, mut call: impl AsyncFnMut() -> Result<T
         match call().await {
             Ok(done) => return done,
             Err(error) if error.kind() == ErrorKind::Unavailable && !is_last => sleep(Duration::from_millis(20)).await,
-            Err(error) => failed(what, &error),
+            Err(error) => failed_in(Step::Recover, what, &error),
         }
     }
 }
 
 /// Fails the case with the error of a call that had to succeed.
 pub(crate) fn failed(what: &str, error: &Error) -> ! {
-    fail_with(format!("{what} failed with {:?}: {}", error.kind(), error.chain()), error)
+    failed_in(Step::Call, what, error)
+}
+
+/// Like [`failed`], for a call of another step.
+pub(crate) fn failed_in(step: Step, what: &str, error: &Error) -> ! {
+    let message = format!("{what} failed with {:?}: {}", error.kind(), error.chain());
+    if is_timeout(error) {
+        Failure::Late(message).in_step(step).raise();
+    }
+    step.wrong(message)
 }
 
 /// Fails the case with the loss of a lock that had to stay valid.
@@ -99,11 +109,15 @@ pub(crate) fn lost(what: &str, cause: LostCause) -> ! {
 
 /// Fails the case with this message. The error says whether a time limit has run out.
 pub(crate) fn fail_with(message: String, error: &Error) -> ! {
-    let has_timed_out = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::TimedOut);
-    if has_timed_out || error.lost_cause() == Some(LostCause::Expired) {
+    if is_timeout(error) {
         late(message);
     }
     panic!("{message}")
+}
+
+fn is_timeout(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::TimedOut)
+        || error.lost_cause() == Some(LostCause::Expired)
 }
 
 /// Checks that a wait for a held lock has ended with `TimedOut`. A short wait is `Unavailable` if the store's answer takes even longer.
@@ -143,7 +157,7 @@ mod tests {
 
     async fn is_late(check: impl Future<Output = ()> + Send) -> bool {
         let panic = AssertUnwindSafe(check).catch_unwind().await.expect_err("a failure");
-        matches!(Failure::of(&*panic), Failure::Late(_))
+        Failure::of(&*panic).is_about_time()
     }
 
     #[tokio::test]

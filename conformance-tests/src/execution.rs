@@ -1,11 +1,14 @@
 //! [`Execution`]: runs cases, each with its own runtime and a time limit.
 
 use crate::context::{CaseContext, answered};
-use crate::delay::fail_with;
+use crate::delay::failed_in;
+use crate::explanation;
 use crate::failure::Failure;
+use crate::order::{Rank, rank};
 use crate::runner::is_set;
 use crate::schedule::Turn;
 use crate::starvation::Starvation;
+use crate::step::Step;
 use crate::unchecked::{Gap, Notes};
 use crate::{Case, CaseResult, Harness, Outcome};
 use dlock_core::{Cancel, Capabilities};
@@ -15,14 +18,16 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 /// How long a case may take. A slow case, or one that runs alone, may take twice as long.
 const LIMIT: Duration = Duration::from_secs(200);
-/// After this many cases have hung, the remaining cases fail without running, because each would wait for its own limit.
+/// After this many cases have hung, the remaining cases don't run, because each would wait for its own limit.
 const MOST_HANGS: usize = 3;
 /// After this many cases have failed twice, no further case is repeated, because the run has failed anyway.
 const MOST_FAILED_REPEATS: usize = 3;
+
+pub(crate) const NEEDLESS: &str = "a more basic case has failed";
 
 /// One run of the suite.
 #[derive(Debug)]
@@ -36,6 +41,9 @@ pub(crate) struct Execution {
     shows_keys: Arc<OnceCell<bool>>,
     /// After this has fired, no case is repeated.
     stop: Cancel,
+    fails_fast: bool,
+    /// The rank of the most basic failure, if the run fails fast. Cases with a later rank end, or don't begin.
+    last_needed: watch::Sender<Rank>,
     measure: fn(&mut dyn FnMut()) -> Starvation,
 }
 
@@ -53,20 +61,10 @@ impl Try {
             Some((gap, why)) => Outcome::Ignored(format!("{}{why}", gap.prefix())),
             None => Outcome::Passed,
         };
-        let calls = self.notes.failed_call().unwrap_or(case.calls());
         match self.ended {
             Ok(missing) => ignored(missing.or_else(|| self.notes.gap())),
             Err(Failure::Stopped) => ignored(self.notes.gap()),
-            Err(why @ Failure::Hangs(_)) => Outcome::Failed(format!(
-                "{why}\ncall under test: {calls}\nevery call must end within its request's `op_timeout`"
-            )),
-            Err(Failure::Wrong(why) | Failure::Late(why)) if why.starts_with(NO_CLIENT) => Outcome::Failed(why),
-            Err(why) => {
-                let (owed, cause) = case.explanation();
-                Outcome::Failed(format!(
-                    "{why}\ncall under test: {calls}\nwhat the backend must do: {owed}\nusual cause: {cause}"
-                ))
-            }
+            Err(why) => Outcome::Failed(explanation::of_case(case, &why, self.notes.failed_call(), self.starvation)),
         }
     }
 }
@@ -87,16 +85,25 @@ impl Execution {
             failed_repeats: AtomicUsize::new(0),
             shows_keys: Arc::default(),
             stop,
+            fails_fast: false,
+            last_needed: watch::Sender::new(Rank::LAST),
             measure: Starvation::during,
         }
+    }
+
+    pub(crate) fn failing_fast(self, fails_fast: bool) -> Self {
+        Self { fails_fast, ..self }
     }
 
     /// Connects a client, and returns its capabilities.
     pub(crate) fn capabilities(&self) -> Result<Capabilities, String> {
         let harness = self.harness.clone();
-        match on_own_thread(limit(), Notes::default(), async move || connect(&harness).await.capabilities()) {
-            Ok(capabilities) => Ok(capabilities),
-            Err(Failure::Late(why)) => Err(why),
+        let connect =
+            async move || answered("Harness::client", || harness.client()).await.map(|client| client.capabilities());
+        match on_own_thread(limit(), Notes::default(), connect) {
+            Ok(connected) => {
+                connected.map_err(|error| format!("the harness can't connect a client: {}", error.chain()))
+            }
             Err(why) => Err(why.to_string()),
         }
     }
@@ -108,7 +115,7 @@ impl Execution {
         let start = Instant::now();
         let result = |outcome| CaseResult { case: case.name, outcome, took: start.elapsed() };
         if self.hangs.load(Ordering::Relaxed) >= MOST_HANGS {
-            return result(Outcome::Failed("not run, because earlier cases did not end".to_owned()));
+            return result(Outcome::Ignored(format!("{}earlier cases did not end", Gap::NotChecked.prefix())));
         }
         let mut tried = self.try_once(case);
         if let Err(why) = &tried.ended
@@ -118,6 +125,9 @@ impl Execution {
         {
             let _alone = turn.map(Turn::alone);
             // Other cases may have failed twice during the wait for the turn.
+            if self.is_needless(case) {
+                return result(Outcome::Ignored(NEEDLESS.to_owned()));
+            }
             if self.may_repeat() {
                 report_repetition(case, why, tried.starvation);
                 tried = self.try_once(case);
@@ -127,14 +137,16 @@ impl Execution {
         if let Err(Failure::Hangs(_)) = tried.ended {
             self.hangs.fetch_add(1, Ordering::Relaxed);
         }
-        let starvation = tried.starvation;
-        result(match tried.outcome(case) {
-            // A long stall ends leases and queue entries, which a case can't always tell from a wrong result.
-            Outcome::Failed(why) if starvation.is_high() => Outcome::Failed(format!(
-                "{why}\nanother possible cause: {starvation} of this case; run it again on an idle machine"
-            )),
-            outcome => outcome,
-        })
+        let outcome = tried.outcome(case);
+        if self.fails_fast && matches!(outcome, Outcome::Failed(_)) {
+            self.last_needed.send_modify(|last| *last = rank(case.name).min(*last));
+        }
+        result(outcome)
+    }
+
+    /// Whether the run fails fast, and a more basic case has failed.
+    pub(crate) fn is_needless(&self, case: &Case) -> bool {
+        rank(case.name) > *self.last_needed.borrow()
     }
 
     fn may_repeat(&self) -> bool {
@@ -152,13 +164,23 @@ impl Execution {
             let harness = self.harness.clone();
             let prefix = format!("{}{:03x}", self.prefix, self.started.fetch_add(1, Ordering::Relaxed));
             let shows_keys = self.shows_keys.clone();
+            let mut last_needed = self.last_needed.subscribe();
+            let own_rank = rank(case.name);
             ended = on_own_thread(limit, notes.clone(), async move || {
-                let capabilities = connect(&harness).await.capabilities();
-                let missing = case.missing(&capabilities, harness.faults());
-                if missing.is_none() {
-                    (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys)).await;
+                let run = async {
+                    let capabilities = connect(&harness).await.capabilities();
+                    let missing = case.missing(&capabilities, harness.faults());
+                    if missing.is_none() {
+                        (case.run)(CaseContext::new(harness, capabilities, &prefix, shows_keys)).await;
+                    }
+                    missing
+                };
+                let is_needless = last_needed.wait_for(|last| own_rank > *last);
+                tokio::select! {
+                    biased;
+                    Ok(_) = is_needless => Some((Gap::OtherLevel, NEEDLESS.to_owned())),
+                    missing = run => missing,
                 }
-                missing
             });
         });
         Try { ended, notes, starvation }
@@ -184,8 +206,6 @@ impl Execution {
     }
 }
 
-const NO_CLIENT: &str = "the harness can't connect a client";
-
 fn report_repetition(case: &Case, why: &Failure, starvation: Starvation) {
     let why = why.to_string();
     let line = format!(
@@ -198,7 +218,7 @@ fn report_repetition(case: &Case, why: &Failure, starvation: Starvation) {
 
 async fn connect(harness: &Arc<dyn Harness>) -> crate::context::Client {
     let client = answered("Harness::client", || harness.client()).await;
-    client.unwrap_or_else(|error| fail_with(format!("{NO_CLIENT}: {}", error.chain()), &error))
+    client.unwrap_or_else(|error| failed_in(Step::Connect, "Harness::client", &error))
 }
 
 /// Runs `work` on a new thread and runtime.
@@ -260,7 +280,7 @@ mod tests {
     /// Returns the outcome of a case, and the number of its tries.
     fn test<const PERCENT: u8>(run: fn(CaseContext) -> LocalBoxFuture<'static, ()>) -> (Outcome, u32) {
         let execution = Execution { measure: waits::<PERCENT>, ..Execution::new(Arc::new(Empty), Cancel::new()) };
-        let case = Case { name: "own::case", requirements: &[], flags: &[], run };
+        let case = Case { name: "own::case", requirements: &[], flags: &[], own_steps: &[], run };
         (execution.test(&case, Some(Turn::wait(&case))).outcome, execution.started.into_inner())
     }
 
@@ -296,6 +316,7 @@ mod tests {
         });
         for (outcome, tries) in [direct, in_a_task] {
             assert!(matches!(&outcome, Outcome::Failed(why) if why.starts_with("two holders")), "{outcome:?}");
+            assert!(!format!("{outcome:?}").contains("CPU"), "{outcome:?}");
             assert_eq!(tries, 1);
         }
     }

@@ -1,5 +1,6 @@
 //! [`Failure`]: why a case has not reached its end.
 
+use crate::step::Step;
 use std::any::Any;
 use std::fmt;
 
@@ -14,6 +15,8 @@ pub(crate) enum Failure {
     Late(String),
     /// A call or the whole case has not ended.
     Hangs(String),
+    /// A step that many cases share has seen a wrong result, or has run out of time.
+    InStep(Step, Box<Failure>),
     /// The case has ended itself, because it can't check its requirement.
     Stopped,
 }
@@ -35,7 +38,26 @@ impl Failure {
 
     /// Whether a starved machine could cause this failure in a correct backend.
     pub(crate) fn is_about_time(&self) -> bool {
-        matches!(self, Self::Late(_) | Self::Hangs(_))
+        match self {
+            Self::InStep(_, failure) => failure.is_about_time(),
+            _ => matches!(self, Self::Late(_) | Self::Hangs(_)),
+        }
+    }
+
+    /// Assigns the failure to `step`, unless it has a step.
+    pub(crate) fn in_step(self, step: Step) -> Self {
+        match self {
+            Self::Wrong(_) | Self::Late(_) => Self::InStep(step, Box::new(self)),
+            _ => self,
+        }
+    }
+
+    pub(crate) fn step(&self) -> Option<Step> {
+        match self {
+            Self::InStep(step, _) => Some(*step),
+            Self::Hangs(_) => Some(Step::Return),
+            _ => None,
+        }
     }
 }
 
@@ -45,6 +67,7 @@ impl fmt::Display for Failure {
             Self::Wrong(why) => f.write_str(why),
             Self::Late(why) => write!(f, "{DELAY}{why}"),
             Self::Hangs(why) => write!(f, "the backend hangs: {why}"),
+            Self::InStep(_, failure) => failure.fmt(f),
             Self::Stopped => f.write_str("the case was stopped"),
         }
     }

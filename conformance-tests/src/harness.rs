@@ -1,6 +1,7 @@
 //! [`Harness`]: connects the suite to a backend.
 
 use crate::Proxy;
+use crate::any_sessions::AnySessionStore;
 use crate::any_store::{AnyPurge, AnyRecordStore};
 use crate::behind_proxy::connect_through_proxy;
 use crate::unchecked::not_checked;
@@ -72,7 +73,7 @@ impl Fault {
 }
 
 /// Connects the suite to a backend. Only [`Harness::client`] is required. If a harness implements optional methods,
-/// [`Harness::faults`] must list them, except for [`Harness::purging_store`] and [`Harness::refuse_writes`].
+/// [`Harness::faults`] must list them, except for those that have no [`Fault`].
 #[async_trait]
 pub trait Harness: Debug + Send + Sync + 'static {
     /// Connects a new client with its own connection or session.
@@ -193,6 +194,27 @@ pub trait Harness: Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails if the client can't connect.
     async fn purging_store(&self, _proxy: Option<&Proxy>, _op_timeout: Duration) -> Result<Option<AnyPurge>> {
+        Ok(None)
+    }
+
+    /// Connects a new client to the backend's [`SessionStore`](dlock_core::session::SessionStore), and returns
+    /// `Some(AnySessionStore::new(store))`. The suite then calls `watch_hand_over` directly. With the default, `None`,
+    /// the run reports that this method was not checked.
+    ///
+    /// If `proxy` is given, connect through it within `op_timeout`, as [`Harness::proxied_client`] does.
+    ///
+    /// # Errors
+    /// Fails if the client can't connect.
+    async fn session_store(&self, _proxy: Option<&Proxy>, _op_timeout: Duration) -> Result<Option<AnySessionStore>> {
+        Ok(None)
+    }
+
+    /// Returns how many watches the server has for all its clients. No other case runs meanwhile. With the default,
+    /// `None`, a run on a store with sessions reports that the end of dropped watches was not checked.
+    ///
+    /// # Errors
+    /// Fails if the watches can't be counted.
+    async fn watches(&self) -> Result<Option<usize>> {
         Ok(None)
     }
 

@@ -24,10 +24,15 @@
 //! [`Harness::proxied_client`]. The suite then injects faults into your real connections. If your backend is a
 //! [`RecordStore`](dlock_core::record::RecordStore), also add `Fault::RecordStore` and implement [`Harness::record_store`]. With
 //! [`Harness::refuse_writes`], the suite checks that your backend never takes an error of the store for an answer.
+//! For a [`SessionStore`](dlock_core::session::SessionStore), implement [`Harness::session_store`].
 //!
 //! Each case is a test, named after its group and requirement, for example `tokens::grow_after_a_release`. A case is ignored if the
-//! backend lacks a feature, or if the case could not check its requirement. The end of the run then says what the harness lacks. A failing
-//! case reports what another client saw, the call under test, the requirement and the usual cause.
+//! backend lacks a feature, or if the case could not check its requirement. The end of the run then says what the
+//! harness lacks, and lists the methods that were not checked.
+//!
+//! One mistake fails many cases. So a run ends with its most basic failure: what the case saw, the call under test, the
+//! requirement and the usual cause. Cases that fail in a step that they share, such as taking a free lock, are reported
+//! once, with the cause of that step.
 //!
 //! A wrong result fails its case for good. If only a time limit has run out, the message begins with `[delay]`. Requests and waits that
 //! are not about time may take 30 s. If threads have waited for a CPU during a tenth of such a case, the suite says so on standard error,
@@ -37,6 +42,7 @@
 //! |---|---|
 //! | `cargo test --test conformance` | all cases |
 //! | `cargo test --test conformance lease::` | one group |
+//! | `cargo test --test conformance -- --fail-fast` | after a failure, runs only the cases that are more basic |
 //! | `DLOCK_CONFORMANCE_QUICK=1` | skips slow cases |
 //! | `DLOCK_CONFORMANCE_GROUPS=lease,tokens` | skips all but these groups or cases |
 //! | `DLOCK_CONFORMANCE_SLOW=expiry` | runs the slow cases of these groups in quick mode too |
@@ -46,6 +52,7 @@
 //!
 #![doc = include_str!("cases.md")]
 
+mod any_sessions;
 mod any_store;
 mod behind_proxy;
 #[cfg(target_os = "linux")]
@@ -53,20 +60,25 @@ mod blocked;
 mod case;
 mod cases;
 mod context;
+mod coverage;
 mod delay;
 mod execution;
+mod explanation;
 mod failure;
 mod harness;
+mod order;
 pub mod proxy;
 mod refusals;
 mod report;
 mod runner;
 mod schedule;
 mod starvation;
+mod step;
 mod unchecked;
 mod waiter;
 mod worker;
 
+pub use any_sessions::AnySessionStore;
 pub use any_store::{AnyPurge, AnyRecordStore, AnyVersion, any_store};
 pub use case::{Case, cases};
 pub use harness::{Fault, Harness};

@@ -74,26 +74,15 @@ impl Report {
         format!("conformance: {} {passed} passed, {ignored} ignored, {failed} failed", self.backend)
     }
 
-    /// If several cases failed, returns a paragraph that names the most basic ones. The other failures often follow from these.
+    /// Explains the most basic failure, from which the others often follow. Cases that have failed in the same step are
+    /// reported once. The text is empty if no case has failed.
+    pub fn explanation(&self) -> String {
+        crate::explanation::of_run(&self.cases)
+    }
+
+    /// Like [`explanation`](Self::explanation), but empty unless several cases have failed.
     pub fn first_failures(&self) -> String {
-        let failure = |case: &Case| match &self.cases.iter().find(|tested| tested.case == case.name)?.outcome {
-            Outcome::Failed(why) => Some(format!(
-                "  {}: {}
-",
-                case.name,
-                why.lines().next().unwrap_or_default()
-            )),
-            Outcome::Passed | Outcome::Ignored(_) => None,
-        };
-        let first: Vec<_> = cases().iter().filter_map(failure).take(3).collect();
-        if first.len() < 2 {
-            return String::new();
-        }
-        format!(
-            "Fix these first, because the other failures may follow from them:
-{}",
-            first.concat()
-        )
+        if self.counts().2 > 1 { self.explanation() } else { String::new() }
     }
 }
 

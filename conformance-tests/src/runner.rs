@@ -1,35 +1,39 @@
 //! [`run`]: runs the suite from a Cargo test target.
 
-use crate::execution::Execution;
+use crate::coverage::{self, Skipped};
+use crate::execution::{Execution, NEEDLESS};
+use crate::explanation::observation;
 use crate::report::{Outcome, Report};
 use crate::schedule::{self, Turn, is_named};
 use crate::unchecked::Gap;
 use crate::{Case, Harness, cases, worker};
 use dlock_core::{Cancel, Capabilities};
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Runs the suite as the `main` of a test target (`harness = false`), and accepts the arguments of `cargo test`, with at most one filter.
+/// With `--fail-fast`, the first failure ends the run, except for the cases that are more basic.
 ///
 /// `make` creates the harness. If the server is not installed, `make` returns installation instructions, and all cases are skipped. Set
 /// `DLOCK_TEST_REQUIRE=1` to make them fail instead. If the harness can't connect a client, the run fails. The
 /// [crate's documentation](crate) lists the other environment variables.
 pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) -> ExitCode {
-    let made = make().map(|harness| Arc::new(harness) as Arc<dyn Harness>);
+    let make = || make().map(|harness| Arc::new(harness) as Arc<dyn Harness>);
     if let Some(order) = std::env::var_os(worker::ORDER) {
-        return worker::work(made, &order.to_string_lossy());
+        return worker::work(make(), &order.to_string_lossy());
     }
-    let mut arguments = Arguments::from_args();
+    // A wrong argument exits without dropping anything, so the harness must not have started its server yet.
+    let (mut arguments, fails_fast) = read_arguments();
+    let made = make();
     if let Ok(harness) = &made {
         arguments.test_threads.get_or_insert(harness.cases_at_once().max(1));
     }
     let tested = Arc::new(Mutex::new(Report { backend: backend.to_owned(), cases: Vec::new() }));
-    let mut skipped = Vec::new();
+    let mut skipped = Skipped::new();
     let trials = match made {
-        Ok(harness) => trials(harness, &arguments, &tested, &mut skipped).unwrap_or_else(|why| {
+        Ok(harness) => trials(harness, &arguments, fails_fast, &tested, &mut skipped).unwrap_or_else(|why| {
             // No filter may hide this failure.
             arguments = Arguments::default();
             vec![Trial::test("harness::connects", move || Err(Failed::from(why)))]
@@ -46,11 +50,12 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
         }
     }
     if !arguments.list {
+        let has_stopped = fails_fast && conclusion.has_failed();
+        let gaps = if has_stopped { String::new() } else { coverage::describe(&report.cases, &skipped) };
         let _ = writeln!(
             std::io::stdout(),
-            "{}{}conformance: {backend} {} passed, {} ignored, {} failed",
-            gaps(&report, &skipped),
-            report.first_failures(),
+            "{gaps}{}conformance: {backend} {} passed, {} ignored, {} failed",
+            report.explanation(),
             conclusion.num_passed,
             conclusion.num_ignored,
             conclusion.num_failed
@@ -59,26 +64,10 @@ pub fn run<H: Harness>(backend: &str, make: impl FnOnce() -> Result<H, String>) 
     conclusion.exit_code()
 }
 
-/// Says what the run has not checked, and what the harness lacks for it.
-fn gaps(report: &Report, skipped: &[(Gap, String)]) -> String {
-    let mut text = String::new();
-    let mut all: Vec<_> = skipped.iter().map(|(gap, why)| (*gap, why.as_str())).collect();
-    for tested in &report.cases {
-        let Outcome::Ignored(why) = &tested.outcome else { continue };
-        all.push(Gap::of(why));
-    }
-    let mut advice: BTreeMap<&str, usize> = BTreeMap::new();
-    all.iter().filter(|(gap, _)| *gap == Gap::NotChecked).for_each(|(_, why)| *advice.entry(why).or_default() += 1);
-    for (why, count) in advice {
-        text += &format!("not checked ({count}): {why}\n");
-    }
-    let count = |wanted| all.iter().filter(|(gap, _)| *gap == wanted).count();
-    format!(
-        "{text}ignored cases: {} not applicable, {} not run at this level, {} not checked\n",
-        count(Gap::NotApplicable),
-        count(Gap::OtherLevel),
-        count(Gap::NotChecked)
-    )
+/// Returns the arguments for libtest, and whether `--fail-fast` was among them. Exits if an argument is wrong.
+fn read_arguments() -> (Arguments, bool) {
+    let (fail_fast, others): (Vec<_>, Vec<_>) = std::env::args_os().partition(|argument| argument == "--fail-fast");
+    (Arguments::from_iter(others), !fail_fast.is_empty())
 }
 
 /// The cases that the environment variables select.
@@ -122,11 +111,12 @@ impl Level {
 fn trials(
     harness: Arc<dyn Harness>,
     arguments: &Arguments,
+    fails_fast: bool,
     tested: &Arc<Mutex<Report>>,
-    skipped: &mut Vec<(Gap, String)>,
+    skipped: &mut Skipped,
 ) -> Result<Vec<Trial>, String> {
     let faults = harness.faults();
-    let execution = Arc::new(Execution::new(harness, Cancel::new()));
+    let execution = Arc::new(Execution::new(harness, Cancel::new()).failing_fast(fails_fast));
     let capabilities = execution.capabilities()?;
     let level = Level::read()?;
     let mut cases = cases();
@@ -137,19 +127,23 @@ fn trials(
         let execution = execution.clone();
         let tested = tested.clone();
         let trial = Trial::ignorable_test(case.name, move || {
+            if execution.is_needless(&case) {
+                return Ok(Completion::ignored_with(NEEDLESS));
+            }
             let ended = execution.test(&case, Some(Turn::wait(&case)));
             let outcome = ended.outcome.clone();
             tested.lock().unwrap_or_else(PoisonError::into_inner).cases.push(ended);
             match outcome {
                 Outcome::Passed => Ok(Completion::Completed),
                 Outcome::Ignored(why) => Ok(Completion::ignored_with(why)),
-                Outcome::Failed(why) => Err(Failed::from(why)),
+                // libtest lists failures in the order of their ends, so the causes follow in the suite's own report.
+                Outcome::Failed(why) => Err(Failed::from(observation(&why))),
             }
         });
         let Some(reason) = reason else { return trial };
         let trial = trial.with_ignored_flag(true).with_kind(&reason.1);
         if arguments.is_ignored(&trial) && !arguments.is_filtered_out(&trial) {
-            skipped.push(reason);
+            skipped.insert(case.name, reason);
         }
         trial
     });

@@ -1,6 +1,7 @@
 //! [`Turn`]: decides which cases run at the same time, so that a case about time does not share the CPUs with a crowd.
 
 use crate::Case;
+use crate::order::rank;
 use dlock_core::locked;
 use std::sync::{Condvar, Mutex, PoisonError};
 
@@ -85,13 +86,15 @@ pub(crate) fn sort(cases: &mut [Case]) {
     // The basic cases come early, so that their failures are reported first. The slow cases follow, so that the others run while they
     // sleep. Of the cases that run alone, the slow ones come last, because they leave a lot of data in the store. The refusals come after
     // all others, because a harness may then connect its clients through a slower gateway.
-    cases.sort_by_key(|case| {
+    cases.sort_by_cached_key(|case| {
+        let rank = rank(case.name);
         (
             Pace::of(case),
             case.group() == "refusals",
             !case.starts_first(),
-            !case.is_basic(),
+            !rank.is_basic(),
             case.is_slow() == case.runs_alone(),
+            rank,
         )
     });
 }
@@ -157,6 +160,7 @@ mod tests {
             name,
             requirements: &[],
             flags: if number % 10 == 0 { &[Flag::Alone] } else { &[] },
+            own_steps: &[],
             run: |_| Box::pin(async {}),
         };
         names.enumerate().map(case).collect()

@@ -4,6 +4,7 @@ use crate::failure::Failure;
 use dlock_core::locked;
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, Once, OnceLock};
 
@@ -43,6 +44,7 @@ pub(crate) struct Notes {
     gap: Arc<Mutex<Option<(Gap, String)>>>,
     failed_call: Arc<OnceLock<String>>,
     first_panic: Arc<OnceLock<Failure>>,
+    is_of_a_case: bool,
 }
 
 impl Notes {
@@ -50,7 +52,7 @@ impl Notes {
     pub(crate) fn enter(&self) {
         static HOOK: Once = Once::new();
         HOOK.call_once(note_panics);
-        CURRENT.set(self.clone());
+        CURRENT.set(Self { is_of_a_case: true, ..self.clone() });
     }
 
     /// The first panic on any thread of the case, even if nobody has awaited its task.
@@ -71,8 +73,18 @@ impl Notes {
 fn note_panics() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        let _ = CURRENT.try_with(|notes| notes.borrow().first_panic.set(Failure::of(panic.payload())));
-        print(panic);
+        let is_in_case = CURRENT.try_with(|notes| {
+            let notes = notes.borrow();
+            let _ = notes.first_panic.set(Failure::of(panic.payload()));
+            notes.is_of_a_case
+        });
+        // The report has the suite's own assertions. Only a panic of the backend is news.
+        let folder = Path::new(file!()).parent().unwrap_or(Path::new(""));
+        let is_of_the_suite = panic.location().is_some_and(|place| Path::new(place.file()).starts_with(folder));
+        let wants_backtrace = std::env::var_os("RUST_BACKTRACE").is_some_and(|value| value != "0");
+        if is_in_case != Ok(true) || !is_of_the_suite || wants_backtrace {
+            print(panic);
+        }
     }));
 }
 

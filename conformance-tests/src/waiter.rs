@@ -2,6 +2,7 @@
 
 use crate::context::{Client, PATIENCE, eventually, joined, now, repeat_time, sleep, within};
 use crate::delay::failed;
+use crate::step::Step;
 use dlock_core::{Attempt, Capabilities, Lease, Moment, Request};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +41,8 @@ fn wait(client: &Client, request: &Request, repeat_until: Moment) -> Waiting {
             match client.acquire(&request).await {
                 Ok(Attempt::Acquired(lease)) => return Granted { lease, at: now() },
                 Ok(Attempt::Held(info)) => {
-                    panic!("acquire stopped waiting, although nobody cancelled the wait: {info:?}")
+                    let message = format!("acquire stopped waiting, although nobody cancelled the wait: {info:?}");
+                    Step::KeepWaiting.wrong(message)
                 }
                 Err(error) if error.is_retryable() && now() < repeat_until => sleep(Duration::from_millis(20)).await,
                 Err(error) => failed("a waiting acquire", &error),
@@ -61,7 +63,7 @@ impl Waiting {
     }
 
     pub(crate) async fn granted_within(self, limit: Duration, what: &str) -> Granted {
-        joined(within(limit, what, self.call).await)
+        joined(Step::Grant.run(within(limit, what, self.call)).await)
     }
 
     pub(crate) fn is_finished(&self) -> bool {
@@ -71,7 +73,7 @@ impl Waiting {
     /// Waits until the store has confirmed the request's queue entry, or the call has returned.
     pub(crate) async fn queued(&self, request: &Request) {
         let what = format!("a waiter for {} joins the queue and calls Request::report_queued", request.key());
-        eventually(PATIENCE, &what, async || request.was_queued() || self.is_finished()).await;
+        Step::ReportWait.run(eventually(PATIENCE, &what, async || request.was_queued() || self.is_finished())).await;
     }
 
     pub(crate) async fn finished(&self) {

@@ -1,9 +1,11 @@
 //! Checks that each broken backend fails the case that tests for its bug.
+//!
+//! With the argument `first-causes`, the program instead counts the bugs whose true cause a run names first.
 #![allow(clippy::unwrap_used)]
 
 mod broken;
 
-use broken::{CAUGHT, Flaw, Harness as Broken, NAMED, Remote, WithoutProxy};
+use broken::{CAUGHT, Flaw, Harness as Broken, NAMED, Queues, Remote, WithoutProxy};
 use dlock_conformance::{Case, Harness, Outcome, cases, run, run_case};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -37,9 +39,12 @@ fn is_answered_by_core(case: &str) -> bool {
 
 /// Returns the backend to which `kind` belongs, with `flaw` as its only bug.
 fn harness(kind: Flaw, flaw: Option<Flaw>, file: Option<PathBuf>) -> Arc<dyn Harness> {
-    match kind.is_remote() {
-        true => Arc::new(Remote::new(flaw)),
-        false => Arc::new(Broken::new(flaw, kind.is_about_sessions(), file)),
+    if kind.is_remote() {
+        Arc::new(Remote::new(flaw))
+    } else if kind.is_of_the_session_store() {
+        Arc::new(Queues::new(flaw))
+    } else {
+        Arc::new(Broken::new(flaw, kind.is_about_sessions(), file))
     }
 }
 
@@ -62,7 +67,8 @@ fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<Miss> {
     let mut sound = BTreeMap::new();
     for &flaw in flaws {
         let start = Instant::now();
-        let sound = &*sound.entry((flaw.is_about_sessions(), flaw.is_remote())).or_insert_with(|| run(flaw, None));
+        let backend = (flaw.is_about_sessions(), flaw.is_of_the_session_store(), flaw.is_remote());
+        let sound = &*sound.entry(backend).or_insert_with(|| run(flaw, None));
         let named = NAMED.iter().filter(|(name, _)| *name == case.name).flat_map(|(_, named)| *named);
         let words = named.filter(|(other, _)| *other == flaw).map(|(_, words)| *words).next();
         // Some bugs are races, which a case does not win each time.
@@ -76,7 +82,9 @@ fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<Miss> {
         let is_sound = !matches!(sound, Outcome::Failed(_));
         let why = if let Some(Outcome::Failed(why)) = flawed.last() { why.lines().next() } else { None };
         if let Some(why) = why.filter(|why| is_sound && why.contains(words.unwrap_or_default())) {
-            println!("{}: {flaw:?} caught at try {} ({took:.1?})\n    {why}", case.name, flawed.len());
+            let Some(Outcome::Failed(text)) = flawed.last() else { unreachable!("the case has failed") };
+            let step = text.lines().find(|line| line.starts_with("failed step: ")).unwrap_or("its own assertion");
+            println!("{}: {flaw:?} caught at try {} ({took:.1?}) by {step}\n    {why}", case.name, flawed.len());
         } else {
             println!(
                 "{}: {flaw:?} MISSED\n    without the flaw: {sound:?}\n    with it: {:?}",
@@ -111,7 +119,7 @@ fn false_passes(cases: &BTreeMap<&str, Case>) -> Vec<String> {
 }
 
 /// If this variable is set, the program runs the whole suite on the harness that the value names: a [`Flaw`], `remote` for the correct
-/// store on a TCP server, or one of the [`misleading_runs`].
+/// store on a TCP server, `queues` for the correct `SessionStore`, or one of the [`misleading_runs`].
 const RUN: &str = "DLOCK_BROKEN_RUN";
 
 #[derive(Debug)]
@@ -129,16 +137,25 @@ fn misleading_runs() -> Vec<String> {
     let runs = [
         ("cannot-connect", "the harness can't connect a client: the port is closed"),
         ("unknown-group", r#"DLOCK_CONFORMANCE_GROUPS names "token""#),
-        ("hangs", "harness::clients_are_separate: the backend hangs: try_acquire did not return"),
+        ("hangs", "try_acquire did not return within 3s\n failed step: each call returns"),
+        ("FailedTrySetsTheTtl", "Fix this first: basics::failed_try_leaves_the_lease_alone"),
+        ("TokenConstant", "grow_after_an_expiry ... ignored (a more basic case has failed)"),
         ("AdoptionNeverInDoubt", "call under test: `adopt`, with LoseReply of request"),
     ];
     let is_clear = |(harness, cause): &(&str, &str)| {
         let (groups, limit) = match *harness {
             "unknown-group" => ("lease, token", "9"),
             "AdoptionNeverInDoubt" => ("parking::failed_call_ends_in_time_and_is_in_doubt", "200"),
+            "FailedTrySetsTheTtl" => ("basics, lease", "200"),
+            "TokenConstant" => ("tokens", "200"),
             _ => ("", "9"),
         };
         let mut suite = std::process::Command::new(std::env::current_exe().unwrap());
+        if *harness == "TokenConstant" {
+            suite.args(["--fail-fast", "--test-threads=1"]);
+        } else if *harness == "FailedTrySetsTheTtl" {
+            suite.arg("--fail-fast");
+        }
         let output = suite
             .env(RUN, harness)
             .env("DLOCK_CONFORMANCE_LIMIT", limit)
@@ -146,7 +163,7 @@ fn misleading_runs() -> Vec<String> {
             .env_remove("DLOCK_TEST_REQUIRE")
             .output()
             .unwrap();
-        !output.status.success() && String::from_utf8_lossy(&output.stdout).contains(cause)
+        !output.status.success() && squeezed(&output.stdout).contains(cause)
     };
     runs.iter()
         .filter(|run| !is_clear(run))
@@ -154,12 +171,28 @@ fn misleading_runs() -> Vec<String> {
         .collect()
 }
 
+/// libtest pads the names of tests with spaces.
+fn squeezed(output: &[u8]) -> String {
+    String::from_utf8_lossy(output).split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
+}
+
+/// Checks that a wrong argument ends the program before the harness has started its server.
+fn early_harness() -> Vec<String> {
+    let mut suite = std::process::Command::new(std::env::current_exe().unwrap());
+    let output = suite.env(RUN, "wrong-argument").arg("--no-such-option").output().unwrap();
+    let is_right = output.status.code() == Some(2) && !squeezed(&output.stderr).contains("the harness was made");
+    if is_right { Vec::new() } else { vec![format!("a wrong argument gave {output:?}")] }
+}
+
 fn main() -> ExitCode {
     match std::env::var(RUN).as_deref() {
         Ok("hangs" | "unknown-group") => return run("broken", || Ok(Broken::new(Some(Flaw::TryHangs), false, None))),
         Ok("cannot-connect") => return run("broken", || Ok(CannotConnect)),
+        Ok("wrong-argument") => return run::<CannotConnect>("broken", || panic!("the harness was made")),
+        Ok("queues") => return run("queues", || Ok(Queues::new(None))),
         Ok(name) => {
             return match Flaw::ALL.iter().copied().find(|flaw| format!("{flaw:?}") == name) {
+                Some(flaw) if flaw.is_of_the_session_store() => run(name, || Ok(Queues::new(Some(flaw)))),
                 Some(flaw) if !flaw.is_remote() => {
                     run(name, || Ok(Broken::new(Some(flaw), flaw.is_about_sessions(), None)))
                 }
@@ -173,6 +206,10 @@ fn main() -> ExitCode {
         return run("broken", Broken::of_worker);
     }
     let filters: Vec<_> = std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
+    if let Some((_, flaws)) = filters.split_first().filter(|(first, _)| *first == "first-causes") {
+        broken::first_causes::survey(RUN, flaws);
+        return ExitCode::SUCCESS;
+    }
     let cases: BTreeMap<_, _> = cases().into_iter().map(|case| (case.name, case)).collect();
     let is_quick = std::env::var_os("DLOCK_CONFORMANCE_QUICK").is_some_and(|value| value == "1");
     let is_named = |name: &str| filters.is_empty() || filters.iter().any(|filter| name.contains(filter));
@@ -186,7 +223,11 @@ fn main() -> ExitCode {
         || std::iter::from_fn(next).flat_map(|(name, flaws)| missed(&cases[name], flaws, folder.path())).collect();
     let (misses, mut wrong): (Vec<Miss>, Vec<String>) = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(work)).collect();
-        let runs = if is_named("whole-runs") { [misleading_runs(), false_passes(&cases)].concat() } else { Vec::new() };
+        let runs = if is_named("whole-runs") {
+            [misleading_runs(), early_harness(), false_passes(&cases)].concat()
+        } else {
+            Vec::new()
+        };
         (threads.into_iter().flat_map(|thread| -> Vec<Miss> { thread.join().unwrap() }).collect(), runs)
     });
     // The other cases may have kept the machine busy, so repeat a case alone.

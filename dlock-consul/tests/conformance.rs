@@ -3,8 +3,9 @@
 
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{Fault, Harness, Proxy, run};
-use dlock_consul::ConsulBackend;
+use dlock_conformance::{AnySessionStore, Fault, Harness, Proxy, run};
+use dlock_consul::{ConsulBackend, ConsulStore};
+use dlock_core::session::SessionStore;
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_fixtures::{ConsulOptions, ConsulServer, Gateway, HttpRequest};
 use std::process::ExitCode;
@@ -95,6 +96,11 @@ impl Harness for Consul {
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
         let op_timeout = op_timeout.as_millis();
         connect(&format!("consul://{}?session_ttl_min=1s&op_timeout={op_timeout}ms", proxy.address())).await
+    }
+
+    async fn session_store(&self, _: Option<&Proxy>, _: Duration) -> Result<Option<AnySessionStore>> {
+        // The store has no `watch_hand_over`, so no case sends it a request.
+        Ok(Some(AnySessionStore::new(ConsulStore::connect(&self.url.parse()?).await?)))
     }
 
     fn worker_environment(&self) -> Vec<(String, String)> {

@@ -3,9 +3,10 @@
 
 use async_trait::async_trait;
 use dlock_conformance::proxy::Framing;
-use dlock_conformance::{Fault, Harness, Proxy, run};
+use dlock_conformance::{AnySessionStore, Fault, Harness, Proxy, run};
+use dlock_core::session::SessionStore;
 use dlock_core::{LockBackend, LockKey, Result};
-use dlock_etcd::EtcdBackend;
+use dlock_etcd::{EtcdBackend, EtcdStore};
 use dlock_fixtures::EtcdServer;
 use etcd_client::{AlarmAction, AlarmType, Client};
 use std::process::ExitCode;
@@ -101,6 +102,16 @@ impl Harness for Etcd {
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
         let url = format!("etcd://{}?op_timeout={}ms", proxy.address(), op_timeout.as_millis());
         Ok(Arc::new(EtcdBackend::connect(&url.parse()?).await?))
+    }
+
+    async fn session_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnySessionStore>> {
+        let url = proxy.map_or_else(|| self.url.clone(), |proxy| format!("etcd://{}", proxy.address()));
+        let url = format!("{url}?op_timeout={}ms", op_timeout.as_millis());
+        Ok(Some(AnySessionStore::new(EtcdStore::connect(&url.parse()?).await?)))
+    }
+
+    async fn watches(&self) -> Result<Option<usize>> {
+        Ok(Some(self.with(|server| server.watches())))
     }
 
     fn worker_environment(&self) -> Vec<(String, String)> {

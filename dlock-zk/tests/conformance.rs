@@ -5,10 +5,11 @@ mod support;
 
 use async_trait::async_trait;
 use dlock_conformance::proxy::{Framing, wire};
-use dlock_conformance::{Fault, Harness, Proxy, run};
+use dlock_conformance::{AnySessionStore, Fault, Harness, Proxy, run};
+use dlock_core::session::SessionStore;
 use dlock_core::{LockBackend, LockKey, Result};
 use dlock_fixtures::ZooKeeperServer;
-use dlock_zk::ZkBackend;
+use dlock_zk::{ZkBackend, ZkStore};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -183,6 +184,17 @@ impl Harness for Zk {
         let made = Made { backend: Arc::downgrade(&backend), line: line.clone() };
         self.clients.lock().unwrap().push(made);
         Ok(backend)
+    }
+
+    async fn session_store(&self, proxy: Option<&Proxy>, op_timeout: Duration) -> Result<Option<AnySessionStore>> {
+        let address = proxy.map_or_else(|| self.address().to_owned(), |proxy| proxy.address().to_string());
+        let url = format!("zk://{address}/dlock?op_timeout={}ms", op_timeout.as_millis());
+        Ok(Some(AnySessionStore::new(ZkStore::connect(&url.parse()?).await?)))
+    }
+
+    async fn watches(&self) -> Result<Option<usize>> {
+        let server = self.server.as_ref().unwrap().lock().unwrap();
+        Ok(server.metric("zk_watch_count").try_into().ok())
     }
 
     fn worker_environment(&self) -> Vec<(String, String)> {

@@ -90,12 +90,3 @@ async fn waiter_that_gives_up_during_a_hand_over_leaves_the_lock_to_others() {
     println!("{gave_up} gave up, {served} were served");
     assert!(gave_up > 0 && served > 0, "{gave_up} gave up, {served} were served");
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_the_deletion_of_the_node_ahead_proves_a_hand_over() {
-    let server = ZooKeeperServer::start();
-    let relay = dlock_fixtures::Relay::to(server.port());
-    let disconnect = |disconnected| relay.disturb(dlock_fixtures::Disturbance { disconnected, ..Default::default() });
-    dlock_session_tests::hand_over::proofs::<dlock_zk::ZkStore>(&server.url(), &relay.url(&server.url()), disconnect)
-        .await;
-}

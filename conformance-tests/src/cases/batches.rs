@@ -17,7 +17,7 @@ declare! {
     batches:
     many_locks_in_any_state_are_held_or_none [];
     unanswered_request_for_many_locks_leaves_nothing [Can(Proxy)];
-    unanswered_renewals_keep_their_leases [Can(Proxy), OwnTtl];
+    unanswered_renewals_keep_their_leases [Can(Proxy), OwnTtl] => FailAsUnavailable;
     unanswered_release_hands_the_lock_over_once [Can(Proxy), Fifo, Waiters];
 }
 

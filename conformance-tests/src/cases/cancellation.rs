@@ -17,9 +17,9 @@ use std::time::Duration;
 declare! {
     cancellation:
     dropped_acquire_leaves_nothing [];
-    cancelled_acquire_returns_the_lock_or_leaves_it_free [Can(Proxy)];
+    cancelled_acquire_returns_the_lock_or_leaves_it_free [Can(Proxy)] => TakeFree;
     dropped_guard_releases_the_lock [];
-    closed_client_leaves_nothing [];
+    closed_client_leaves_nothing [] => Call;
     lock_is_free_one_ttl_after_its_runtime_ended [];
 }
 

@@ -15,11 +15,11 @@ use tokio::task::JoinSet;
 
 declare! {
     exclusion:
-    second_try_names_the_holder [];
-    second_request_of_the_same_client_finds_the_lock_held [];
-    keys_that_differ_in_any_byte_are_different_locks [];
-    keys_are_independent_of_the_data_of_other_locks [];
-    released_lock_is_free_for_everybody [];
+    second_try_names_the_holder [] => TakeFree;
+    second_request_of_the_same_client_finds_the_lock_held [] => RefuseHeld;
+    keys_that_differ_in_any_byte_are_different_locks [] => TakeFree;
+    keys_are_independent_of_the_data_of_other_locks [] => TakeFree;
+    released_lock_is_free_for_everybody [] => TakeFree;
     lock_of_a_crashed_client_goes_to_one_waiter [Crash];
     one_task_of_a_client_holds_the_lock_at_a_time [];
     one_client_holds_the_lock_at_a_time [];

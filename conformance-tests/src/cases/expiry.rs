@@ -24,8 +24,8 @@ declare! {
     longest_ttl_is_granted_in_full_or_refused Slow [];
     short_ttl_of_a_neighbour_does_not_shorten_other_entries Slow [OwnTtl, Waiters];
     calls_of_other_clients_do_not_extend_a_lease Slow [OwnTtl, QuickExpiry];
-    dead_waiters_delay_others_only_until_their_entries_expire Slow [Crash, QuickExpiry, Fifo, Waiters];
-    expired_lock_goes_to_the_first_waiter Slow [OwnTtl, QuickExpiry, Fifo, Waiters];
+    dead_waiters_delay_others_only_until_their_entries_expire Slow [Crash, QuickExpiry, Fifo, Waiters] => Grant;
+    expired_lock_goes_to_the_first_waiter Slow [OwnTtl, QuickExpiry, Fifo, Waiters] => Grant;
     first_call_after_an_expiry_ignores_the_expired_entry Slow [OwnTtl, QuickExpiry, Waiters];
     expired_entries_are_not_shown Slow [OwnTtl, Waiters];
 }

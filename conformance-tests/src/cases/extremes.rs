@@ -23,7 +23,7 @@ declare! {
     list_matches_any_prefix [];
     hundreds_of_readers_keep_a_writer_out Slow [Shared];
     holders_are_shown_oldest_first [Shared];
-    any_limit_of_permits_is_kept [Permits];
+    any_limit_of_permits_is_kept [Permits] => RefuseHeld;
     lock_with_any_key_and_label_is_handed_over [];
 }
 

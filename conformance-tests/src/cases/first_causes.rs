@@ -2,17 +2,20 @@
 
 use crate::case::declare;
 use crate::context::{
-    CaseContext, Client, OrFail, PATIENCE, STEADY, acquire_now, eventually, inspect, now, release, retry, wait_for,
-    waiters,
+    CaseContext, Client, NOTICED, OrFail, PATIENCE, STALL, STEADY, acquire_now, eventually, expect_held, inspect, now,
+    release, retry, sleep, wait_for, waiters,
 };
 use crate::unchecked::not_checked;
-use dlock_core::{Error, ErrorKind, FencingToken, Lease, Lifetime};
+use dlock_core::{Attempt, Error, ErrorKind, FencingToken, Lease, Lifetime};
 use futures_util::future::join_all;
 use std::sync::Arc;
 
 declare! {
     basics:
     withdrawal_spares_the_holder [];
+    lease_expires_without_any_call [OwnTtl, QuickExpiry];
+    failed_try_leaves_the_lease_alone [OwnTtl, QuickExpiry];
+    waiter_reports_that_it_waits [] => ReportWait;
     new_connection_reaches_the_same_locks [Can(Proxy)];
     queue_keeps_its_order_when_a_number_gets_another_digit First [Fifo];
 }
@@ -29,6 +32,44 @@ async fn withdrawal_spares_the_holder(context: CaseContext) {
         assert!(is_held, "withdraw freed the lock of another request, so it does not compare the holder id");
     }
     release(&lease).await;
+}
+
+async fn lease_expires_without_any_call(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let lease = acquire_now(&one, &context.short_request("a")).await;
+    let is_free = async || !inspect(&two, &context.key("a")).await.is_held();
+    let what = format!("a lease with a TTL of {:?} expires", lease.ttl());
+    eventually(context.expiry_limit(lease.ttl()) + STALL, &what, is_free).await;
+}
+
+async fn failed_try_leaves_the_lease_alone(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let long = acquire_now(&one, &context.request("long")).await;
+    expect_held(&two, &context.short_request("long")).await;
+    let short = acquire_now(&one, &context.short_request("short")).await;
+    let is_acquired = async || match two.try_acquire(&context.request("short")).or_fail("try_acquire").await {
+        Attempt::Acquired(next) => {
+            release(&next).await;
+            true
+        }
+        Attempt::Held(_) => false,
+    };
+    let what = format!("a lease with a TTL of {:?} expires while another client keeps trying the lock", short.ttl());
+    eventually(context.expiry_limit(short.ttl()) + STALL, &what, is_acquired).await;
+    sleep(NOTICED).await;
+    let is_kept = inspect(&two, &context.key("long")).await.is_held() || long.deadline().at() <= now();
+    assert!(is_kept, "a long lease has ended early, after another client's failed try with a short TTL");
+    release(&long).await;
+}
+
+async fn waiter_reports_that_it_waits(context: CaseContext) {
+    let [one, two] = context.clients().await;
+    let lease = acquire_now(&one, &context.request("a")).await;
+    let request = context.request("a");
+    let waiting = wait_for(&two, &request);
+    waiting.queued(&request).await;
+    release(&lease).await;
+    release(&waiting.granted("the waiter gets the released lock").await.lease).await;
 }
 
 async fn new_connection_reaches_the_same_locks(context: CaseContext) {

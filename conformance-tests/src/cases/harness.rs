@@ -40,5 +40,5 @@ async fn clients_are_separate(context: CaseContext) {
     if let Err(error) = two.inspect(&context.key("a")).await {
         fail_with(format!("after one client was closed, another one failed: {}", error.chain()), &error);
     }
-    release(&acquire_now(&two, &context.request("a")).await).await;
+    release(&acquire_now(&two, &context.request("b")).await).await;
 }

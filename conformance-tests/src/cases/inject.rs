@@ -8,6 +8,7 @@ use crate::context::{
 };
 use crate::delay::{fail_with, late};
 use crate::proxy::{Action, Proxy, Requests, Rule};
+use crate::step::Step;
 use crate::unchecked::testing;
 use dlock_core::{Acquire, Cancel, Error, ErrorKind, Lease, Lock, LockGuard, LockKey, Release, Request, Result};
 use std::sync::{Arc, Mutex};
@@ -88,7 +89,7 @@ impl Round<'_> {
     /// Waits up to [`SOON`] for the lock to have no holders and no waiters.
     pub(crate) async fn expect_free(&self, direct: &Client) {
         let what = format!("the lock is free after {}", self.fault());
-        eventually(SOON, &what, async || is_unused(direct, &self.key()).await).await;
+        Step::FreeAfterFault.run(eventually(SOON, &what, async || is_unused(direct, &self.key()).await)).await;
     }
 
     pub(crate) async fn expect_holder(&self, direct: &Client, lease: &Arc<dyn Lease>) {
@@ -125,13 +126,11 @@ impl Round<'_> {
             *self.early_failure.lock().expect("the failure") = Some(failure);
             return;
         }
-        assert_eq!(
-            error.kind(),
-            ErrorKind::Unavailable,
-            "{what} must fail as Unavailable after {}, but it failed with: {}",
-            self.fault(),
-            error.chain()
-        );
+        if error.kind() != ErrorKind::Unavailable {
+            let wrong = format!("it failed with {:?}: {}", error.kind(), error.chain());
+            Step::FailAsUnavailable
+                .wrong(format!("{what} must fail as Unavailable after {}, but {wrong}", self.fault()));
+        }
     }
 }
 

@@ -29,11 +29,11 @@ declare! {
     inspect_shows_all_earlier_changes [Can(Proxy)];
     list_shows_each_held_lock_once Alone [];
     list_is_complete_while_other_locks_change Alone [];
-    list_waits_for_a_slow_caller Slow [];
+    list_waits_for_a_slow_caller Slow [] => Call;
     list_takes_its_prefix_literally [];
     broken_lock_is_free_and_its_holder_is_notified [];
-    breaking_an_unknown_holder_changes_nothing [];
-    waiter_can_be_removed [Fifo, Waiters];
+    breaking_an_unknown_holder_changes_nothing [] => RefuseHeld, ShowHolders;
+    waiter_can_be_removed [Fifo, Waiters] => Grant;
     corrupt_record_is_reported_and_kept [Can(Garbage)];
     corrupt_record_does_not_hide_other_locks [Can(Garbage)];
 }

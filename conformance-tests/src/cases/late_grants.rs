@@ -11,7 +11,7 @@ use std::time::Duration;
 
 declare! {
     lost_replies:
-    grant_during_an_outage_is_noticed_soon [Can(Proxy)];
+    grant_during_an_outage_is_noticed_soon [Can(Proxy)] => Grant;
     grant_that_arrives_too_late_is_ignored [Can(Proxy), OwnTtl];
     grant_for_an_expired_queue_entry_is_ignored [Can(Proxy), OwnTtl];
 }

@@ -16,22 +16,22 @@ use std::time::Duration;
 
 declare! {
     lease:
-    unrenewed_lease_ends_at_its_ttl [OwnTtl];
-    long_lease_lasts_for_its_whole_ttl [OwnTtl];
+    unrenewed_lease_ends_at_its_ttl [OwnTtl] => Grant;
+    long_lease_lasts_for_its_whole_ttl [OwnTtl] => RefuseHeld;
     renewed_lease_outlives_three_ttls [];
-    lock_of_a_dead_holder_is_free_after_many_renewals [OwnTtl];
-    renewal_fails_once_another_client_holds [];
-    late_release_does_not_affect_the_next_holder [];
-    second_release_does_not_affect_the_next_holder [];
-    delayed_release_does_not_affect_the_next_holder [Can(Proxy)];
-    renewal_during_a_release_does_not_restore_the_lock [];
+    lock_of_a_dead_holder_is_free_after_many_renewals [OwnTtl] => Grant;
+    renewal_fails_once_another_client_holds [] => ShowHolders;
+    late_release_does_not_affect_the_next_holder [] => ShowHolders;
+    second_release_does_not_affect_the_next_holder [] => ShowHolders;
+    delayed_release_does_not_affect_the_next_holder [Can(Proxy)] => ShowHolders;
+    renewal_during_a_release_does_not_restore_the_lock [] => TakeFree;
     release_does_not_wait_for_a_renewal [Can(Proxy), OwnTtl];
     ttl_is_rounded_up_and_limits_are_checked [];
     locks_of_one_client_are_independent [];
     lost_locks_are_noticed_among_many [];
     renewal_after_the_deadline_fails [OwnTtl];
     holder_is_notified_that_its_session_ended [Session, Can(EndSession)];
-    idle_client_continues_after_its_session_ended [Session, Can(EndSession)];
+    idle_client_continues_after_its_session_ended [Session, Can(EndSession)] => Recover;
 }
 
 /// Checks that the lease lasted for its whole TTL. `sent` is the time just before the client requested the lease.

@@ -19,18 +19,18 @@ declare! {
     lost_replies:
     unanswered_acquire_succeeds_or_frees_the_lock [Can(Proxy)];
     unanswered_try_succeeds_or_frees_the_lock [Can(Proxy)];
-    failed_try_of_a_held_lock_leaves_nothing Slow [Can(Proxy)];
-    unanswered_acquire_is_withdrawn_after_an_outage [Can(Proxy)];
-    unanswered_acquire_expires_if_the_outage_lasts Slow [Can(Proxy), OwnTtl];
-    lock_is_free_after_a_late_try [Can(Proxy), Can(LateRequests)];
+    failed_try_of_a_held_lock_leaves_nothing Slow [Can(Proxy)] => FreeAfterFault;
+    unanswered_acquire_is_withdrawn_after_an_outage [Can(Proxy)] => FreeAfterFault;
+    unanswered_acquire_expires_if_the_outage_lasts Slow [Can(Proxy), OwnTtl] => Grant;
+    lock_is_free_after_a_late_try [Can(Proxy), Can(LateRequests)] => FreeAfterFault;
     repeated_try_does_not_return_another_lease_of_its_client [Can(Proxy)];
-    unanswered_release_frees_the_lock [Can(Proxy)];
+    unanswered_release_frees_the_lock [Can(Proxy)] => FailAsUnavailable;
     repeated_release_affects_only_its_own_lease [Can(Proxy)];
-    lost_release_is_repeated_until_it_arrives [Can(Proxy)];
-    unanswered_renewal_keeps_the_lease [Can(Proxy), OwnTtl];
+    lost_release_is_repeated_until_it_arrives [Can(Proxy)] => Grant;
+    unanswered_renewal_keeps_the_lease [Can(Proxy), OwnTtl] => FailAsUnavailable;
     held_lock_survives_lost_renewals Slow [Can(Proxy)];
-    unanswered_withdrawal_frees_the_lock [Can(Proxy)];
-    waiter_that_gives_up_on_a_bad_connection_leaves_nothing Slow [Can(Proxy), Waiters];
+    unanswered_withdrawal_frees_the_lock [Can(Proxy)] => FreeAfterFault, Recover;
+    waiter_that_gives_up_on_a_bad_connection_leaves_nothing Slow [Can(Proxy), Waiters] => FreeAfterFault;
 }
 
 /// Faults that keep the client from receiving a complete reply.

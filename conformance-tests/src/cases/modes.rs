@@ -16,20 +16,20 @@ declare! {
     modes:
     undeclared_shared_locks_are_refused [NoShared];
     undeclared_permits_are_refused [NoPermits];
-    readers_hold_the_lock_together [Shared];
-    writer_holds_the_lock_alone [Shared];
-    reader_keeps_out_a_writer_of_its_own_client [Shared];
-    readers_do_not_overtake_a_waiting_writer [Shared, Fifo, Waiters];
-    readers_behind_a_writer_that_gives_up_get_the_lock [Shared, Fifo, Waiters];
-    renewed_reader_stays_a_reader [Shared];
-    each_reader_has_its_own_ttl [Shared, OwnTtl];
-    reader_keeps_its_lock_when_another_reader_crashes [Shared, Crash];
-    breaking_one_reader_leaves_the_others [Shared];
+    readers_hold_the_lock_together [Shared] => TakeFree;
+    writer_holds_the_lock_alone [Shared] => Grant, RefuseHeld;
+    reader_keeps_out_a_writer_of_its_own_client [Shared] => RefuseHeld;
+    readers_do_not_overtake_a_waiting_writer [Shared, Fifo, Waiters] => RefuseHeld;
+    readers_behind_a_writer_that_gives_up_get_the_lock [Shared, Fifo, Waiters] => Grant;
+    renewed_reader_stays_a_reader [Shared] => RefuseHeld;
+    each_reader_has_its_own_ttl [Shared, OwnTtl] => ShowHolders;
+    reader_keeps_its_lock_when_another_reader_crashes [Shared, Crash] => ShowHolders;
+    breaking_one_reader_leaves_the_others [Shared] => ShowHolders;
     permits_never_exceed_their_limit [Permits];
-    freed_permit_goes_to_a_waiter [Permits];
-    waiter_gets_only_one_of_two_freed_permits [Permits, Waiters];
-    lost_permit_is_freed_only_once [Permits];
-    crashed_permit_holder_frees_one_permit [Permits, Crash];
+    freed_permit_goes_to_a_waiter [Permits] => Grant;
+    waiter_gets_only_one_of_two_freed_permits [Permits, Waiters] => ShowHolders;
+    lost_permit_is_freed_only_once [Permits] => RefuseHeld;
+    crashed_permit_holder_frees_one_permit [Permits, Crash] => Grant;
     another_kind_of_lock_is_refused_while_permits_are_held [Permits];
     limit_of_permits_can_change_after_the_holders_expired [Permits, OwnTtl];
 }

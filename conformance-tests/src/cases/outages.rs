@@ -24,11 +24,11 @@ declare! {
     lock_is_lost_in_time_when_the_server_is_silent [Can(Proxy)];
     calls_end_in_time_on_a_slow_connection Slow [Can(Proxy)];
     renewal_and_release_keep_their_own_time_limit [Can(Proxy)];
-    silent_connections_are_replaced [Can(Proxy)];
-    clients_survive_a_restart_of_the_server Alone [Can(Restart)];
+    silent_connections_are_replaced [Can(Proxy)] => Recover;
+    clients_survive_a_restart_of_the_server Alone [Can(Restart)] => Recover;
     request_that_a_restart_interrupts_is_in_doubt Alone Slow [Can(Restart)];
-    release_just_after_a_restart_is_noticed Alone Slow [Can(Restart), Event];
-    every_operation_survives_a_reset_connection Slow [Can(Proxy)];
+    release_just_after_a_restart_is_noticed Alone Slow [Can(Restart), Event] => Grant;
+    every_operation_survives_a_reset_connection Slow [Can(Proxy)] => FreeAfterFault;
 }
 
 #[derive(Clone, Copy, Debug)]

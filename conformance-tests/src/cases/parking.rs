@@ -4,7 +4,7 @@ use super::inject::{Round, for_each_request, guard_of, retry};
 use crate::case::declare;
 use crate::context::{
     CaseContext, Client, Must, OP_TIMEOUT, OrFail, PATIENCE, STALL, acquire_again, acquire_now, eventually,
-    expect_held, in_time, is_unused, now, only_holder, release, sleep, wait_for, within,
+    expect_held, in_time, inspect, is_unused, now, only_holder, release, sleep, wait_for, within,
 };
 use crate::delay::check_until;
 use crate::proxy::{Action, Proxy, Requests};
@@ -16,18 +16,19 @@ use std::time::Duration;
 
 declare! {
     parking:
-    finished_job_keeps_the_lock_without_its_client [];
+    finished_job_keeps_the_lock_without_its_client [] => RefuseHeld;
     finished_job_keeps_the_lock_for_its_time Slow [QuickExpiry];
     ticket_is_adopted_once_and_waiters_stay_behind [];
-    renewed_ticket_outlives_its_first_time Slow [QuickExpiry];
-    late_calls_of_a_parked_lease_change_nothing [];
+    renewed_ticket_outlives_its_first_time Slow [QuickExpiry] => Call;
+    late_calls_of_a_parked_lease_change_nothing [] => ShowHolders;
+    late_deletion_spares_a_lock_that_has_moved [];
     unanswered_calls_can_be_repeated [Can(Proxy)];
     dropped_calls_leave_nothing [];
     finished_job_ends_at_its_time Slow [];
-    finished_job_ends_at_its_time_after_a_restart Alone Slow [Can(Restart), LeasesSurviveRestart];
-    finished_job_is_kept_after_a_short_outage Slow [Can(Proxy)];
+    finished_job_ends_at_its_time_after_a_restart Alone Slow [Can(Restart), LeasesSurviveRestart] => TakeFree;
+    finished_job_is_kept_after_a_short_outage Slow [Can(Proxy)] => ShowHolders;
     failed_ticket_leaves_nothing Slow [Can(Proxy)];
-    failed_adoption_leaves_nothing Slow [Can(Proxy)];
+    failed_adoption_leaves_nothing Slow [Can(Proxy)] => FreeAfterFault;
     ticket_does_not_drop_at_least [];
     label_does_not_make_a_holder_parked [];
 }
@@ -183,6 +184,34 @@ async fn late_calls_of_a_parked_lease_change_nothing(context: CaseContext) {
         other.adopt(&context.request("a"), &parked).await.must("adopt").expect("a late call has ended a parked lock");
     release(&adopted).await;
     assert!(is_unused(&other, &context.key("a")).await, "the release of an adopted lock has left something behind");
+}
+
+/// A repeated request gives a second `Lease` of the same entry. It does not know of the first one's `park`, so its
+/// release reaches the store as a delayed one would.
+async fn late_deletion_spares_a_lock_that_has_moved(context: CaseContext) {
+    let Some(client) = parking_client(&context).await else { return };
+    let other = context.client().await;
+    for state in ["parked", "adopted"] {
+        let request = context.request(state);
+        let lease = acquire_now(&client, &request).await;
+        let twin = acquire_now(&client, &request).await;
+        let parked = lease.park(&context.request(state)).await.must("park").expect("the lease was held");
+        let adopted = match state {
+            "adopted" => other.adopt(&context.request(state), &parked).await.must("adopt"),
+            _ => None,
+        };
+        let holder = adopted.as_ref().map_or(parked.holder, |lease| lease.holder());
+        let expect_kept = async |call: &str| {
+            let holders = inspect(&other, request.key()).await.holders;
+            let is_kept = holders.iter().any(|shown| shown.id == holder);
+            assert!(is_kept, "a late {call} of the first holder has removed a lock that was {state}");
+        };
+        release(&twin).await;
+        expect_kept("release (SessionStore::delete)").await;
+        client.withdraw(&request).await.must("withdraw");
+        expect_kept("withdraw").await;
+        other.break_lock(request.key(), &holder).await.must("break_lock");
+    }
 }
 
 async fn unanswered_calls_can_be_repeated(context: CaseContext) {

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 declare! {
     modes:
-    permits_that_are_freed_together_go_to_as_many_waiters [Permits];
-    large_limit_has_room_for_all_its_holders Slow [Permits];
-    smallest_limit_counts [Permits];
+    permits_that_are_freed_together_go_to_as_many_waiters [Permits] => Grant;
+    large_limit_has_room_for_all_its_holders Slow [Permits] => TakeFree;
+    smallest_limit_counts [Permits] => RefuseHeld;
     limit_changes_under_load Slow [Permits];
 }
 

@@ -18,7 +18,7 @@ declare! {
     #[cfg(unix)]
     paused_holder_notices_the_loss_of_its_lock [Can(Processes)];
     #[cfg(target_os = "linux")]
-    wall_clock_of_a_client_does_not_matter [Can(Processes), Crash];
+    wall_clock_of_a_client_does_not_matter [Can(Processes), Crash] => RefuseHeld;
 }
 
 async fn one_process_holds_the_lock_at_a_time(context: CaseContext) {

@@ -16,7 +16,7 @@ declare! {
     scan_takes_its_time_in_the_right_unit [Records];
     every_write_counts_as_a_use [Records];
     scan_takes_its_prefix_literally [Records];
-    scan_leaves_out_corrupt_records [Records, Can(Garbage)];
+    scan_leaves_out_corrupt_records [Records, Can(Garbage)] => Call;
     scan_is_complete_while_its_records_are_deleted Alone Slow [Records];
 }
 

@@ -16,9 +16,9 @@ declare! {
     races:
     one_of_two_competing_requests_succeeds [Can(Proxy)];
     delayed_call_does_not_affect_the_next_holder [Can(Proxy)];
-    waiter_notices_a_release_between_any_two_requests Slow [Can(Proxy), Waiters];
-    waiter_that_joins_during_a_release_gets_the_lock [Can(Proxy), Waiters];
-    waiter_that_gives_up_during_a_hand_over_passes_the_lock_on [Can(Proxy), Fifo, Waiters];
+    waiter_notices_a_release_between_any_two_requests Slow [Can(Proxy), Waiters] => Grant;
+    waiter_that_joins_during_a_release_gets_the_lock [Can(Proxy), Waiters] => Grant;
+    waiter_that_gives_up_during_a_hand_over_passes_the_lock_on [Can(Proxy), Fifo, Waiters] => Grant;
 }
 
 /// Connects a client whose calls do not time out while the proxy briefly holds back a request.

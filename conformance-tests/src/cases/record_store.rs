@@ -25,7 +25,7 @@ declare! {
     full_batch_reports_the_outcome_of_each_change [Can(RecordStore)];
     conflict_returns_the_current_record [Can(RecordStore)];
     waiter_is_woken_by_a_grant_at_any_time [Can(RecordStore), Event];
-    records_of_any_size_are_kept [Can(RecordStore)];
+    records_of_any_size_are_kept [Can(RecordStore)] => Call;
     scan_returns_all_large_records Alone Slow [Can(RecordStore)];
 }
 

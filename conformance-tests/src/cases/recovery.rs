@@ -19,9 +19,9 @@ use std::time::Duration;
 declare! {
     recovery:
     waiter_keeps_its_place_after_a_fault_in_any_request Slow [Can(Proxy), Fifo, Waiters];
-    waiter_whose_entry_vanished_in_an_outage_queues_again Slow [Can(Proxy), QuickExpiry, Waiters];
-    waiters_are_notified_after_each_outage Slow [Can(Proxy), Waiters];
-    repeated_try_leaves_no_queue_entry [Can(Proxy)];
+    waiter_whose_entry_vanished_in_an_outage_queues_again Slow [Can(Proxy), QuickExpiry, Waiters] => Call;
+    waiters_are_notified_after_each_outage Slow [Can(Proxy), Waiters] => Grant;
+    repeated_try_leaves_no_queue_entry [Can(Proxy)] => FreeAfterFault;
     failed_call_that_changed_the_store_is_in_doubt Slow [Can(Proxy)];
     each_call_keeps_its_own_time_limit Slow [Can(Proxy)];
     every_change_survives_a_restart Alone Slow [Can(Restart), LeasesSurviveRestart];

@@ -13,10 +13,10 @@ use std::time::Duration;
 
 declare! {
     lost_replies:
-    withdrawal_does_not_affect_other_requests [];
-    repeated_call_changes_nothing [];
+    withdrawal_does_not_affect_other_requests [] => TakeFree;
+    repeated_call_changes_nothing [] => TakeFree;
     request_delivered_twice_changes_nothing [Can(Proxy), Can(Twice)];
-    acquire_that_arrives_after_its_withdrawal_changes_nothing [Can(Proxy), Can(LateRequests)];
+    acquire_that_arrives_after_its_withdrawal_changes_nothing [Can(Proxy), Can(LateRequests)] => TakeFree;
     acquire_that_arrives_seconds_after_its_withdrawal_changes_nothing Slow [Can(Proxy), Can(LateRequests)];
     acquire_that_arrives_after_a_break_does_not_restore_the_lease Slow [Can(Proxy), Can(LateRequests)];
 }

@@ -2,6 +2,7 @@
 
 use crate::any_store::{AnyRecordStore, AnyVersion};
 use crate::context::{CaseContext, Client, Must, NOTICED, OrFail, PATIENCE, acquire_now, now, sleep};
+use crate::step::Step;
 use dlock_core::LockKey;
 use dlock_core::record::{Change, Record, SwapOutcome};
 use std::time::Duration;
@@ -39,7 +40,8 @@ impl Row {
         let key = context.key(key);
         let found = read(&store, &key).await;
         drop(lease);
-        let (record, version) = found.expect("a lock is held, but the store has no record of it");
+        let (record, version) = found
+            .unwrap_or_else(|| Step::ReadRecord.wrong("a lock is held, but the store has no record of it".to_owned()));
         Self { store, key, record, version }
     }
 

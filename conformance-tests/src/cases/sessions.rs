@@ -17,13 +17,14 @@ use std::time::Duration;
 
 declare! {
     sessions:
+    watch_sees_a_deletion_since_the_read [Session];
     holder_notices_a_break_at_any_time Slow [Session];
     holder_notices_a_break_after_a_fault Slow [Session, Can(Proxy)];
     holder_notices_a_break_after_a_restart Alone Slow [Session, Can(Restart)];
     clean_up_keeps_the_entries_that_are_in_use Slow [Session, Waiters];
     clean_up_deletes_the_entries_that_are_not_in_use Slow [Session];
     session_ends_if_its_clean_up_keeps_failing Slow [Session, Can(Proxy), QuickExpiry];
-    every_call_copes_with_an_ended_session [Session, Can(EndSession)];
+    every_call_copes_with_an_ended_session [Session, Can(EndSession)] => Recover;
     close_ends_the_session_and_its_entries [Session];
 }
 
@@ -65,6 +66,18 @@ async fn break_valid_lock(context: &CaseContext, locks: &Locks, breaker: &Client
     }
     break_lock(breaker, &guard).await;
     guard
+}
+
+/// A holder begins to watch its entry a moment after the grant, so this break comes before the watch.
+async fn watch_sees_a_deletion_since_the_read(context: CaseContext) {
+    let locks = context.locks().await;
+    let other = context.client().await;
+    context.warm_up(&other).await;
+    for part in ["a", "b", "c"] {
+        let guard = lock(&context, &locks, part, Mode::Exclusive).acquire().await.must("acquire");
+        break_lock(&other, &guard).await;
+        expect_loss(&guard, "before SessionStore::watch was called").await;
+    }
 }
 
 /// What happens before the lock is broken.

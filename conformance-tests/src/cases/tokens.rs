@@ -23,7 +23,7 @@ declare! {
     grow_after_a_restart Alone [TokensSurviveRestart, Can(Restart)];
     grow_across_modes [Shared];
     grow_across_permits [Permits];
-    grow_after_a_purge [Can(Purge)];
+    grow_after_a_purge [Can(Purge)] => RefuseHeld;
     grow_after_a_loss_of_data Alone [TokensSurviveLoss, Can(LoseData)];
     grow_past_the_whole_range_of_a_lease [];
     delayed_try_gets_the_token_of_its_turn [OwnTtl, Can(Proxy)];

@@ -19,8 +19,8 @@ declare! {
     validity_ends_before_the_next_grant [OwnTtl];
     validity_ends_before_the_next_grant_on_a_slow_connection [Can(Proxy)];
     validity_of_a_later_lease_ends_with_its_session [Session, Can(Proxy)];
-    validity_after_a_repeated_acquire_ends_before_the_next_grant [OwnTtl];
-    validity_of_a_dead_client_ends_before_the_next_grant [];
+    validity_after_a_repeated_acquire_ends_before_the_next_grant [OwnTtl] => RefuseHeld;
+    validity_of_a_dead_client_ends_before_the_next_grant [] => Grant;
     validity_of_a_handed_over_lease_ends_before_the_next_grant [OwnTtl];
     handed_over_lease_gets_its_whole_ttl [OwnTtl, Remaining];
 }

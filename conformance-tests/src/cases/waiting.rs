@@ -15,24 +15,24 @@ use tokio::task::JoinSet;
 
 declare! {
     waiting:
-    released_lock_goes_to_the_waiter_in_time [];
-    broken_lock_goes_to_the_waiter_in_time [];
-    release_while_a_waiter_joins_is_noticed [Event];
-    lock_of_a_crashed_holder_goes_to_the_waiter [Crash];
+    released_lock_goes_to_the_waiter_in_time [] => Grant;
+    broken_lock_goes_to_the_waiter_in_time [] => Grant;
+    release_while_a_waiter_joins_is_noticed [Event] => Grant;
+    lock_of_a_crashed_holder_goes_to_the_waiter [Crash] => Grant;
     limited_wait_ends_in_time_and_leaves_nothing [];
     waiters_are_granted_in_order_of_arrival [Fifo, Waiters];
-    waiter_keeps_its_place_for_longer_than_its_ttl [Fifo, Waiters];
+    waiter_keeps_its_place_for_longer_than_its_ttl [Fifo, Waiters] => Call;
     waiter_gets_the_lock_after_a_long_wait Slow [];
     brief_failures_do_not_end_a_long_wait Slow [Can(Proxy)];
     wait_continues_after_an_outage Slow [Can(Proxy)];
-    cancelled_waiter_does_not_delay_others [];
-    cancelled_waiter_does_not_end_other_waits_of_its_client [];
-    crashed_waiter_delays_others_by_one_ttl_at_most [Crash];
-    crashed_waiter_with_a_long_ttl_delays_others_by_15_s_at_most Slow [Crash, OwnTtl];
-    new_waiters_do_not_extend_the_lease_of_a_dead_holder [Fifo, OwnTtl];
+    cancelled_waiter_does_not_delay_others [] => Grant;
+    cancelled_waiter_does_not_end_other_waits_of_its_client [] => Call, Grant;
+    crashed_waiter_delays_others_by_one_ttl_at_most [Crash] => Grant;
+    crashed_waiter_with_a_long_ttl_delays_others_by_15_s_at_most Slow [Crash, OwnTtl] => Grant;
+    new_waiters_do_not_extend_the_lease_of_a_dead_holder [Fifo, OwnTtl] => Grant;
     waiting_does_not_block_the_thread [];
     waiter_whose_session_ended_does_not_hold_the_lock [Session, Can(EndSession)];
-    waiter_whose_session_ended_queues_again [Session, Can(EndSession)];
+    waiter_whose_session_ended_queues_again [Session, Can(EndSession)] => Call, Grant;
 }
 
 /// Releases a lock, and checks that its waiter promptly gets it.

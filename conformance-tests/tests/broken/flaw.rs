@@ -88,12 +88,16 @@ flaws! {
     // Basic mistakes.
     StaleReads, TryWaits, TryHangs, WaitBlocksBriefly, CallsBlockBriefly, WakesOneWaiter, WakesThreeWaiters, TryWaitsBriefly,
     WithdrawalBlocksBriefly, SwapReturnsTheOldVersion, WithdrawalFreesAnyHolder, QueueSortedAsText,
+    FailedTrySetsTheTtl, WaitNotReported,
     // Passwords and certificates.
     PasswordTold, PasswordInDebug, AnyCertificateWillDo,
     // Sessions.
     NewSessionValidFromReply, KeepAliveValidFromReply, NewLeaseOutlivesItsSession, SessionEndNotNoticed, HeldEntryNotWatched, CancelledWaitEndsTheWatch,
     GrantDetachesTheEntry, EndedWaiterHolds, EndedWaiterFails, SessionTtlCapped, ErrorEndsTheWatch, RestartEndsWatches,
     NoCleanUp, CleanUpOfOtherSessions, EndedSessionIsUnexpected, EndLeavesTheSession, RevisionsSortedAsText,
+    // The `SessionStore`.
+    WatchStartsAtThePresent, RestoredWatchLosesEvents, HandOverReturnsTheOldRead, HandOverIgnoresItsOwnEntry,
+    MoveProvesAHandOver, EndOfBothEntriesProvesAHandOver, DeleteComparesOnlyTheName, DroppedWatchStaysOpen,
     // The store on a TCP server. These come last.
     NoTimeLimits, NeverInDoubt, ConnectionKeptAfterATimeout, SwapIsResent, BrokenConnectionKept, ClosedConnectionIsNoRecord,
     WaitForTheConnectionHasNoLimit, BrokenConnectionIsAConflict, FailedReadUsesTheLastCopy, FailedScanIsEmpty, ValuesCutAt16K,
@@ -122,6 +126,11 @@ impl Flaw {
     /// Whether this bug belongs to the store on a TCP server.
     pub(crate) fn is_remote(self) -> bool {
         self as usize >= Flaw::NoTimeLimits as usize
+    }
+
+    /// Whether this bug belongs to the `SessionStore`.
+    pub(crate) fn is_of_the_session_store(self) -> bool {
+        (Flaw::WatchStartsAtThePresent as usize..Flaw::NoTimeLimits as usize).contains(&(self as usize))
     }
 
     /// Whether this bug applies only to backends with sessions.

@@ -2,14 +2,17 @@
 
 mod backend;
 mod caught;
+pub(crate) mod first_causes;
 mod flaw;
 mod lease;
+mod queues;
 mod remote;
 mod session;
 mod store;
 
 pub(crate) use caught::{CAUGHT, NAMED};
 pub(crate) use flaw::Flaw;
+pub(crate) use queues::Queues;
 pub(crate) use remote::{Remote, WithoutProxy};
 use store::Store;
 

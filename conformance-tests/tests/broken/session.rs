@@ -8,8 +8,8 @@ use dlock_core::{
     Attempt, Capabilities, Clock, Deadline, Error, ErrorKind, FencingToken, HolderId, InspectFields, Lease, Lifetime,
     LockBackend, LockInfo, LockKey, LostCause, Moment, Release, Request, Result, Ttl, TtlRange, valid_until,
 };
-use futures_util::FutureExt;
 use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -293,6 +293,11 @@ impl SessionBackend {
     }
 }
 
+fn without_remaining(mut info: LockInfo) -> LockInfo {
+    info.holders.iter_mut().for_each(|holder| holder.remaining = None);
+    info
+}
+
 /// Ends the lease as soon as its holder disappears from the store.
 async fn watch(records: Arc<dyn LockBackend>, key: LockKey, holder: HolderId, deadline: Deadline, flaw: Option<Flaw>) {
     let clock = Clock::system();
@@ -369,11 +374,11 @@ impl LockBackend for SessionBackend {
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
-        self.records.inspect(key).await
+        self.records.inspect(key).await.map(without_remaining)
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {
-        self.records.list(prefix)
+        self.records.list(prefix).map_ok(without_remaining).boxed()
     }
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {

@@ -55,7 +55,8 @@ pub(crate) async fn check(store: &StoreArgs, filter: String, json: bool) -> Resu
                     // Most of these tests need faults, which a live store must not get. The closing line counts them.
                     Outcome::Ignored(_) if is_unfiltered => return,
                     Outcome::Ignored(why) => ("ignored", format!(": {why}")),
-                    Outcome::Failed(why) => ("FAILED", format!(": {why}")),
+                    // The causes follow at the end, because most failures have the same one.
+                    Outcome::Failed(why) => ("FAILED", format!(": {}", why.lines().next().unwrap_or_default())),
                 };
                 // If the output can't be written, `print_report` returns the error.
                 let _ = text::print(&format!("{mark:8}{}{why}\n", tested.case));
@@ -81,7 +82,7 @@ fn print_report(report: &Report, filter: &str, json: bool) -> Result<ExitCode, F
     if json {
         text::print(&(serde_json::to_string_pretty(report).map_err(std::io::Error::from)? + "\n"))?;
     } else {
-        text::print(&(report.closing_line() + "\n"))?;
+        text::print(&(report.explanation() + &report.closing_line() + "\n"))?;
     }
     match (passed, failed) {
         (0, 0) => {

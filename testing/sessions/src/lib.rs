@@ -1,7 +1,6 @@
 //! The tests that the stores with sessions share. Each store's test starts the server, and then checks what is in it.
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "these functions are tests")]
 
-pub mod hand_over;
 pub mod turns;
 
 use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, LostCause, Request};

@@ -103,6 +103,10 @@ impl LockBackend for Backend {
                 });
                 Ok(Attempt::Held(info))
             }
+            Ok(Attempt::Held(info)) if self.has(Flaw::FailedTrySetsTheTtl) => {
+                self.store.set_ttl(request.key(), request.ttl().get());
+                Ok(Attempt::Held(info))
+            }
             Ok(_) if is_cut_off || (self.has(Flaw::DeadForGood) && self.has_failed.load(Ordering::SeqCst)) => {
                 Err(Error::new(ErrorKind::Unavailable, "no connection is left"))
             }

@@ -13,15 +13,20 @@ use std::time::Duration;
 impl Backend {
     /// Tries to acquire the lock every three seconds, without a queue entry.
     async fn poll(&self, request: &Request) -> Result<Attempt> {
+        let is_reported = !self.has(Flaw::WaitNotReported);
+        let pause = Duration::from_millis(if is_reported { 3_000 } else { 20 });
         let clock = self.clock();
         loop {
             let attempt = self.inner.try_acquire(&self.request(request)).await?;
             if matches!(attempt, Attempt::Acquired(_)) || request.cancel().is_fired() {
                 return Ok(attempt);
             }
+            if is_reported {
+                request.report_queued(None);
+            }
             tokio::select! {
                 () = request.cancel().fired() => {}
-                () = clock.sleep(Duration::from_secs(3)) => {}
+                () = clock.sleep(pause) => {}
             }
         }
     }
@@ -63,7 +68,7 @@ impl Backend {
     pub(super) async fn wait(&self, request: &Request) -> Result<Attempt> {
         let sent = self.request(request);
         match self.flaw {
-            Some(Flaw::NeverWoken) => self.poll(request).await,
+            Some(Flaw::NeverWoken | Flaw::WaitNotReported) => self.poll(request).await,
             Some(Flaw::PermitWakeLost) if matches!(request.mode(), Mode::Permit { .. }) => self.poll(request).await,
             Some(Flaw::WaiterLeftBehind | Flaw::LockLeftWhenCancelled) => self.wait_without_cancel(request).await,
             Some(Flaw::WakesFirstPoller) => self.wait_for_first_poller(request).await,

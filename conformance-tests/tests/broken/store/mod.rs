@@ -190,6 +190,17 @@ impl Store {
         });
     }
 
+    /// Lets the leases of a lock end after `ttl`, whoever holds them.
+    pub(crate) fn set_ttl(&self, key: &LockKey, ttl: Duration) {
+        let now = StoreTime(micros(self.clock().now()));
+        self.with(|table| {
+            let Some(row) = table.rows.get_mut(key.as_str()) else { return };
+            let mut record = Record::decode(row.record.as_bytes()).unwrap();
+            record.holders.iter_mut().for_each(|holder| holder.expires = now + ttl);
+            row.record = record.encode();
+        });
+    }
+
     pub(crate) fn remove(&self, key: &LockKey) {
         self.with(|table| table.rows.remove(key.as_str()));
     }
