@@ -104,7 +104,8 @@ pub struct TokenSurvives {
     pub data_loss: bool,
 }
 
-/// The fields that `inspect` and `list` report.
+/// The fields that `inspect` and `list` report. The holders in the answer to a failed try have them too: see
+/// [`Attempt::Held`](crate::Attempt::Held) and [`TryEnqueue::Held`](crate::session::TryEnqueue::Held).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct InspectFields {
     /// The holder's label and mode.

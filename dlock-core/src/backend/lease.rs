@@ -63,7 +63,7 @@ pub trait Lease: fmt::Debug + Send + Sync + 'static {
     ///   the holder's own release may have removed the entry (rule R4).
     /// - If the entry is gone, or if [`Deadline::extend`] returns `false`, return [`Deadline::error`].
     /// - The renewal returns no later than `answer_by`. If the connection hangs, the renewal fails with [`ErrorKind::Unavailable`]
-    ///   (rule K1). It should then go on in the background, so that a slow reply still extends the deadline.
+    ///   (rule K1). It may go on in a spawned task, so that a slow reply still extends the deadline.
     ///
     /// # Cancel safety
     /// Not cancel-safe.

@@ -6,6 +6,8 @@
 //! | sessions whose end deletes a client's entries | [`session::SessionStore`] | [`session::SessionBackend`] |
 //! | neither | [`LockBackend`] and [`Lease`] | |
 //!
+//! `examples/short-backend` in the repository implements the last two traits on a real server.
+//!
 //! A [`Driver`] with a [`StoreTable`] gives the backend its URLs. [`input`] reads TLS settings, secrets and files. The `dlock-conformance`
 //! crate tests the backend. `docs/internals/BACKENDS.md` in the repository is the guide.
 
@@ -59,7 +61,8 @@ use std::time::Duration;
 /// A store in which dlock keeps locks.
 ///
 /// If your store has no built-in locks but supports compare-and-swap, implement [`RecordStore`](crate::record::RecordStore)
-/// instead.
+/// instead. Otherwise, start from `examples/short-backend` in the repository, which `docs/internals/BACKENDS.md`
+/// explains.
 ///
 /// The conformance suite tests every requirement of this trait. `docs/internals/RULES.md` explains the numbered rules, such as rule E6.
 ///
@@ -89,6 +92,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Tries to acquire the lock once, without waiting.
     ///
     /// - If others hold the lock, the call returns [`Attempt::Held`] with the holders, and leaves no entry in the store.
+    ///   It does not change their leases. Each holder has its id, its token, and the fields of [`InspectFields`].
     /// - If [`Capabilities::fifo`] is `true`, the call does not overtake waiters.
     /// - Keys that differ in any byte identify different locks.
     /// - Two requests with the same holder id return the same lease. After an error with
@@ -104,7 +108,16 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// request counts. A backend that can't do that refuses the request in the same way.
     async fn try_acquire(&self, request: &Request) -> Result<Attempt>;
 
-    /// Waits in the store's queue until the lock is granted or the request's [`cancel`](Request::cancel) fires.
+    /// Waits until the lock is granted or the request's [`cancel`](Request::cancel) fires.
+    ///
+    /// **Without a queue in the store**, repeat [`try_acquire`](LockBackend::try_acquire) with pauses:
+    ///
+    /// - Call [`Request::report_queued`] after each answer that the lock is held. Otherwise, dlock takes the wait for
+    ///   an outage.
+    /// - Let `cancel` end only the pause, and then return the last [`Attempt::Held`]. A try in flight may get the lock.
+    /// - If the store refuses the holder id because it was broken, call [`Request::restart_with_new_id`].
+    ///
+    /// **With a queue**, all of the following applies. The first three points also apply without one.
     ///
     /// - The waiter notices a free lock immediately, or within the poll interval that [`Capabilities::wake`] declares.
     /// - If [`Capabilities::fifo`] is `true`, waiters get the lock in order of arrival. Otherwise, every client must still have an

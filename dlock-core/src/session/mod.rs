@@ -123,7 +123,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         is_repeated: bool,
     ) -> Result<(QueueEntry, Queue)>;
 
-    /// Adds the request's entry only if the request would get the lock immediately.
+    /// Adds the request's entry only if the request would get the lock immediately. Otherwise, returns the holders with
+    /// every field of [`Capabilities::shows`]. [`Queue::info`] fills all of them except `remaining`.
     ///
     /// If `is_repeated` is `true`, an earlier call may have added the entry. If that entry exists and holds the lock, return it
     /// instead of adding another.
@@ -158,7 +159,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     }
 
     /// Watches the entry `own` and the entry `ahead` of it. Returns a future, and the lock's queue at a moment at which the watch
-    /// was in place. `queue` is the caller's last read. The future resolves in the same cases as that of [`watch`](Self::watch).
+    /// was in place. `queue` is the caller's last read. Return it only if nothing has changed since. The future
+    /// resolves in the same cases as that of [`watch`](Self::watch), and dropping it ends the watch.
     ///
     /// **If the future returns `true`, the caller may take the lock without another read** (rule Q2). So it must prove that the first
     /// change of these two entries since the returned queue has deleted `ahead`, and has left `own` alone. `false` is always safe. Return
@@ -175,7 +177,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
         Err(crate::Error::new(crate::ErrorKind::Unsupported, message))
     }
 
-    /// Deletes an entry. Returns whether the store still had the entry.
+    /// Deletes an entry. Returns whether the store still had the entry. In a store that [moves](Self::move_entry)
+    /// entries, it deletes the entry only while `session` has it (rule P2).
     async fn delete(&self, session: &Self::Session, entry: &QueueEntry) -> Result<bool>;
 
     /// Deletes the request's entry if it exists. An earlier call that is still in flight must not add the entry afterwards (rule R3).

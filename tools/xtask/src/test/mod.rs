@@ -109,7 +109,7 @@ impl Test {
         let selects_any = |packages: &[&str]| packages.iter().any(|package| self.selects_package(package));
         let is_used = |store: &&Store| {
             selects_any(&[store.package, "dlocks", "dlock-cli", "dlock-cloud-tests", "dlock-fixtures"])
-                || store.name == "redis" && selects_any(&["dlock-chaos", "dlock-conformance"])
+                || store.name == "redis" && selects_any(&["dlock-chaos", "dlock-conformance", "short-backend"])
                 || ["redis", "postgres"].contains(&store.name) && selects_any(&["dlock-web-service"])
                 || ["redis", "etcd", "zk", "dynamo"].contains(&store.name) && selects_any(&["counter"])
                 || store.name == "etcd" && selects_any(&["dlock-conformance"])
@@ -272,6 +272,7 @@ fn test_command(built: &Built, options: &Test) -> Command {
     let with_pressure = format!("{WHOLE_GROUPS},pressure");
     let (is_quick, groups, slow) = match built.name.as_str() {
         name if options.full || WHOLE_SUITE.contains(&name) => ("0", String::new(), ""),
+        "short-backend/conformance" => ("1", String::new(), ""),
         name if COSTLY.contains(&name) => ("1", RECORD_GROUPS.to_owned(), ""),
         name if QUICK_SUITE.contains(&name) => ("1", String::new(), &*with_pressure),
         name if NO_FURTHER_STORE.contains(&name) => ("1", QUICK_GROUPS.to_owned(), ""),
