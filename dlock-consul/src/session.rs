@@ -97,9 +97,9 @@ impl ConsulSession {
         });
     }
 
-    /// Whether another session may hold the entry.
+    /// Whether another session may hold the entry. That includes an entry that this session has forgotten.
     pub(crate) fn may_be_moved(&self, name: &str) -> bool {
-        self.change(name, |own| own.may_be_moved).unwrap_or_default()
+        self.change(name, |own| own.may_be_moved).unwrap_or(true)
     }
 
     /// Records the index at which the server created an entry.
