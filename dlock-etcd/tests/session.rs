@@ -172,7 +172,7 @@ async fn idle_client_gets_its_lock_after_a_gateway_has_forgotten_the_connection(
         Clock::system().sleep(Duration::from_millis(50 * number)).await;
         let gateway = dlock_fixtures::Relay::to(server.port());
         let locks = Locks::new(EtcdBackend::connect(&gateway.url(&server.url()).parse()?).await?)?;
-        if number % 4 == 0 {
+        if number.is_multiple_of(4) {
             locks.lock(format!("first-{number}")).run(async |_| {}).await?;
         }
         Clock::system().sleep(Duration::from_secs(13)).await;
