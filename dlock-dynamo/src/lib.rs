@@ -4,6 +4,7 @@
 mod client;
 mod config;
 mod connect;
+mod connections;
 mod error;
 pub mod fence;
 mod item;

@@ -1,6 +1,7 @@
 //! [`Requester`]: sends requests, retries throttled requests, and reads the service's clock.
 
 use crate::config::POLLING;
+use crate::connections::Connections;
 use crate::error::{
     ServiceError, code, from_sdk, is_rejected_credential, is_server_failure, is_skewed, is_throttled, no_answer,
 };
@@ -131,6 +132,7 @@ pub(crate) struct Requester {
     pub(crate) clock: Clock,
     signing_clock: SigningClock,
     pub(crate) pauses: Arc<Pauses>,
+    connections: Arc<Connections>,
     /// `None` if the program's own client fetches the credentials.
     pub(crate) credentials: Option<Arc<CredentialCache<Credentials>>>,
 }
@@ -140,7 +142,8 @@ pub(crate) const CLOCK_DOUBT: Duration = Duration::from_secs(2 * SMALLEST_CORREC
 
 impl Requester {
     pub(crate) fn new(signing_clock: SigningClock) -> Self {
-        Self { clock: Clock::system(), signing_clock, pauses: Arc::default(), credentials: None }
+        let connections = Arc::new(Connections::new());
+        Self { clock: Clock::system(), signing_clock, pauses: Arc::default(), connections, credentials: None }
     }
 
     /// A time that the service's clock has not reached yet.
@@ -219,6 +222,7 @@ impl Requester {
         E: Send,
         F: Future<Output = Result<T, SdkError<E>>> + Send,
     {
+        let _connection = self.connections.wait(&self.clock, answer_by).await;
         let timing =
             Timing(Arc::new(TimingState { requester: self.clone(), sent: OnceLock::new(), reading: OnceLock::new() }));
         // The box keeps this future small, because the AWS client's futures are large.
