@@ -364,7 +364,7 @@ impl Lock {
     /// ```
     ///
     /// In an overload, the call waits in the client, as [`try_acquire`](Lock::try_acquire) does. A timeout around this
-    /// call also limits `body`.
+    /// call can also end during `body` or after it, so prefer one around `try_acquire`.
     ///
     /// # Cancel safety
     /// If the future is dropped, `body` is dropped as well, and the lock is released in the background.

@@ -25,7 +25,7 @@ const TIMEOUT_SHARE: u32 = 5;
 /// An outage leaves a withdrawal for each call. These must not flood the store when it returns.
 const MAX_WITHDRAWALS: usize = 16;
 
-/// A request waits only for those of its own class.
+/// A request waits only for those of its own class, except that new requests yield to releases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {
     /// Asks for a lock, or reads or breaks one.
@@ -153,7 +153,14 @@ impl Limiter {
         let now = self.clock.now();
         let queue = &mut state.queues[class as usize];
         let changed = change(queue, now);
-        let admitted = queue.fill(now);
+        let mut admitted = queue.fill(now);
+        if class == Class::Release {
+            // Otherwise, new requests would take locks faster than the client releases them.
+            let has_backlog = queue.has_backlog();
+            let new = &mut state.queues[Class::New as usize];
+            new.yields = has_backlog;
+            admitted.extend(new.fill(now));
+        }
         drop(state);
         // A request that has just been dropped gives its slot back itself.
         admitted.into_iter().for_each(|admit| admit.send(()).unwrap_or_default());

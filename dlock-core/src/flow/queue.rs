@@ -13,6 +13,8 @@ pub(super) struct RequestQueue {
     pub(super) window: Window,
     /// The longest time of an answer that leaves the client's renewals enough time.
     pub(super) safe_time: Duration,
+    /// Whether only one request may be in flight, because more urgent ones of another class wait.
+    pub(super) yields: bool,
     /// The requests that wait, by their ids, each with the time of its arrival.
     waiting: BTreeMap<u64, (Moment, Admit)>,
     /// The requests that have a slot, each with the time of its last sign of life.
@@ -39,6 +41,7 @@ impl RequestQueue {
         Self {
             window: Window::new(),
             safe_time: Duration::ZERO,
+            yields: false,
             waiting: BTreeMap::new(),
             in_flight: Vec::new(),
             hanging: BTreeSet::new(),
@@ -75,7 +78,12 @@ impl RequestQueue {
     }
 
     fn has_room(&self) -> bool {
-        self.window.has_room(self.in_flight.len()) && self.in_flight.len() + self.hanging.len() < self.cap
+        let in_flight = self.in_flight.len();
+        self.window.has_room(in_flight) && in_flight + self.hanging.len() < self.cap && (in_flight == 0 || !self.yields)
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.waiting.is_empty()
     }
 
     /// The request is sent now, even if the window has no room.

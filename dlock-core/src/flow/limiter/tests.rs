@@ -109,3 +109,14 @@ fn caller_that_leaves_after_an_answer_is_no_sign_of_overload() {
         assert!(expected.contains(&window(&limiter)), "{is_answered}");
     }
 }
+
+#[test]
+fn only_one_new_request_is_in_flight_while_releases_wait() {
+    let limiter = limiter();
+    let releases = take_all(&limiter, Class::Release);
+    let mut waiting = Box::pin(limiter.admit(Class::Release));
+    assert!(waiting.as_mut().now_or_never().is_none());
+    assert_eq!(window(&limiter), 1);
+    releases[0].answered();
+    assert_eq!(window(&limiter), 16);
+}
