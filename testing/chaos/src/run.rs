@@ -230,7 +230,8 @@ async fn acquire_every_key(locks: &Locks, recorder: &Arc<Recorder>) {
             if keys::TICKETS.contains(&key) { longest_ttl.max(dlocks::Ticket::STEP_TTL) } else { longest_ttl };
         let limit = capabilities.expires_within(longest) + poll_interval + RECOVERY_TOLERANCE;
         for _ in 0..if usage == Usage::TwoPermits { 2 } else { 1 } {
-            let lock = locks.lock(key).ttl(Duration::from_secs(60)).wait_at_most(limit * 2);
+            let ttl = locks.capabilities().ttl.max.min(Duration::from_secs(60));
+            let lock = locks.lock(key).ttl(ttl).wait_at_most(limit * 2);
             let lock = if usage == Usage::TwoPermits { lock.permits(2) } else { lock };
             let begun = Instant::now();
             probes.spawn(async move { (key, lock.acquire().await, begun.elapsed(), limit) });
