@@ -5,6 +5,7 @@
 use super::model::{Kind, Model, Outcome, Retry, Start};
 use super::times::{DAY, FIRST_DAY, MINUTE, SCHEDULES, Times};
 use crate::internal::{self, End};
+use crate::jobs::crontab::{LineOptions, crontab_line};
 use crate::memory::Memory;
 use crate::simulation::chance::{below, one_in, pick, with_seed};
 use crate::simulation::variable;
@@ -64,7 +65,10 @@ async fn settle() {
 impl Life {
     fn new() -> Self {
         let kind = pick(&[Kind::Service, Kind::Service, Kind::CrontabLine, Kind::Attempts(1), Kind::Attempts(2)]);
-        let model = Model::new(kind, any_times(), FIRST_DAY + below(365 * DAY / STEP) * STEP + LAG);
+        let mut model = Model::new(kind, any_times(), FIRST_DAY + below(365 * DAY / STEP) * STEP + LAG);
+        if kind != Kind::Service && one_in(2) {
+            model.late = Some(pick(&[STEP, A_WHILE]));
+        }
         let clock = Clock::manual();
         clock.set_wall(time_at(model.now));
         let memory = Memory::with_clock(clock.clone());
@@ -72,7 +76,7 @@ impl Life {
         Self {
             operator: Locks::new(memory.another_client()).unwrap().job(key),
             earlier: model.times,
-            steps: vec![format!("{kind:?}")],
+            steps: vec![format!("{kind:?}, late: {:?}", model.late)],
             clock,
             memory,
             key,
@@ -129,10 +133,13 @@ impl Life {
 
     fn spawn(&self, times: &'static Times) -> SpawnedJob {
         let job = Locks::new(self.memory.another_client()).unwrap().job(self.key).schedule(times.period.clone());
+        let late = self.model.late.map(Duration::from_millis);
+        let line = LineOptions { late, ..LineOptions::default() };
         let job = match self.model.kind {
             Kind::Service => job,
-            Kind::Attempts(limit) => job.attempts(limit),
-            Kind::CrontabLine => internal::as_crontab_line(job),
+            Kind::Attempts(limit) if late.is_none() => job.attempts(limit),
+            Kind::Attempts(limit) => crontab_line(job.attempts(limit), line),
+            Kind::CrontabLine => crontab_line(job, line),
         };
         let script = self.script.clone();
         let memory = self.memory.clone();
@@ -322,6 +329,9 @@ impl Life {
             if !is_due && start.times.name == self.model.times.name {
                 return Err("a time has started that was not due".to_owned());
             }
+            if self.model.is_too_late() && start.times.name == self.model.times.name {
+                return Err("a time has started too late".to_owned());
+            }
             let attempt = self.model.used(start.scheduled) + 1;
             self.model.starts.push(Start { attempt, ..start });
             self.model.missed = None;
@@ -330,7 +340,10 @@ impl Life {
         let Some(due) = self.model.due_since() else { return Ok(()) };
         let present = self.model.present();
         let is_recent = |last: &Start| last.outcome == Outcome::Failure && now < last.at + A_WHILE;
-        if !self.replicas.is_empty() && !is_paused && !self.model.attempts(present).last().is_some_and(is_recent) {
+        let can_start = !self.replicas.is_empty() && !is_paused;
+        if can_start && self.model.is_too_late() {
+            self.note("too late", &shown(present));
+        } else if can_start && !self.model.attempts(present).last().is_some_and(is_recent) {
             return Err(format!("{} was due, and has not started", shown(present)));
         }
         // A retry makes no time missed.

@@ -51,6 +51,8 @@ pub(super) struct Retry {
 
 pub(super) struct Model {
     pub(super) kind: Kind,
+    /// The option `late` of a crontab line.
+    pub(super) late: Option<Millis>,
     pub(super) now: Millis,
     pub(super) times: &'static Times,
     /// Since when the job has these times.
@@ -71,6 +73,7 @@ impl Model {
         let first = times.after(now);
         Self {
             kind,
+            late: None,
             now,
             times,
             changed_at: now,
@@ -154,6 +157,14 @@ impl Model {
             return None;
         }
         Some(if has_begun { time } else { due })
+    }
+
+    /// Whether `late` forbids the start that is due. It limits neither a further start of a time, nor a retry.
+    pub(super) fn is_too_late(&self) -> bool {
+        let time = self.present();
+        let is_retried = self.retry.is_some_and(|retry| retry.at >= time);
+        let is_over = |(due, late): (Millis, Millis)| self.now - due >= late;
+        !is_retried && !self.has_begun(time) && self.due_since().zip(self.late).is_some_and(is_over)
     }
 
     /// The next moment at which work may become due.
