@@ -1,6 +1,9 @@
 //! Tests URLs and files as people write and save them, and that no message shows a secret.
 #![allow(clippy::unwrap_used)]
 
+#[path = "../src/simulation/events.rs"]
+mod events;
+
 use dlock_core::backend::{Parameter, PathKind, Property, StoreTable};
 use dlock_core::input::{MAX_FILE_SIZE, read_file, read_secret};
 use dlock_core::{Config, Driver, Error, Registry, StoreUrl};
@@ -357,42 +360,19 @@ async fn silent_pipe_does_not_block_the_runtime_and_a_retry_gets_its_content() {
     }
 }
 
-thread_local! {
-    static WARNINGS: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) };
-}
-
-/// Collects each thread's warnings.
-struct Collector;
-
-impl tracing::Subscriber for Collector {
-    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
-        *metadata.level() == tracing::Level::WARN
-    }
-    fn event(&self, event: &tracing::Event<'_>) {
-        WARNINGS.with_borrow_mut(|warnings| warnings.push_str(&format!("{event:?}")));
-    }
-    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::Id {
-        tracing::Id::from_u64(1)
-    }
-    fn record(&self, _: &tracing::Id, _: &tracing::span::Record<'_>) {}
-    fn record_follows_from(&self, _: &tracing::Id, _: &tracing::Id) {}
-    fn enter(&self, _: &tracing::Id) {}
-    fn exit(&self, _: &tracing::Id) {}
-}
-
 #[tokio::test]
 async fn ignored_login_and_ignored_selection_of_locks_cause_a_warning() {
-    tracing::subscriber::set_global_default(Collector).unwrap();
+    events::take();
     let translated = driver_of(&CACHE).translate(&url("redis://h?prefix=shop")).unwrap();
-    assert!(WARNINGS.take().contains("parameter prefix"));
+    assert!(events::warnings().concat().contains("parameter prefix"));
     driver_of(&CACHE).translate(&url("redis://h?primry=main")).unwrap();
-    assert!(WARNINGS.take().contains("primry is ignored"));
+    assert!(events::warnings().concat().contains("primry is ignored"));
     stores().connect_backend(&url("memory:?prefix=shop")).await.unwrap();
-    assert!(WARNINGS.take().contains("parameter prefix"));
+    assert!(events::warnings().concat().contains("parameter prefix"));
 
     let memory = |_| async { Ok(std::sync::Arc::new(dlock_core::memory::Memory::new()) as _) }.boxed();
     Registry::new().with(Driver::from_table(&TREE, memory)).connect("zk://me:hunter2@h").await.unwrap();
-    let warning = WARNINGS.take();
+    let warning = events::warnings().concat();
     assert!(warning.contains("ignores the URL's user and password") && !warning.contains("hunter2"), "{warning}");
 
     static KEYED: StoreTable =
@@ -403,7 +383,7 @@ async fn ignored_login_and_ignored_selection_of_locks_cause_a_warning() {
     driver_of(&CACHE).translate(&translated).unwrap();
     driver_of(&CACHE).translate(&url("redis://h?primary=main&ttl=5s&prefix=")).unwrap();
     stores().connect("memory:?prefix=shop").await.unwrap();
-    assert_eq!(WARNINGS.take(), "");
+    assert_eq!(events::warnings().concat(), "");
 }
 
 const MARKER: &str = "zq7marker";

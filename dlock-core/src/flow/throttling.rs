@@ -80,11 +80,11 @@ pub fn warn_of_throttling() {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::simulation::warnings;
+    use crate::simulation::events;
 
     #[tokio::test]
     async fn throttled_request_is_repeated_while_there_is_time_and_warns_once() {
-        warnings::take();
+        events::warnings();
         let clock = Clock::system();
         for (time, replies, tries) in
             [(Duration::from_secs(600), [true, true, false], 3), (Duration::ZERO, [true; 3], 1)]
@@ -95,6 +95,6 @@ mod tests {
             let is_throttled = retry_throttled(&clock, answer_by, |is_throttled| *is_throttled, send).await;
             assert_eq!((is_throttled, replies.len() - left.len()), (replies[tries - 1], tries));
         }
-        assert_eq!(warnings::take().len(), 1);
+        assert_eq!(events::warnings().len(), 1);
     }
 }

@@ -15,7 +15,7 @@
 //! | `audit` | compares that with what the stores contain, at every moment |
 //! | `progress` | checks that the clients renew, take and leave their locks in time |
 //! | `network`, `records`, `sessions`, `notes` | the two stores, and the requests to them |
-//! | `chance`, `warnings` | the seeded random numbers, and what the library logs |
+//! | `chance`, `events` | the seeded random numbers, and what the library logs |
 //!
 //! `DLOCK_SIMULATION_SEED=7` repeats one run, and prints its steps. `DLOCK_SIMULATION_SEEDS` sets how many seeds to try, and
 //! `DLOCK_SIMULATION_SECONDS` for how long. Each search begins at seed 0, or at `DLOCK_SIMULATION_FIRST`. It uses all cores, or
@@ -27,6 +27,7 @@ mod call;
 mod chance;
 mod deployments;
 mod elections;
+pub(crate) mod events;
 mod faults;
 mod gates;
 mod hand_overs;
@@ -50,7 +51,6 @@ mod search;
 mod sessions;
 mod settings;
 mod tickets;
-pub(crate) mod warnings;
 mod work;
 mod world;
 

@@ -1,10 +1,10 @@
 //! [`Model`]: judges what the programs have seen. It knows nothing of the stores.
 
 use super::call::Call;
+use super::events;
 use super::jobs::Success;
 use super::progress::{Interest, Wait};
 use super::tickets::{Issued, Step};
-use super::warnings;
 use super::world::{Process, Url};
 use crate::{Clock, FencingToken, Held, HolderId, Lock, LostCause, Mode, Moment};
 use std::collections::{BTreeMap, BTreeSet};
@@ -114,9 +114,9 @@ impl Model {
     }
 
     fn read_warnings(&mut self) {
-        for warning in warnings::take() {
-            self.history.steps.push(format!("          warning:{warning}"));
-            self.warnings.push(warning);
+        for warning in events::warnings() {
+            self.history.steps.push(format!("          {warning}"));
+            self.warnings.push(warning + " ");
         }
     }
 

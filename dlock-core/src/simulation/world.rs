@@ -9,7 +9,7 @@ use super::records::{Records, Table};
 use super::scopes::WaitGraph;
 use super::sessions::{Server, Sessions};
 use super::settings::{Settings, Stores};
-use super::{warnings, work};
+use super::{events, work};
 use crate::moving::offset::OffsetBackend;
 use crate::record::RecordBackend;
 use crate::session::SessionBackend;
@@ -83,7 +83,7 @@ pub(super) struct World {
 
 pub(super) fn run(seed: u64) -> History {
     with_seed(seed, || {
-        warnings::take();
+        events::take();
         let world = Arc::new(World::new());
         let run = world.operator.runtime.spawn(world.clone().run());
         world.hosts.run_until_idle();

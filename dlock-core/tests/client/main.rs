@@ -3,18 +3,23 @@
 
 #[path = "../support/mod.rs"]
 mod support;
-// A dependency on the suite would compile all of it for every test of this crate.
+
 mod bursts;
 mod crowds;
 mod encodings;
+#[path = "../../src/simulation/events.rs"]
+mod events;
+mod fake_store;
 mod faults;
 mod floors;
+mod group_commit;
 mod local_queue;
 mod locks;
 mod outages;
 mod record_backend;
 mod record_contention;
 mod record_properties;
+// A dependency on the suite would compile all of it for every test of this crate.
 #[path = "../../../conformance-tests/src/refusals.rs"]
 #[allow(unreachable_pub)]
 mod refusals;

@@ -1,133 +1,23 @@
 //! Tests [`RecordBackend`] on a store that counts its requests and can lose replies.
 
-use async_trait::async_trait;
-use dlock_core::memory::{Memory, MemoryStore};
-use dlock_core::record::{
-    Change, ClockReading, Entry, Holder, MAX_QUEUE, Record, RecordBackend, RecordStore, Snapshot, SwapOutcome,
-    WaiterNotifier,
-};
+use crate::fake_store::{FakeStore, Profile, Rival, Time};
+use dlock_core::memory::Memory;
+use dlock_core::record::{Change, Entry, Holder, Record, RecordBackend, RecordStore, SwapOutcome};
 use dlock_core::{
-    Attempt, Capabilities, Clock, Effect, Error, ErrorKind, HolderId, Lease, LockBackend, LockKey, Mode, Moment,
-    Release, Request, Result, Ttl,
+    Attempt, Clock, Effect, ErrorKind, HolderId, Lease, LockBackend, LockKey, Mode, Moment, Release, Request, Ttl,
 };
-use futures_core::stream::BoxStream;
 use futures_util::FutureExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Counts the requests that a [`Memory`] store receives.
-#[derive(Clone, Debug)]
-struct CountingStore {
-    inner: MemoryStore,
-    reads: Arc<AtomicUsize>,
-    swaps: Arc<AtomicUsize>,
-    /// The number of compare-and-swap requests whose replies will be lost.
-    lost_replies: Arc<AtomicUsize>,
-    /// Whether the store reports its time for reads but not for writes.
-    only_reads_have_time: bool,
-    /// Whether the future returned by `swap` is still pending after its first poll.
-    is_slow: bool,
-    /// If this is set, every swap waits for this duration and then fails with a conflict.
-    conflicts_after: Option<Duration>,
-    max_queue: usize,
-    charges_by_size: bool,
+fn counting(memory: &Memory) -> FakeStore {
+    FakeStore::over(memory, Profile::default())
 }
 
-impl CountingStore {
-    fn new(memory: &Memory) -> Self {
-        Self {
-            inner: memory.store().clone(),
-            reads: Arc::default(),
-            swaps: Arc::default(),
-            lost_replies: Arc::default(),
-            only_reads_have_time: false,
-            is_slow: false,
-            conflicts_after: None,
-            max_queue: MAX_QUEUE,
-            charges_by_size: false,
-        }
-    }
-
-    /// The number of calls to `read` and to `swap` so far.
-    fn requests(&self) -> (usize, usize) {
-        (self.reads.load(Ordering::SeqCst), self.swaps.load(Ordering::SeqCst))
-    }
-
-    fn lose_next_reply(&self) {
-        self.lost_replies.store(1, Ordering::SeqCst);
-    }
-}
-
-#[async_trait]
-impl RecordStore for CountingStore {
-    type Version = u64;
-
-    fn name(&self) -> &'static str {
-        "counting"
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        self.inner.capabilities()
-    }
-
-    fn clock(&self) -> Clock {
-        self.inner.clock()
-    }
-
-    fn read_clock(&self) -> Option<ClockReading> {
-        self.inner.read_clock().filter(|_| !self.only_reads_have_time)
-    }
-
-    fn charges_by_size(&self) -> bool {
-        self.charges_by_size
-    }
-
-    fn max_queue(&self) -> usize {
-        self.max_queue
-    }
-
-    fn notifier(&self) -> WaiterNotifier {
-        self.inner.notifier()
-    }
-
-    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
-        self.reads.fetch_add(1, Ordering::SeqCst);
-        let snapshot = self.inner.read(key, answer_by).await?;
-        Ok(Snapshot { reading: self.inner.read_clock(), ..snapshot })
-    }
-
-    async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
-        self.swaps.fetch_add(1, Ordering::SeqCst);
-        if self.is_slow {
-            tokio::task::yield_now().await;
-        }
-        if let Some(duration) = self.conflicts_after {
-            self.clock().sleep(duration).await;
-            return Ok(SwapOutcome::Conflict(None));
-        }
-        let outcome = self.inner.swap(change).await?;
-        let is_lost = self.lost_replies.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1));
-        if is_lost.is_ok() {
-            return Err(Error::new(ErrorKind::Unavailable, "the reply was lost").with_effect(Effect::Unknown));
-        }
-        Ok(outcome)
-    }
-
-    async fn wait_for_change(
-        &self,
-        key: &LockKey,
-        waiter: &HolderId,
-        since: Option<&u64>,
-        at_most: Duration,
-    ) -> Result<()> {
-        self.inner.wait_for_change(key, waiter, since, at_most).await
-    }
-
-    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
-        self.inner.scan(prefix)
-    }
+/// The number of reads and of writes so far.
+fn requests(store: &FakeStore) -> (usize, usize) {
+    (store.reads(), store.writes())
 }
 
 fn request() -> Request {
@@ -153,20 +43,20 @@ async fn until_queued(memory: &Memory, count: usize) {
 
 #[tokio::test]
 async fn acquire_renew_and_release_are_one_swap_each() {
-    let store = CountingStore::new(&Memory::new());
+    let store = counting(&Memory::new());
     let backend = RecordBackend::with_store(store.clone());
     for _ in 0..3 {
-        let (reads, swaps) = store.requests();
+        let (reads, swaps) = requests(&store);
         let lease = acquire_now(&backend, &request()).await;
         lease.renew(answer_by(&backend)).await.unwrap();
         assert_eq!(lease.release(answer_by(&backend)).await.unwrap(), Release::Released);
-        assert_eq!(store.requests(), (reads, swaps + 3));
+        assert_eq!(requests(&store), (reads, swaps + 3));
     }
 }
 
 #[tokio::test]
 async fn each_renewal_is_one_swap_even_with_many_held_locks() {
-    let store = CountingStore::new(&Memory::new());
+    let store = counting(&Memory::new());
     let backend = RecordBackend::with_store(store.clone());
     let mut leases = Vec::new();
     for number in 0..5_000 {
@@ -174,47 +64,47 @@ async fn each_renewal_is_one_swap_even_with_many_held_locks() {
         leases.push(acquire_now(&backend, &request).await);
     }
     for _ in 0..2 {
-        let (reads, swaps) = store.requests();
+        let (reads, swaps) = requests(&store);
         for lease in &leases {
             lease.renew(answer_by(&backend)).await.unwrap();
         }
-        assert_eq!(store.requests(), (reads, swaps + leases.len()));
+        assert_eq!(requests(&store), (reads, swaps + leases.len()));
     }
 }
 
 #[tokio::test]
 async fn store_whose_replies_have_no_time_is_read_once_per_ttl() {
     let clock = Clock::manual();
-    let mut store = CountingStore::new(&Memory::with_clock(clock.clone()));
-    store.only_reads_have_time = true;
+    let memory = Memory::with_clock(clock.clone());
+    let store = FakeStore::over(&memory, Profile { time: Time::OnlyInReads, ..Profile::default() });
     let backend = RecordBackend::with_store(store.clone());
     let lease = acquire_now(&backend, &request()).await;
     for renewal in 1..=12 {
         clock.advance(Duration::from_secs(4));
         lease.renew(answer_by(&backend)).await.unwrap();
         // The client reads the clock at the start, and then after 12 s, 24 s, 36 s and 48 s.
-        assert_eq!(store.requests(), (1 + renewal / 3, 1 + renewal));
+        assert_eq!(requests(&store), (1 + renewal / 3, 1 + renewal));
     }
 }
 
 #[tokio::test]
 async fn request_after_a_lost_reply_finds_the_result_of_the_first_request() {
     let memory = Memory::new();
-    let store = CountingStore::new(&memory);
+    let store = counting(&memory);
     let backend = RecordBackend::with_store(store.clone());
 
     let repeated = request();
-    store.lose_next_reply();
+    store.break_next_write();
     assert_eq!(backend.try_acquire(&repeated).await.unwrap_err().effect(), Effect::Unknown);
     let lease = acquire_now(&backend, &repeated).await;
     assert_eq!(memory.inspect(repeated.key()).await.unwrap().holders[0].token, Some(lease.token()));
 
-    store.lose_next_reply();
+    store.break_next_write();
     assert!(lease.release(answer_by(&backend)).await.is_err());
     assert_eq!(lease.release(answer_by(&backend)).await.unwrap(), Release::Released);
 
     let withdrawn = request();
-    store.lose_next_reply();
+    store.break_next_write();
     assert!(backend.try_acquire(&withdrawn).await.is_err());
     backend.withdraw(&withdrawn).await.unwrap();
     assert!(memory.is_empty());
@@ -251,7 +141,8 @@ async fn client_that_was_paused_before_its_write_does_not_reuse_a_token() {
 
 #[tokio::test]
 async fn acquisition_that_is_not_polled_does_not_block_others() {
-    let store = CountingStore { is_slow: true, ..CountingStore::new(&Memory::new()) };
+    let store =
+        FakeStore::over(&Memory::new(), Profile { write_time: Duration::from_millis(200), ..Profile::default() });
     let backend = RecordBackend::with_store(store);
     let forgotten = request();
     let mut forgotten = std::pin::pin!(backend.acquire(&forgotten));
@@ -269,7 +160,8 @@ async fn acquisition_that_is_not_polled_does_not_block_others() {
 async fn client_of_a_slow_store_pauses_longer_after_conflicts() {
     let clock = Clock::manual();
     let memory = Memory::with_clock(clock.clone());
-    let store = CountingStore { conflicts_after: Some(Duration::from_secs(1)), ..CountingStore::new(&memory) };
+    let profile = Profile { write_time: Duration::from_secs(1), rival: Rival::Phantom, ..Profile::default() };
+    let store = FakeStore::over(&memory, profile);
     let backend = RecordBackend::with_store(store.clone());
     let request = request().with_op_timeout(Duration::from_secs(60));
     let acquiring = tokio::spawn(async move { backend.acquire(&request).await });
@@ -281,7 +173,7 @@ async fn client_of_a_slow_store_pauses_longer_after_conflicts() {
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("the store confirmed no write"), "there is no other client to blame: {error}");
     // Without pauses, the client would send 60 writes.
-    let (_, writes) = store.requests();
+    let writes = store.writes();
     assert!((10..30).contains(&writes), "{writes} writes in a minute");
 }
 
@@ -290,7 +182,7 @@ async fn client_that_finds_the_queue_full_only_reads() {
     let clock = Clock::manual();
     let memory = Memory::with_clock(clock.clone());
     let holder = acquire_now(&memory, &request()).await;
-    let store = CountingStore { max_queue: 3, ..CountingStore::new(&memory) };
+    let store = FakeStore::over(&memory, Profile { max_queue: Some(3), ..Profile::default() });
     let waiters: Vec<_> = (0..6)
         .map(|_| {
             let backend = RecordBackend::with_store(store.clone());
@@ -301,16 +193,16 @@ async fn client_that_finds_the_queue_full_only_reads() {
         })
         .collect();
     // All six clients first try to create the record. Then three of them join the queue.
-    while store.requests().1 < 9 {
+    while store.writes() < 9 {
         tokio::task::yield_now().await;
     }
     for polls in 1..=3 {
         clock.advance(Duration::from_secs(1));
-        while store.requests().0 < 3 * polls {
+        while store.reads() < 3 * polls {
             tokio::task::yield_now().await;
         }
     }
-    assert_eq!(store.requests(), (9, 9));
+    assert_eq!(requests(&store), (9, 9));
     assert_eq!(memory.inspect(request().key()).await.unwrap().waiters.unwrap().len(), 3);
     holder.release(answer_by(&memory)).await.unwrap();
     while !waiters.iter().all(JoinHandle::is_finished) {
@@ -326,32 +218,32 @@ async fn client_that_finds_the_queue_full_only_reads() {
 async fn hand_over_only_wakes_the_next_waiter() {
     let memory = Memory::new();
     let holder = acquire_now(&memory, &request()).await;
-    let stores: Vec<_> = (0..3).map(|_| CountingStore::new(&memory)).collect();
+    let stores: Vec<_> = (0..3).map(|_| counting(&memory)).collect();
     let mut waiters = Vec::new();
     for store in &stores {
         let backend = RecordBackend::with_store(store.clone());
         waiters.push(tokio::spawn(async move { backend.acquire(&request()).await.unwrap() }));
         until_queued(&memory, waiters.len()).await;
     }
-    let mut expected: Vec<_> = stores.iter().map(CountingStore::requests).collect();
+    let mut expected: Vec<_> = stores.iter().map(requests).collect();
     holder.release(answer_by(&memory)).await.unwrap();
     assert!(matches!(waiters.remove(0).await.unwrap(), Attempt::Acquired(_)));
     // The next waiter reads the record once. The other waiters send no requests.
     expected[0].0 += 1;
-    assert_eq!(stores.iter().map(CountingStore::requests).collect::<Vec<_>>(), expected);
+    assert_eq!(stores.iter().map(requests).collect::<Vec<_>>(), expected);
 }
 
 #[tokio::test]
 async fn waiter_notices_a_hand_over_whose_reply_was_lost() {
     // The clock does not advance, so only a notification can wake the waiter.
     let memory = Memory::with_clock(Clock::manual());
-    let store = CountingStore::new(&memory);
+    let store = counting(&memory);
     let backend = RecordBackend::with_store(store.clone());
     let holder = acquire_now(&backend, &request()).await;
     let waiter = backend.clone();
     let waiter = tokio::spawn(async move { waiter.acquire(&request()).await.unwrap() });
     until_queued(&memory, 1).await;
-    store.lose_next_reply();
+    store.break_next_write();
     holder.release(answer_by(&backend)).await.unwrap_err();
     assert!(matches!(waiter.await.unwrap(), Attempt::Acquired(_)));
 }
@@ -359,14 +251,14 @@ async fn waiter_notices_a_hand_over_whose_reply_was_lost() {
 #[tokio::test]
 async fn release_also_withdraws_an_acquisition_in_doubt() {
     let memory = Memory::new();
-    let store = CountingStore::new(&memory);
+    let store = counting(&memory);
     let locks = dlock_core::Locks::new(RecordBackend::with_store(store.clone())).unwrap();
-    store.lose_next_reply();
+    store.break_next_write();
     let guard = locks.lock("a").acquire().await.expect("the request is repeated under the same id");
-    let (_, swaps) = store.requests();
+    let swaps = store.writes();
     guard.release().await.unwrap();
     locks.close().await.unwrap();
-    assert!(store.requests().1 >= swaps + 2, "one swap releases, and one withdraws");
+    assert!(store.writes() >= swaps + 2, "one swap releases, and one withdraws");
     assert!(memory.is_empty());
 }
 
@@ -392,7 +284,7 @@ async fn pass(clock: &Clock, seconds: u32) {
 }
 
 /// Starts a client that holds the lock this often, for 300 ms each time.
-fn take_turns(store: CountingStore, turns: usize) -> JoinHandle<()> {
+fn take_turns(store: FakeStore, turns: usize) -> JoinHandle<()> {
     let backend = RecordBackend::with_store(store);
     tokio::spawn(async move {
         for _ in 0..turns {
@@ -408,7 +300,7 @@ async fn where_size_costs_money_only_sixteen_standbys_queue() {
     let clock = Clock::manual();
     let memory = Memory::with_clock(clock.clone());
     let leader = acquire_now(&memory, &request().with_ttl(Ttl::new(Duration::from_secs(600)).unwrap())).await;
-    let store = CountingStore { charges_by_size: true, ..CountingStore::new(&memory) };
+    let store = FakeStore::over(&memory, Profile { charges_by_size: true, ..Profile::default() });
     let standbys: Vec<_> = (0..30).map(|_| take_turns(store.clone(), 1)).collect();
     pass(&clock, 30).await;
     assert_eq!(memory.inspect(request().key()).await.unwrap().waiters.unwrap().len(), 16);
@@ -423,9 +315,9 @@ async fn where_size_costs_money_only_sixteen_standbys_queue() {
 async fn clients_that_keep_a_queue_long_do_not_keep_a_thrifty_one_out() {
     let clock = Clock::manual();
     let memory = Memory::with_clock(clock.clone());
-    let _crowd: Vec<_> = (0..24).map(|_| take_turns(CountingStore::new(&memory), usize::MAX)).collect();
+    let _crowd: Vec<_> = (0..24).map(|_| take_turns(counting(&memory), usize::MAX)).collect();
     pass(&clock, 1).await;
-    let thrifty = take_turns(CountingStore { charges_by_size: true, ..CountingStore::new(&memory) }, 1);
+    let thrifty = take_turns(FakeStore::over(&memory, Profile { charges_by_size: true, ..Profile::default() }), 1);
     pass(&clock, 20).await;
     thrifty.now_or_never().expect("the client is served").unwrap();
 }

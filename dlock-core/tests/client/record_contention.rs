@@ -1,130 +1,26 @@
 //! Tests how clients share a contended lock if the store is slow and the waiters poll. The tests use a simulated clock.
 
-use async_trait::async_trait;
-use dlock_core::memory::{Memory, MemoryStore};
-use dlock_core::record::{Change, ClockReading, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome};
-use dlock_core::{Capabilities, Clock, ErrorKind, HolderId, LockBackend, LockKey, Locks, Moment, Result, Wake};
-use futures_core::stream::BoxStream;
+use crate::fake_store::{FakeStore, Profile, Rival, Time};
+use dlock_core::memory::Memory;
+use dlock_core::record::RecordBackend;
+use dlock_core::{Clock, ErrorKind, LockBackend, LockKey, Locks};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A [`Memory`] store behind a simulated network.
-#[derive(Clone, Debug)]
-struct RemoteStore {
-    inner: MemoryStore,
-    /// How long each request and each reply takes.
-    delay: Duration,
-    /// How much longer a write takes than a read.
-    write_time: Duration,
-    reads: Arc<AtomicU32>,
-    conflicts: Arc<AtomicU32>,
-    /// Whether the record gets a new exclusive token just before each write, as if the lock had changed hands.
-    has_rival: bool,
-    /// If set, the client reads the store's clock only in replies, and the time in the reply to a read is this old.
-    read_lag: Option<Duration>,
-    /// The server serves one request after another, and takes this time for each.
-    server: Arc<tokio::sync::Mutex<Duration>>,
+/// Each request and each reply takes `delay_ms`.
+fn remote(memory: &Memory, delay_ms: u64) -> FakeStore {
+    remote_with(memory, delay_ms, Profile::default())
 }
 
-impl RemoteStore {
-    fn new(memory: &Memory, delay_ms: u64) -> Self {
-        let delay = Duration::from_millis(delay_ms);
-        Self {
-            inner: memory.store().clone(),
-            delay,
-            write_time: Duration::ZERO,
-            reads: Arc::default(),
-            conflicts: Arc::default(),
-            has_rival: false,
-            read_lag: None,
-            server: Arc::default(),
-        }
-    }
-
-    async fn serve(&self) {
-        let each = self.server.lock().await;
-        if !each.is_zero() {
-            self.clock().sleep(*each).await;
-        }
-    }
-
-    fn reading(&self, age: Duration) -> Option<ClockReading> {
-        // Derive the wall-clock time from the simulated clock as well.
-        let reading = self.inner.read_clock()?;
-        let at = StoreTime(reading.at.0 - u64::try_from(age.as_micros()).unwrap());
-        Some(ClockReading { at, unix_micros: at.0, ..reading })
-    }
-
-    fn client(&self) -> Locks {
-        Locks::new(RecordBackend::with_store(self.clone())).unwrap()
-    }
-}
-
-#[async_trait]
-impl RecordStore for RemoteStore {
-    type Version = u64;
-
-    fn name(&self) -> &'static str {
-        "remote"
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        Capabilities { wake: Wake::Poll(POLL_INTERVAL), ..self.inner.capabilities() }
-    }
-
-    fn clock(&self) -> Clock {
-        self.inner.clock()
-    }
-
-    fn read_clock(&self) -> Option<ClockReading> {
-        self.reading(Duration::ZERO).filter(|_| self.read_lag.is_none())
-    }
-
-    fn read_times_may_lag(&self) -> bool {
-        self.read_lag.is_some()
-    }
-
-    async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
-        self.reads.fetch_add(1, Ordering::SeqCst);
-        self.clock().sleep(self.delay).await;
-        self.serve().await;
-        let snapshot = self.inner.read(key, answer_by).await;
-        let reading = self.read_lag.and_then(|lag| self.reading(lag));
-        self.clock().sleep(self.delay).await;
-        Ok(Snapshot { reading, ..snapshot? })
-    }
-
-    async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
-        self.clock().sleep(self.delay + self.write_time).await;
-        self.serve().await;
-        if self.has_rival {
-            let token = u64::from(self.conflicts.load(Ordering::SeqCst)) + 1;
-            let record = Record { last_token: token, last_exclusive: token, ..Record::default() };
-            self.inner.put_bytes(&change.key, record.encode().as_bytes());
-        }
-        let mut outcome = self.inner.swap(change).await?;
-        if let (SwapOutcome::Written { reading, .. }, Some(_)) = (&mut outcome, self.read_lag) {
-            *reading = self.reading(Duration::ZERO);
-        }
-        self.clock().sleep(self.delay).await;
-        if let SwapOutcome::Conflict(_) = outcome {
-            self.conflicts.fetch_add(1, Ordering::SeqCst);
-            return Ok(SwapOutcome::Conflict(None));
-        }
-        Ok(outcome)
-    }
-
-    async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, _: Duration) -> Result<()> {
-        self.clock().sleep(POLL_INTERVAL).await;
-        Ok(())
-    }
-
-    fn scan(&self, prefix: &str) -> BoxStream<'static, Result<(LockKey, Snapshot<u64>)>> {
-        self.inner.scan(prefix)
-    }
+fn remote_with(memory: &Memory, delay_ms: u64, profile: Profile) -> FakeStore {
+    let delay = Duration::from_millis(delay_ms);
+    let store = FakeStore::over(memory, Profile { request_time: delay, poll_interval: Some(POLL_INTERVAL), ..profile });
+    store.delay_replies(delay);
+    store.hide_record_in_conflicts(true);
+    store
 }
 
 fn start() -> (Clock, Memory) {
@@ -164,8 +60,8 @@ fn keep_busy(client: &Locks, clock: &Clock, hold: Duration) -> Arc<AtomicU32> {
 #[tokio::test]
 async fn waiter_gets_a_briefly_held_lock_long_before_its_next_poll() {
     let (clock, memory) = start();
-    let guard = RemoteStore::new(&memory, 0).client().lock("a").acquire().await.unwrap();
-    let waiter = tokio::spawn(RemoteStore::new(&memory, 1).client().lock("a").acquire());
+    let guard = remote(&memory, 0).new_client().lock("a").acquire().await.unwrap();
+    let waiter = tokio::spawn(remote(&memory, 1).new_client().lock("a").acquire());
     pass(&clock, 30).await;
     guard.release().await.unwrap();
     pass(&clock, 20).await;
@@ -175,30 +71,30 @@ async fn waiter_gets_a_briefly_held_lock_long_before_its_next_poll() {
 #[tokio::test]
 async fn early_reads_end_if_the_queue_stands_still() {
     let (clock, memory) = start();
-    let _guard = RemoteStore::new(&memory, 0).client().lock("a").acquire().await.unwrap();
-    let store = RemoteStore::new(&memory, 1);
-    let _waiter = tokio::spawn(store.client().lock("a").acquire());
+    let _guard = remote(&memory, 0).new_client().lock("a").acquire().await.unwrap();
+    let store = remote(&memory, 1);
+    let _waiter = tokio::spawn(store.new_client().lock("a").acquire());
     pass(&clock, 1_500).await;
-    let reads = store.reads.swap(0, Ordering::SeqCst);
+    let reads = store.reads();
     assert!(reads <= 16 + 3, "the waiter made {reads} reads in its first 1.5 s");
     pass(&clock, 3_000).await;
-    let reads = store.reads.load(Ordering::SeqCst);
+    let reads = store.reads() - reads;
     assert!((5..=6).contains(&reads), "{reads} reads in six poll intervals");
 }
 
 #[tokio::test]
 async fn busy_clients_get_equal_shares_without_conflicts() {
     let (clock, memory) = start();
-    let store = RemoteStore::new(&memory, 1);
-    let clients = [(); 4].map(|()| keep_busy(&store.client(), &clock, Duration::from_millis(1)));
+    let store = remote(&memory, 1);
+    let clients = [(); 4].map(|()| keep_busy(&store.new_client(), &clock, Duration::from_millis(1)));
     pass(&clock, 500).await;
-    store.conflicts.store(0, Ordering::SeqCst);
+    let conflicts = store.conflicts();
     clients.iter().for_each(|acquisitions| acquisitions.store(0, Ordering::SeqCst));
     pass(&clock, 2_000).await;
     let shares = clients.map(|acquisitions| acquisitions.load(Ordering::SeqCst));
     let least = *shares.iter().min().unwrap();
     assert!(least > 100 && shares.iter().all(|share| share * 9 <= least * 10), "too few or unequal: {shares:?}");
-    assert_eq!(store.conflicts.load(Ordering::SeqCst), 0);
+    assert_eq!(store.conflicts(), conflicts);
 }
 
 #[tokio::test]
@@ -206,10 +102,10 @@ async fn busy_client_lets_another_client_join_the_queue() {
     // The busy tasks use all tokens of a lease at once. Without a gap, their client would write the record all the time.
     for arrival_ms in (300..400).step_by(7) {
         let (clock, memory) = start();
-        let store = RemoteStore::new(&memory, 10);
-        keep_busy(&store.client(), &clock, Duration::ZERO);
+        let store = remote(&memory, 10);
+        keep_busy(&store.new_client(), &clock, Duration::ZERO);
         pass(&clock, arrival_ms).await;
-        let newcomer = tokio::spawn(store.client().lock("a").acquire());
+        let newcomer = tokio::spawn(store.new_client().lock("a").acquire());
         // The newcomer pauses for a random time after each conflict, so it may miss several gaps.
         let limit = clock.now() + Duration::from_secs(4);
         while !newcomer.is_finished() {
@@ -223,8 +119,8 @@ async fn busy_client_lets_another_client_join_the_queue() {
 #[tokio::test]
 async fn release_does_not_conflict_with_the_request_of_the_next_task() {
     let (clock, memory) = start();
-    let store = RemoteStore { write_time: Duration::from_millis(8), ..RemoteStore::new(&memory, 1) };
-    let client = store.client();
+    let store = remote_with(&memory, 1, Profile { write_time: Duration::from_millis(8), ..Profile::default() });
+    let client = store.new_client();
     let first = tokio::spawn(client.lock("a").acquire());
     pass(&clock, 20).await;
     let guard = first.await.unwrap().unwrap();
@@ -233,35 +129,35 @@ async fn release_does_not_conflict_with_the_request_of_the_next_task() {
     tokio::spawn(guard.release());
     pass(&clock, 50).await;
     assert!(next.is_finished());
-    assert_eq!(store.conflicts.load(Ordering::SeqCst), 0);
+    assert_eq!(store.conflicts(), 0);
 }
 
 #[tokio::test]
 async fn client_retries_quickly_for_a_while_if_the_lock_changes_hands() {
     let (clock, memory) = start();
-    let store = RemoteStore { has_rival: true, ..RemoteStore::new(&memory, 1) };
-    let _waiter = tokio::spawn(store.client().lock("a").acquire());
+    let store = remote_with(&memory, 1, Profile { rival: Rival::NewHolder, ..Profile::default() });
+    let _waiter = tokio::spawn(store.new_client().lock("a").acquire());
     pass(&clock, 70).await;
-    let conflicts = store.conflicts.swap(0, Ordering::SeqCst);
+    let conflicts = store.conflicts();
     assert!(conflicts >= 16, "the client made only {conflicts} attempts in 70 ms, although each takes just 4 ms");
     pass(&clock, 1_000).await;
-    let conflicts = store.conflicts.load(Ordering::SeqCst);
+    let conflicts = store.conflicts() - conflicts;
     assert!(conflicts <= 30, "{conflicts} more attempts in a second");
 }
 
 #[tokio::test]
 async fn wait_that_loses_every_conflict_times_out_and_reports_no_outage() {
     let (clock, memory) = start();
-    let store = RemoteStore { has_rival: true, ..RemoteStore::new(&memory, 5) };
+    let store = remote_with(&memory, 5, Profile { rival: Rival::NewHolder, ..Profile::default() });
     for limit in [10, 300] {
-        let waiter = tokio::spawn(store.client().lock("a").wait_at_most(Duration::from_millis(limit)).acquire());
+        let waiter = tokio::spawn(store.new_client().lock("a").wait_at_most(Duration::from_millis(limit)).acquire());
         pass(&clock, 400).await;
         assert!(waiter.is_finished(), "a wait of {limit} ms goes on");
         let error = waiter.await.unwrap().unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
-        let conflicts = store.conflicts.load(Ordering::SeqCst);
+        let conflicts = store.conflicts();
         pass(&clock, 300).await;
-        assert_eq!(store.conflicts.load(Ordering::SeqCst), conflicts, "the cancelled request still writes");
+        assert_eq!(store.conflicts(), conflicts, "the cancelled request still writes");
     }
 }
 
@@ -269,8 +165,8 @@ async fn wait_that_loses_every_conflict_times_out_and_reports_no_outage() {
 async fn crowd_of_clients_gets_the_lock_from_a_slow_store() {
     let (clock, memory) = start();
     // Each request takes 50 ms.
-    let store = RemoteStore::new(&memory, 25);
-    let crowd: Vec<_> = (0..150).map(|_| tokio::spawn(store.client().lock("a").run(async |_| ()))).collect();
+    let store = remote(&memory, 25);
+    let crowd: Vec<_> = (0..150).map(|_| tokio::spawn(store.new_client().lock("a").run(async |_| ()))).collect();
     let limit = clock.now() + Duration::from_secs(90);
     while !crowd.iter().all(|client| client.is_finished()) {
         assert!(
@@ -288,9 +184,10 @@ async fn crowd_of_clients_gets_the_lock_from_a_slow_store() {
 #[tokio::test]
 async fn lease_ends_in_time_however_old_the_time_of_a_read_is() {
     let (clock, memory) = start();
-    let exact = RemoteStore::new(&memory, 0).client();
+    let exact = remote(&memory, 0).new_client();
     let guard = exact.lock("a").acquire().await.unwrap();
-    let store = RemoteStore { read_lag: Some(Duration::from_secs(3)), ..RemoteStore::new(&memory, 0) };
+    let store =
+        remote_with(&memory, 0, Profile { time: Time::LagsInReads(Duration::from_secs(3)), ..Profile::default() });
     let request = dlock_core::Request::new(LockKey::new("a").unwrap());
     let waiter = tokio::spawn(async move { RecordBackend::with_store(store).acquire(&request).await });
     pass(&clock, 10).await;
@@ -307,8 +204,8 @@ async fn lease_ends_in_time_however_old_the_time_of_a_read_is() {
 #[tokio::test]
 async fn many_readers_of_one_client_keep_their_leases() {
     let clock = Clock::manual();
-    let store = RemoteStore::new(&Memory::with_clock(clock.clone()), 5);
-    let lock = store.client().lock("a").shared().ttl(Duration::from_secs(1));
+    let store = remote(&Memory::with_clock(clock.clone()), 5);
+    let lock = store.new_client().lock("a").shared().ttl(Duration::from_secs(1));
     let readers = tokio::spawn(async move {
         let mut guards = Vec::new();
         for _ in 0..150 {
@@ -329,9 +226,9 @@ async fn standbys_that_ask_for_more_than_the_store_serves_cost_their_client_no_l
     const EACH: Duration = Duration::from_millis(10);
     const STANDBYS: usize = 600;
     let (clock, memory) = start();
-    let store = RemoteStore { server: Arc::new(EACH.into()), ..RemoteStore::new(&memory, 0) };
+    let store = remote_with(&memory, 0, Profile { service_time: EACH, ..Profile::default() });
     let test = tokio::spawn(async move {
-        let (other, locks) = (Locks::new(memory).unwrap(), store.client());
+        let (other, locks) = (Locks::new(memory).unwrap(), store.new_client());
         let held = locks.lock("held").ttl(Duration::from_secs(3)).acquire().await.unwrap();
         let mut guards = Vec::new();
         let mut standbys = tokio::task::JoinSet::new();

@@ -6,6 +6,7 @@ mod attempts;
 mod changes;
 #[cfg(feature = "calendar")]
 mod deployments;
+#[path = "../../src/simulation/events.rs"]
 mod events;
 #[cfg(feature = "calendar")]
 mod fleet;

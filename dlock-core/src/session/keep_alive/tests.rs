@@ -350,13 +350,13 @@ async fn outage_is_one_warning_and_none_for_a_session_without_locks() {
             lease.release(clock.now() + TTL).await.unwrap();
         }
         store.change(|state| state.refuses = true);
-        crate::simulation::warnings::take();
+        crate::simulation::events::warnings();
         for _ in 0..60 {
             clock.advance(TTL / 30);
             tokio::time::sleep(TTL).await;
         }
         assert!(store.0.borrow().count("keep_alive") > 10);
-        assert_eq!(crate::simulation::warnings::take().len(), usize::from(is_held));
+        assert_eq!(crate::simulation::events::warnings().len(), usize::from(is_held));
     }
 }
 

@@ -1,7 +1,8 @@
 //! Holders while the store refuses, and after a wait.
 
-use super::store::Faulty;
-use super::{FOR_EVER, REFUSALS, assert_seconds, events};
+use super::{FOR_EVER, REFUSALS, assert_seconds};
+use crate::events;
+use crate::fake_store::FakeStore;
 use crate::support::SECOND;
 use dlock_core::ErrorKind::{Unauthorized, Unavailable};
 use dlock_core::{Error, JobOutcome, LockGuard};
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-async fn is_held(store: &Faulty) -> bool {
+async fn is_held(store: &FakeStore) -> bool {
     store.healthy_client().inspect("a").await.unwrap().is_held()
 }
 
@@ -20,7 +21,7 @@ fn has_warning(text: &str) -> bool {
 #[tokio::test(start_paused = true)]
 async fn renewals_go_on_through_refusals() {
     for kind in REFUSALS {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let guard = store.new_client().lock("a").acquire().await.unwrap();
         store.fail(kind, 25 * SECOND);
         store.pass(MINUTE).await;
@@ -31,7 +32,7 @@ async fn renewals_go_on_through_refusals() {
 #[tokio::test(start_paused = true)]
 async fn release_and_parking_succeed_after_a_short_refusal() {
     for kind in REFUSALS {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let locks = store.new_client();
         let guard = locks.lock("a").acquire().await.unwrap();
         store.fail(kind, 2 * SECOND);
@@ -55,7 +56,7 @@ async fn release_and_parking_succeed_after_a_short_refusal() {
 
 #[tokio::test(start_paused = true)]
 async fn release_goes_on_in_the_background_after_a_long_refusal() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let guard = store.new_client().lock("a").ttl(10 * MINUTE).acquire().await.unwrap();
     store.fail(Unauthorized, MINUTE);
     let (released, time) = store.timed(guard.release()).await;
@@ -68,7 +69,7 @@ async fn release_goes_on_in_the_background_after_a_long_refusal() {
 #[tokio::test(start_paused = true)]
 async fn parking_goes_on_in_the_background_until_the_lease_ends() {
     for (refusal, is_kept) in [(20 * SECOND, true), (40 * SECOND, false)] {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let locks = store.new_client();
         let guard = locks.lock("a").at_least(10 * MINUTE).acquire().await.unwrap();
         events::take();
@@ -83,7 +84,7 @@ async fn parking_goes_on_in_the_background_until_the_lease_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn close_frees_a_dropped_guard_through_a_short_refusal() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     let guard = locks.lock("a").acquire().await.unwrap();
     store.fail(Unauthorized, 2 * SECOND);
@@ -99,7 +100,7 @@ async fn close_ends_the_later_tries_with_a_warning() {
         (Unauthorized, 60 * MINUTE, 0.0..=4.2, "not kept for at_least"),
         (Unavailable, Duration::ZERO, 5.0..=5.1, "was not released"),
     ] {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let locks = store.new_client();
         let guard = locks.lock("a").ttl(10 * MINUTE).at_least(at_least).acquire().await.unwrap();
         store.fail(kind, FOR_EVER);
@@ -117,7 +118,7 @@ async fn close_ends_the_later_tries_with_a_warning() {
 #[tokio::test(start_paused = true)]
 async fn revoked_right_does_not_hang_the_close_of_a_holder() {
     for (at_least, seconds) in [(Duration::ZERO, 3.0..=3.2), (60 * MINUTE, 3.0..=6.2)] {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let locks = store.new_client();
         let _guard = locks.lock("a").ttl(10 * MINUTE).at_least(at_least).acquire().await.unwrap();
         store.fail(Unauthorized, FOR_EVER);
@@ -130,7 +131,7 @@ async fn revoked_right_does_not_hang_the_close_of_a_holder() {
 #[tokio::test(start_paused = true)]
 async fn job_that_ends_during_refusals_runs_once() {
     for (kind, time) in REFUSALS.into_iter().flat_map(|kind| [(kind, 2 * SECOND), (kind, 20 * SECOND)]) {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let job = store.new_client().job("a").once_for("v1");
         let JobOutcome::Ran(guard) = job.begin().await.unwrap() else { panic!("the job is due") };
         let standby = store.healthy_client().job("a").once_for("v1").wait();
@@ -146,7 +147,7 @@ async fn job_that_ends_during_refusals_runs_once() {
 
 #[tokio::test(start_paused = true)]
 async fn close_ends_the_tries_to_record_a_success_with_a_warning() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     let job = locks.job(locks.lock("a").ttl(10 * MINUTE)).once_for("v1");
     let JobOutcome::Ran(guard) = job.begin().await.unwrap() else { panic!("the job is due") };
@@ -157,7 +158,7 @@ async fn close_ends_the_tries_to_record_a_success_with_a_warning() {
     assert!(has_warning("was not recorded"));
 }
 
-async fn guard_after_a_wait(store: &Faulty, ttl: Duration) -> LockGuard {
+async fn guard_after_a_wait(store: &FakeStore, ttl: Duration) -> LockGuard {
     let holder = store.healthy_client().lock("a").acquire().await.unwrap();
     let waiting = tokio::spawn(store.new_client().lock("a").ttl(ttl).acquire());
     store.pass(2 * SECOND).await;
@@ -168,7 +169,7 @@ async fn guard_after_a_wait(store: &Faulty, ttl: Duration) -> LockGuard {
 #[tokio::test(start_paused = true)]
 async fn lease_has_its_full_ttl_within_a_second_of_the_hand_over() {
     for ttl in [10 * SECOND, 30 * SECOND, 10 * MINUTE] {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let guard = guard_after_a_wait(&store, ttl).await;
         assert!(guard.remaining() <= (ttl - SECOND).min(15 * SECOND), "the lease has not inherited its time");
         store.pass(SECOND).await;
@@ -182,7 +183,7 @@ async fn lease_has_its_full_ttl_within_a_second_of_the_hand_over() {
 #[tokio::test(start_paused = true)]
 async fn only_a_hold_that_goes_on_after_a_wait_pays_for_its_full_ttl() {
     for (has_waited, hold, renewals) in [(true, SECOND * 2 / 5, 0), (true, MINUTE, 1), (false, MINUTE, 0)] {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let guard = match has_waited {
             true => guard_after_a_wait(&store, 10 * MINUTE).await,
             false => store.new_client().lock("a").ttl(10 * MINUTE).acquire().await.unwrap(),
@@ -202,7 +203,7 @@ async fn slow_replies_cost_no_lock() {
     let with_standby = (0..5).map(|arrival| (30, 3_000, Some(arrival * SECOND)));
     for input @ (ttl, millis, standby_after) in alone.into_iter().chain(with_standby) {
         for hides_record in [false, true] {
-            let store = Faulty::new();
+            let store = FakeStore::new();
             store.hide_record_in_conflicts(hides_record);
             let guard = store.new_client().lock("a").ttl(ttl * SECOND).acquire().await.unwrap();
             store.pass(standby_after.unwrap_or_default()).await;
@@ -219,7 +220,7 @@ async fn slow_replies_cost_no_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_renewal_counts_from_its_sending() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     let guard = locks.lock("a").ttl(15 * SECOND).acquire().await.unwrap();
     store.delay_replies(4 * SECOND);
@@ -230,7 +231,7 @@ async fn slow_renewal_counts_from_its_sending() {
 #[tokio::test(start_paused = true)]
 async fn renewal_after_a_slow_one_has_time_for_two_requests() {
     let reply = Duration::from_millis(3_800);
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     let guard = locks.lock("a").ttl(15 * SECOND).acquire().await.unwrap();
     store.delay_replies(reply);
@@ -243,7 +244,7 @@ async fn renewal_after_a_slow_one_has_time_for_two_requests() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_replies_stop_no_step_of_a_ticket() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.builder().ttl(15 * SECOND).build().unwrap();
     let ticket = locks.lock("a").acquire().await.unwrap().into_ticket(MINUTE).await.unwrap();
     let [guard, _step] = locks.borrow_ticket(&ticket, None).await.unwrap();

@@ -1,13 +1,9 @@
 //! When calls give up. `table` checks the cells of `docs/reference/outages.md`.
 
-#[path = "../../pieces/events.rs"]
-#[allow(dead_code)]
-mod events;
 mod holders;
 mod one_key;
 mod rivals;
 mod service;
-mod store;
 mod table;
 mod waiters;
 

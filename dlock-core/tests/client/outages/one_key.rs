@@ -1,40 +1,35 @@
 //! Many tasks of a client change one record of a remote store (rule E14).
 
 use super::assert_seconds;
-use super::store::Faulty;
+use crate::fake_store::FakeStore;
 use crate::support::{SECOND, poll_once};
-use dlock_core::{Attempt, Effect, ErrorKind, Lock, LockGuard, LockKey, Locks, Mode, Request, Result};
-use futures_util::future::join_all;
+use dlock_core::{ErrorKind, Lock, LockGuard, Locks, Result};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
 const ROUND_TRIP: Duration = Duration::from_millis(60);
 
-fn remote(round_trip: Duration) -> Faulty {
-    let store = Faulty::new();
+fn remote(round_trip: Duration) -> FakeStore {
+    let store = FakeStore::new();
     store.delay_replies(round_trip);
     store
 }
 
 /// Runs each call in a task of its own. Also returns how long all have taken.
 async fn together<T: Send + 'static>(
-    store: &Faulty,
+    store: &FakeStore,
     calls: impl IntoIterator<Item = impl Future<Output = Result<T>> + Send + 'static>,
 ) -> (Vec<T>, Duration) {
     let (results, time) = store.timed(JoinSet::from_iter(calls).join_all()).await;
     (results.into_iter().map(Result::unwrap).collect(), time)
 }
 
-async fn hold(store: &Faulty, lock: &Lock, count: usize) -> Vec<LockGuard> {
+async fn hold(store: &FakeStore, lock: &Lock, count: usize) -> Vec<LockGuard> {
     together(store, (0..count).map(|_| lock.try_acquire())).await.0.into_iter().map(Option::unwrap).collect()
 }
 
-async fn holders(store: &Faulty) -> usize {
+async fn holders(store: &FakeStore) -> usize {
     store.healthy_client().inspect("a").await.unwrap().holders.len()
-}
-
-fn reader() -> Request {
-    Request::new(LockKey::new("a").unwrap()).with_mode(Mode::Shared)
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,48 +115,6 @@ async fn release_and_renewal_overtake_a_write_that_hangs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_reply_leaves_every_member_in_doubt() {
-    let store = remote(ROUND_TRIP);
-    let backend = store.new_client().backend().clone();
-    store.lose_replies(1..2);
-    let requests = [5, 1, 2, 3].map(|seconds| reader().with_op_timeout(seconds * SECOND));
-    let (tried, _) = store.timed(join_all(requests.iter().map(|request| backend.try_acquire(request)))).await;
-    assert!(tried[1..].iter().all(|tried| tried.as_ref().is_err_and(|error| error.effect() == Effect::Unknown)));
-    assert_eq!((store.writes(), holders(&store).await), (2, 4));
-}
-
-#[tokio::test(start_paused = true)]
-async fn cancelled_change_is_not_sent() {
-    let store = remote(ROUND_TRIP);
-    let backend = store.new_client().backend().clone();
-    let requests = [reader(), reader(), reader()];
-    let mut calls = join_all(requests.iter().map(|request| backend.acquire(request)));
-    assert!(poll_once(&mut calls).await.is_none());
-    requests[1].cancel().fire();
-    assert!(matches!(
-        store.timed(calls).await.0[..],
-        [Ok(Attempt::Acquired(_)), Ok(Attempt::Held(_)), Ok(Attempt::Acquired(_))]
-    ));
-    assert_eq!((store.requests(), holders(&store).await), (2, 2));
-}
-
-#[tokio::test(start_paused = true)]
-async fn round_goes_on_without_the_task_that_began_it() {
-    let store = remote(ROUND_TRIP);
-    let lock = store.new_client().lock("a").shared();
-    let mut calls = [lock.try_acquire(), lock.try_acquire(), lock.try_acquire()];
-    for call in &mut calls {
-        assert!(poll_once(call).await.is_none());
-    }
-    let [first, mut leader, member] = calls;
-    let _guard = store.timed(first).await;
-    assert!(poll_once(&mut leader).await.is_none());
-    let (guard, time) = store.timed(member).await;
-    assert!(guard.as_ref().unwrap().is_some());
-    assert_eq!((time, store.writes()), (ROUND_TRIP, 2));
-}
-
-#[tokio::test(start_paused = true)]
 async fn hundred_tasks_get_a_hundred_free_permits_within_ten_round_trips() {
     let store = remote(ROUND_TRIP);
     let lock = store.new_client().lock("a").permits(100).wait_at_most(3 * SECOND);
@@ -206,7 +159,7 @@ async fn readers_get_a_free_lock_together_without_a_local_window() {
 }
 
 /// Each scope has a request of its own, and only eight for one key go to the store at a time.
-async fn errors_of_a_hundred_scopes(store: &Faulty, lock: impl Fn(Lock) -> Lock) -> Vec<ErrorKind> {
+async fn errors_of_a_hundred_scopes(store: &FakeStore, lock: impl Fn(Lock) -> Lock) -> Vec<ErrorKind> {
     let locks = store.new_client();
     let wait = |_| locks.scope().acquire(lock(locks.lock("a")).wait_at_most(SECOND / 2));
     let (results, _) = store.timed(JoinSet::from_iter((0..100).map(wait)).join_all()).await;

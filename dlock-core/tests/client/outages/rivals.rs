@@ -1,15 +1,15 @@
 //! Another client keeps joining and leaving the queue, so the writes of a slow client meet conflicts (rules E6, E7 and E12).
 
 use super::assert_seconds;
-use super::store::Faulty;
+use crate::fake_store::FakeStore;
 use crate::support::SECOND;
 use dlock_core::{ErrorKind, Locks};
 use std::time::Duration;
 
 const ROUND_TRIP: Duration = Duration::from_millis(200);
 
-fn slow_store(hides_record: bool) -> Faulty {
-    let store = Faulty::new();
+fn slow_store(hides_record: bool) -> FakeStore {
+    let store = FakeStore::new();
     store.delay_replies(ROUND_TRIP);
     store.hide_record_in_conflicts(hides_record);
     store

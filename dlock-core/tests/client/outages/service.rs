@@ -1,7 +1,7 @@
 //! A service that runs through an outage.
 
-use super::events;
-use super::store::Faulty;
+use crate::events;
+use crate::fake_store::FakeStore;
 use crate::support::SECOND;
 use dlock_core::ErrorKind::Unavailable;
 use dlock_core::{Error, ErrorKind, Locks, LostCause, Result, StoreUrl};
@@ -23,7 +23,7 @@ async fn serve(locks: &Locks, name: &str, seconds: u32) -> Vec<Result<()>> {
 
 #[tokio::test(start_paused = true)]
 async fn service_with_short_limits_recovers_without_a_patient_call() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     let outage = async {
         locks.clock().sleep(3 * SECOND).await;
@@ -36,7 +36,7 @@ async fn service_with_short_limits_recovers_without_a_patient_call() {
 
 #[tokio::test(start_paused = true)]
 async fn outage_is_a_few_lines_in_the_log_besides_each_lost_lock() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     for outage in 0..2 {
         let holders: JoinSet<_> = (0..100).map(|key| locks.lock(format!("{outage}/{key}")).acquire()).collect();
@@ -54,7 +54,7 @@ async fn outage_is_a_few_lines_in_the_log_besides_each_lost_lock() {
 
 #[tokio::test(start_paused = true)]
 async fn key_that_fails_beside_healthy_ones_is_one_outage() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     let _bad = locks.lock("bad").acquire().await.unwrap();
     let _good = locks.lock("good").ttl(SECOND).acquire().await.unwrap();
@@ -67,7 +67,7 @@ async fn key_that_fails_beside_healthy_ones_is_one_outage() {
 #[tokio::test(start_paused = true)]
 async fn run_returns_after_max_hold_only_when_the_lock_is_free() {
     for call in ["lock", "all", "any", "scope"] {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let locks = store.new_client();
         let lock = locks.lock("a").max_hold(SECOND);
         let hang = async || {
@@ -91,7 +91,7 @@ async fn run_returns_after_max_hold_only_when_the_lock_is_free() {
 
 #[tokio::test]
 async fn refused_change_of_mode_names_a_way_that_works() -> Result<()> {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let old = store.new_client().lock("encoders").acquire().await?;
     let locks = store.new_client();
     let error = locks.lock("encoders").permits(2).acquire().await.unwrap_err();

@@ -1,7 +1,7 @@
 //! What each kind of call does in an outage, with the default settings.
 
-use super::store::Faulty;
 use super::{FOR_EVER, assert_seconds};
+use crate::fake_store::FakeStore;
 use crate::support::SECOND;
 use dlock_core::ErrorKind::Unavailable;
 use dlock_core::{Error, Job, JobOutcome, LostCause, Result};
@@ -12,7 +12,11 @@ use std::time::Duration;
 const OUTAGE: Duration = Duration::from_secs(15);
 const LIMIT: Duration = Duration::from_secs(60);
 
-async fn assert_fails<T: Debug>(store: &Faulty, call: impl Future<Output = Result<T>>, seconds: RangeInclusive<f64>) {
+async fn assert_fails<T: Debug>(
+    store: &FakeStore,
+    call: impl Future<Output = Result<T>>,
+    seconds: RangeInclusive<f64>,
+) {
     let (result, time) = store.timed(call).await;
     assert_eq!(result.unwrap_err().kind(), Unavailable);
     assert_seconds(time, seconds);
@@ -24,7 +28,7 @@ async fn run(job: Job) -> Result<bool> {
 
 #[tokio::test(start_paused = true)]
 async fn lock_that_is_not_queued_fails_within_op_timeout() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let lock = store.served_client().await.lock("a");
     store.fail(Unavailable, FOR_EVER);
     assert_fails(&store, lock.try_acquire(), 1.0..=5.1).await;
@@ -34,7 +38,7 @@ async fn lock_that_is_not_queued_fails_within_op_timeout() {
 
 #[tokio::test(start_paused = true)]
 async fn wait_through_outages_lets_only_a_lock_with_a_limit_go_on() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let lock = store.builder().wait_through_outages(true).build().unwrap().lock("a");
     store.fail(Unavailable, FOR_EVER);
     assert_fails(&store, lock.acquire(), 3.9..=5.1).await;
@@ -47,7 +51,7 @@ async fn wait_through_outages_lets_only_a_lock_with_a_limit_go_on() {
 #[tokio::test(start_paused = true)]
 async fn queued_lock_goes_on_for_outage_or_until_its_limit() {
     for (limit, seconds) in [(None, 28.9..=30.2), (Some(LIMIT), 58.9..=59.2)] {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let _holder = store.healthy_client().lock("a").acquire().await.unwrap();
         let lock = store.new_client().lock("a");
         let waiting = tokio::spawn(limit.into_iter().fold(lock, |lock, limit| lock.wait_at_most(limit)).acquire());
@@ -59,14 +63,14 @@ async fn queued_lock_goes_on_for_outage_or_until_its_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn job_that_does_not_wait_fails_within_op_timeout() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     store.fail(Unavailable, FOR_EVER);
     assert_fails(&store, run(store.new_client().job("a")), 1.0..=5.1).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn job_that_waits_goes_on_for_outage() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let job = store.new_client().job("a").wait();
     store.fail(Unavailable, FOR_EVER);
     assert_fails(&store, run(job.clone()), 29.0..=35.1).await;
@@ -76,7 +80,7 @@ async fn job_that_waits_goes_on_for_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn queued_job_does_not_get_outage_twice() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let _holder = store.healthy_client().lock("a").acquire().await.unwrap();
     let waiting = tokio::spawn(run(store.new_client().job("a").wait()));
     store.pass(SECOND).await;
@@ -86,7 +90,7 @@ async fn queued_job_does_not_get_outage_twice() {
 
 #[tokio::test(start_paused = true)]
 async fn job_that_has_waited_for_long_gets_outage_again() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let holder = store.healthy_client().lock("a").acquire().await.unwrap();
     store.fail(Unavailable, OUTAGE);
     let waiting = tokio::spawn(run(store.new_client().job("a").wait()));
@@ -98,7 +102,7 @@ async fn job_that_has_waited_for_long_gets_outage_again() {
 
 #[tokio::test(start_paused = true)]
 async fn job_with_a_limit_goes_on_until_that_limit() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let job = store.new_client().job("a").wait_at_most(LIMIT);
     store.fail(Unavailable, FOR_EVER);
     assert_fails(&store, run(job.clone()), 60.0..=60.2).await;
@@ -108,7 +112,7 @@ async fn job_with_a_limit_goes_on_until_that_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn spawned_job_and_campaign_outlast_every_outage() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     store.fail(Unavailable, 5 * LIMIT);
     let _spawned = locks.job("a").once_for("v1").spawn(async |_| Ok::<_, Error>(())).unwrap();
@@ -121,7 +125,7 @@ async fn spawned_job_and_campaign_outlast_every_outage() {
 
 #[tokio::test(start_paused = true)]
 async fn holder_keeps_its_lock_until_the_lease_ends() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let guard = store.new_client().lock("a").acquire().await.unwrap();
     store.fail(Unavailable, FOR_EVER);
     let (cause, time) = store.timed(guard.lost()).await;
@@ -131,7 +135,7 @@ async fn holder_keeps_its_lock_until_the_lease_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn success_fails_with_the_lease_and_is_recorded_in_the_background() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let job = store.new_client().job("a").once_for("v1");
     let JobOutcome::Ran(guard) = job.begin().await.unwrap() else { panic!("the job is due") };
     store.fail(Unavailable, 5 * LIMIT);
@@ -142,7 +146,7 @@ async fn success_fails_with_the_lease_and_is_recorded_in_the_background() {
 
 #[tokio::test(start_paused = true)]
 async fn release_fails_within_op_timeout_and_goes_on_in_the_background() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let guard = store.new_client().lock("a").acquire().await.unwrap();
     store.fail(Unavailable, OUTAGE);
     assert_fails(&store, guard.release(), 3.9..=5.1).await;
@@ -154,7 +158,7 @@ async fn release_fails_within_op_timeout_and_goes_on_in_the_background() {
 async fn call_that_waits_outlasts_one_unanswered_request() {
     for call in ["lock", "limit", "permit", "all", "any", "scope", "job"] {
         for lost in 0..4 {
-            let store = Faulty::new();
+            let store = FakeStore::new();
             let locks = store.new_client();
             store.lose_replies(lost..lost + 1);
             let waited = async {
@@ -176,7 +180,7 @@ async fn call_that_waits_outlasts_one_unanswered_request() {
 
 #[tokio::test(start_paused = true)]
 async fn silent_store_gets_a_second_request_only_from_a_call_with_time_left() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.served_client().await;
     store.lose_replies(0..1_000_000);
     assert_fails(&store, locks.lock("a").try_acquire(), 5.0..=5.1).await;

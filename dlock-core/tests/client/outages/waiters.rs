@@ -1,7 +1,7 @@
 //! Calls that wait for a lock while the store refuses.
 
-use super::store::Faulty;
 use super::{FOR_EVER, REFUSALS, assert_seconds};
+use crate::fake_store::FakeStore;
 use crate::support::{Hooked, SECOND, Step};
 use dlock_core::ErrorKind::{InvalidConfig, Unauthorized, Unavailable};
 use dlock_core::memory::Memory;
@@ -12,7 +12,7 @@ use std::time::Duration;
 #[tokio::test(start_paused = true)]
 async fn queued_waiter_keeps_its_place_through_each_short_refusal() {
     for kind in REFUSALS {
-        let store = Faulty::new();
+        let store = FakeStore::new();
         let holder = store.healthy_client().lock("a").acquire().await.unwrap();
         let first = tokio::spawn(store.builder().outage(SECOND).build().unwrap().lock("a").acquire());
         store.pass(SECOND).await;
@@ -29,7 +29,7 @@ async fn queued_waiter_keeps_its_place_through_each_short_refusal() {
 
 #[tokio::test(start_paused = true)]
 async fn revoked_right_ends_a_wait_and_its_client_soon() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let _holder = store.healthy_client().lock("a").acquire().await.unwrap();
     let locks = store.new_client();
     let waiting = tokio::spawn(locks.lock("a").wait_at_most(3_600 * SECOND).acquire());
@@ -43,7 +43,7 @@ async fn revoked_right_ends_a_wait_and_its_client_soon() {
 
 #[tokio::test(start_paused = true)]
 async fn waiting_calls_of_a_served_client_outlast_a_short_refusal() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.served_client().await;
     store.fail(Unauthorized, 2 * SECOND);
     assert!(store.timed(locks.lock("a").acquire()).await.0.unwrap().is_valid());
@@ -60,7 +60,7 @@ async fn waiting_calls_of_a_served_client_outlast_a_short_refusal() {
 
 #[tokio::test(start_paused = true)]
 async fn limit_ends_a_refused_wait_with_the_stores_error() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.served_client().await;
     store.fail(Unauthorized, FOR_EVER);
     let (refused, time) = store.timed(locks.lock("a").wait_at_most(SECOND).acquire()).await;
@@ -70,7 +70,7 @@ async fn limit_ends_a_refused_wait_with_the_stores_error() {
 
 #[tokio::test(start_paused = true)]
 async fn wrong_password_missing_table_and_single_attempts_fail_at_once() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let served = store.served_client().await;
     for (locks, kind) in [(store.new_client(), Unauthorized), (served.clone(), InvalidConfig)] {
         store.fail(kind, FOR_EVER);
@@ -85,7 +85,7 @@ async fn wrong_password_missing_table_and_single_attempts_fail_at_once() {
 
 #[tokio::test(start_paused = true)]
 async fn waiter_that_may_join_the_queue_but_not_watch_it_gives_up() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let mut backend = Hooked::new(|step, _| {
         Box::pin(async move {
             tokio::task::yield_now().await;
@@ -101,7 +101,7 @@ async fn waiter_that_may_join_the_queue_but_not_watch_it_gives_up() {
 
 #[tokio::test(start_paused = true)]
 async fn adopter_without_the_right_to_the_steps_is_not_delayed() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.served_client().await;
     let ticket = locks.lock("a").acquire().await.unwrap().into_ticket(600 * SECOND).await.unwrap();
     store.fail_keys("/dlock-steps", Unauthorized, FOR_EVER);
@@ -111,7 +111,7 @@ async fn adopter_without_the_right_to_the_steps_is_not_delayed() {
 
 #[tokio::test(start_paused = true)]
 async fn one_refusal_does_not_let_an_adopter_skip_the_steps() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let refusals = std::sync::atomic::AtomicUsize::new(0);
     let mut backend = Hooked::new(move |step, _| {
         let is_refused = step == Step::Acquire && refusals.fetch_add(1, std::sync::atomic::Ordering::SeqCst) == 0;
@@ -130,7 +130,7 @@ async fn one_refusal_does_not_let_an_adopter_skip_the_steps() {
 
 #[tokio::test(start_paused = true)]
 async fn all_waits_through_the_outage_of_a_later_key() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.builder().wait_through_outages(true).build().unwrap();
     store.fail_keys("b", Unavailable, 10 * SECOND);
     let (guard, time) = store.timed(locks.all(["a", "b", "c"]).wait_at_most(60 * SECOND).acquire()).await;
@@ -140,7 +140,7 @@ async fn all_waits_through_the_outage_of_a_later_key() {
 
 #[tokio::test(start_paused = true)]
 async fn all_keeps_its_limit_if_a_later_key_gets_no_answer() {
-    let store = Faulty::new();
+    let store = FakeStore::new();
     let locks = store.new_client();
     store.lose_replies(1..2);
     let (guard, time) = store.timed(locks.all(["a", "b", "c"]).wait_at_most(SECOND / 2).acquire()).await;

@@ -1,4 +1,5 @@
-//! Collects the events that the library logs on this thread, from the level `INFO` up.
+//! Collects the events that the library logs on this thread, from the level `INFO` up. All tests of core use it.
+#![allow(dead_code, reason = "each test program uses a part of it")]
 
 use std::cell::RefCell;
 use std::fmt::{Debug, Write};

@@ -1,33 +1,83 @@
-//! [`Faulty`]: a memory store on a manual clock, which fails all requests for a time, answers slowly, or leaves requests unanswered.
+//! [`FakeStore`]: a memory store behind a simulated network. It counts requests, delays them, and lets them fail.
 
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
 use dlock_core::memory::{Memory, MemoryStore};
-use dlock_core::record::{Change, ClockReading, RecordBackend, RecordStore, Snapshot, SwapOutcome};
+use dlock_core::record::gate::Gates;
+use dlock_core::record::{
+    Change, ClockReading, MAX_QUEUE, Record, RecordBackend, RecordStore, Snapshot, StoreTime, SwapOutcome,
+};
 use dlock_core::{
     Capabilities, Clock, Effect, Error, ErrorKind, HolderId, LockKey, Locks, LocksBuilder, Moment, Result,
-    WaiterNotifier,
+    WaiterNotifier, Wake,
 };
 use futures_core::stream::BoxStream;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+/// Clones share their counters and faults.
 #[derive(Clone, Debug)]
-pub(crate) struct Faulty {
+pub(crate) struct FakeStore {
     memory: Memory,
+    profile: Profile,
     state: Arc<Mutex<State>>,
+    server: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// What kind of store a [`FakeStore`] is.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Profile {
+    /// How long a request travels to the store.
+    pub(crate) request_time: Duration,
+    /// How much longer a write takes than a read.
+    pub(crate) write_time: Duration,
+    /// The server serves one request after another, and takes this time for each.
+    pub(crate) service_time: Duration,
+    /// If this is set, nobody notifies the waiters.
+    pub(crate) poll_interval: Option<Duration>,
+    pub(crate) time: Time,
+    pub(crate) rival: Rival,
+    pub(crate) max_queue: Option<usize>,
+    pub(crate) charges_by_size: bool,
+    pub(crate) gates: Option<Arc<dyn FakeGates>>,
+}
+
+pub(crate) trait FakeGates: Gates<u64> + std::fmt::Debug {}
+
+/// How a client learns the store's time.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) enum Time {
+    #[default]
+    OfThisMachine,
+    OnlyInReads,
+    /// Replies to writes have the exact time, and those to reads are this old.
+    LagsInReads(Duration),
+}
+
+/// What defeats each write.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) enum Rival {
+    #[default]
+    None,
+    /// The record gets a new exclusive token just before, as if the lock had changed hands.
+    NewHolder,
+    /// The store reports a conflict, although the record is unchanged.
+    Phantom,
 }
 
 #[derive(Debug, Default)]
 struct State {
     fault: Option<Fault>,
     requests: usize,
+    reads: usize,
     writes: usize,
+    conflicts: usize,
     /// How long each reply takes.
     delay: Duration,
     /// The numbers of the requests that the store carries out, but never answers.
     unanswered: Range<usize>,
+    breaks_next_write: bool,
     hides_record_in_conflicts: bool,
 }
 
@@ -40,9 +90,14 @@ struct Fault {
     spares_locks: bool,
 }
 
-impl Faulty {
+impl FakeStore {
+    /// An empty store on a manual clock.
     pub(crate) fn new() -> Self {
-        Self { memory: Memory::with_clock(Clock::manual()), state: Arc::default() }
+        Self::over(&Memory::with_clock(Clock::manual()), Profile::default())
+    }
+
+    pub(crate) fn over(memory: &Memory, profile: Profile) -> Self {
+        Self { memory: memory.clone(), profile, state: Arc::default(), server: Arc::default() }
     }
 
     pub(crate) fn builder(&self) -> LocksBuilder {
@@ -90,8 +145,29 @@ impl Faulty {
         state.unanswered = state.requests + 1 + numbers.start..state.requests + 1 + numbers.end;
     }
 
+    /// The store carries out the next write, but its connection breaks before the reply.
+    pub(crate) fn break_next_write(&self) {
+        self.state.lock().unwrap().breaks_next_write = true;
+    }
+
     pub(crate) fn hide_record_in_conflicts(&self, hides: bool) {
         self.state.lock().unwrap().hides_record_in_conflicts = hides;
+    }
+
+    /// Brings a request to the store.
+    async fn travel(&self, time: Duration) {
+        self.clock().sleep(time).await;
+        if !self.profile.service_time.is_zero() {
+            let _turn = self.server.lock().await;
+            self.clock().sleep(self.profile.service_time).await;
+        }
+    }
+
+    /// The wall clock follows the simulated clock too.
+    fn reading(&self, age: Duration) -> Option<ClockReading> {
+        let reading = self.memory.store().read_clock()?;
+        let at = StoreTime(reading.at.0 - u64::try_from(age.as_micros()).unwrap());
+        Some(ClockReading { at, unix_micros: at.0, ..reading })
     }
 
     /// Delivers the reply to the newest request.
@@ -114,6 +190,14 @@ impl Faulty {
     /// The attempts to write a lock's record.
     pub(crate) fn writes(&self) -> usize {
         self.state.lock().unwrap().writes
+    }
+
+    pub(crate) fn reads(&self) -> usize {
+        self.state.lock().unwrap().reads
+    }
+
+    pub(crate) fn conflicts(&self) -> usize {
+        self.state.lock().unwrap().conflicts
     }
 
     /// Runs a future, and advances the clock whenever no task can go on. Also returns the time that has passed. tokio's time must be
@@ -156,7 +240,7 @@ impl Faulty {
 }
 
 #[async_trait]
-impl RecordStore for Faulty {
+impl RecordStore for FakeStore {
     type Version = u64;
 
     fn name(&self) -> &'static str {
@@ -164,7 +248,8 @@ impl RecordStore for Faulty {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Memory::CAPABILITIES
+        let wake = self.profile.poll_interval.map_or(Wake::Event, Wake::Poll);
+        Capabilities { wake, ..Memory::CAPABILITIES }
     }
 
     fn clock(&self) -> Clock {
@@ -172,11 +257,31 @@ impl RecordStore for Faulty {
     }
 
     fn read_clock(&self) -> Option<ClockReading> {
-        self.memory.store().read_clock()
+        match self.profile.time {
+            Time::OfThisMachine if self.profile.poll_interval.is_some() => self.reading(Duration::ZERO),
+            Time::OfThisMachine => self.memory.store().read_clock(),
+            Time::OnlyInReads | Time::LagsInReads(_) => None,
+        }
+    }
+
+    fn read_times_may_lag(&self) -> bool {
+        matches!(self.profile.time, Time::LagsInReads(_))
+    }
+
+    fn max_queue(&self) -> usize {
+        self.profile.max_queue.unwrap_or(MAX_QUEUE)
+    }
+
+    fn charges_by_size(&self) -> bool {
+        self.profile.charges_by_size
     }
 
     fn notifier(&self) -> WaiterNotifier {
-        self.memory.store().notifier()
+        if self.profile.poll_interval.is_some() { WaiterNotifier::default() } else { self.memory.store().notifier() }
+    }
+
+    fn gates(&self) -> Option<&dyn Gates<u64>> {
+        Some(self.profile.gates.as_deref()?)
     }
 
     fn notes(&self) -> Option<&dyn NoteStore> {
@@ -184,22 +289,49 @@ impl RecordStore for Faulty {
     }
 
     async fn read(&self, key: &LockKey, answer_by: Moment) -> Result<Snapshot<u64>> {
-        self.reply(self.reach_lock(key)?.read(key, answer_by).await, answer_by).await
+        self.state.lock().unwrap().reads += 1;
+        self.travel(self.profile.request_time).await;
+        let snapshot = self.reach_lock(key)?.read(key, answer_by).await;
+        let reading = match self.profile.time {
+            Time::OfThisMachine => None,
+            Time::OnlyInReads => self.memory.store().read_clock(),
+            Time::LagsInReads(lag) => self.reading(lag),
+        };
+        self.reply(snapshot.map(|snapshot| Snapshot { reading, ..snapshot }), answer_by).await
     }
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         self.state.lock().unwrap().writes += 1;
-        let outcome = match self.reach_lock(&change.key)?.swap(change).await? {
-            SwapOutcome::Conflict(_) if self.state.lock().unwrap().hides_record_in_conflicts => {
-                SwapOutcome::Conflict(None)
+        self.travel(self.profile.request_time + self.profile.write_time).await;
+        let store = self.reach_lock(&change.key)?;
+        if self.profile.rival == Rival::NewHolder {
+            let token = self.conflicts() as u64 + 1;
+            let record = Record { last_token: token, last_exclusive: token, ..Record::default() };
+            store.put_bytes(&change.key, record.encode().as_bytes());
+        }
+        let is_refused = self.profile.rival == Rival::Phantom;
+        let mut outcome = if is_refused { SwapOutcome::Conflict(None) } else { store.swap(change).await? };
+        {
+            let mut state = self.state.lock().unwrap();
+            match &mut outcome {
+                SwapOutcome::Written { reading, .. } if self.read_times_may_lag() => {
+                    *reading = self.reading(Duration::ZERO);
+                }
+                SwapOutcome::Conflict(present) => {
+                    state.conflicts += 1;
+                    present.take_if(|_| state.hides_record_in_conflicts);
+                }
+                SwapOutcome::Written { .. } | SwapOutcome::Throttled(_) => {}
             }
-            outcome => outcome,
-        };
+            if std::mem::take(&mut state.breaks_next_write) {
+                return Err(Error::new(ErrorKind::Unavailable, "the reply was lost").with_effect(Effect::Unknown));
+            }
+        }
         self.reply(Ok(outcome), change.answer_by).await
     }
 
     async fn wait_for_change(&self, _: &LockKey, _: &HolderId, _: Option<&u64>, at_most: Duration) -> Result<()> {
-        self.clock().sleep(at_most).await;
+        self.clock().sleep(self.profile.poll_interval.unwrap_or(at_most)).await;
         Ok(())
     }
 
@@ -209,7 +341,7 @@ impl RecordStore for Faulty {
 }
 
 #[async_trait]
-impl NoteStore for Faulty {
+impl NoteStore for FakeStore {
     async fn read_note(&self, name: &LockKey) -> Result<Option<Note>> {
         self.reply(self.reach(name)?.read_note(name).await, Moment::MAX).await
     }
