@@ -72,6 +72,10 @@ pub mod __private {
     pub use crate::flow::throttling::retry_after;
     pub use crate::jobs::crontab::{Gate, LineOptions, OpenTime, Retired, crontab_line, open_time, reinstate, retire};
     pub use crate::jobs::overlap::record_result;
+    pub use crate::record::edit::Edit;
+    pub use crate::record::writer::{
+        Cause, Committed, Environment, Failure, SendOptions, Step, StoreCall, StoreReply, Submission, Swap, Writer,
+    };
     pub use crate::time::once_a_minute::OnceAMinute;
     pub use crate::types::job_run::{JobState, JobStatus, open_failure, status, stored_schedule};
     pub use crate::types::overlap::ONLY_STARTED;

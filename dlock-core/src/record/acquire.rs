@@ -1,12 +1,13 @@
 //! How a request gets a lock from a record: it tries once, or joins the queue and reads the record until it is a holder.
 
 use super::backend::{RecordBackend, lock_info};
+use super::commit::crowded;
+use super::edit::MIN_QUEUE;
 use super::entrance::{Entrance, PassedGate, Taken, time_to_keep};
 use super::gate::Then;
 use super::planner::{QueueSpeed, refresh_interval};
-use super::retry::ChangeKind;
-use super::update::{Update, Updated, crowded};
-use super::{AcquireKind, AcquireOutcome, Entry, ExpiryView, MAX_ENTRIES, Record, RecordStore, time_to_next_read};
+use super::writer::{Committed, Submission};
+use super::{AcquireKind, AcquireOutcome, Edit, Entry, MAX_ENTRIES, RecordStore, time_to_next_read};
 use crate::backend::lease::queue_ttl;
 use crate::flow::limiter::{Class, Slot};
 use crate::{Attempt, Error, ErrorKind, Lease, LockInfo, Mode, Moment, Request, Result, Subscription};
@@ -30,7 +31,7 @@ enum EntryState {
 
 impl<S: RecordStore> RecordBackend<S> {
     pub(super) async fn try_once(&self, request: &Request) -> Result<Attempt> {
-        let Updated { answer, snapshot, view, sent, .. } =
+        let Committed { answer, snapshot, view, sent, .. } =
             self.request(request, AcquireKind::Try, EntryState::Unconfirmed, None, 0).await?.ok_or_else(crowded)?;
         Ok(match answer {
             AcquireOutcome::Granted(holder) => {
@@ -44,9 +45,6 @@ impl<S: RecordStore> RecordBackend<S> {
     pub(super) async fn wait_in_queue(&self, request: &Request) -> Result<Attempt> {
         let mut kind = if request.was_queued() { AcquireKind::Refresh } else { AcquireKind::Enqueue };
         let held = || Attempt::Held(request.last_seen().unwrap_or_else(|| LockInfo::free(request.key().clone())));
-        if self.0.pauses_for_holder(request.key()) {
-            request.report_outrun();
-        }
         let entrance = Box::pin(self.0.enter(request)).await?;
         let mut standing = EntryState::Unconfirmed;
         let mut gate = match entrance {
@@ -99,7 +97,7 @@ impl<S: RecordStore> RecordBackend<S> {
                     continue;
                 }
                 AcquireOutcome::Queued => {
-                    // A round applies removals first, so its record still has the holder that the refresh has found.
+                    // A group applies removals first, so its record still has the holder that the refresh has found.
                     if let Some(holder) = updated.snapshot.record.holder(&request.holder()) {
                         if let EntryState::RefreshedAt(sent) = standing {
                             let taken = Taken { holder: holder.clone(), sent, ttl: queue_ttl(request.ttl().get()) };
@@ -151,7 +149,7 @@ impl<S: RecordStore> RecordBackend<S> {
             }
         }
         if request.was_queued() {
-            self.remove(request.key(), &request.holder(), request.op_timeout(), ChangeKind::Remove).await?;
+            self.0.edit(request.key(), Edit::Remove(request.holder()), request.op_timeout()).await?;
         }
         Ok(held())
     }
@@ -167,41 +165,25 @@ impl<S: RecordStore> RecordBackend<S> {
         standing: EntryState,
         gate: Option<&PassedGate<S>>,
         grants: usize,
-    ) -> Result<Option<Updated<AcquireOutcome, S::Version>>> {
-        let entry = Entry::of(request, self.0.store.origin());
-        let purpose = match standing {
-            // The whole queue waits for this write, so it must not pause like that of a waiter (rule E7).
-            EntryState::Granted => ChangeKind::Renew(entry.ttl()),
-            _ => ChangeKind::Acquire(entry.ttl()),
+    ) -> Result<Option<Committed<S::Version>>> {
+        let store = &self.0.store;
+        let entry = Entry::of(request, store.origin());
+        // Other stores than remote ones are so fast that extra tokens would run ahead of the clock (rule T2).
+        let gets_more = entry.mode == Mode::Exclusive && store.read_clock().is_none();
+        let tokens_if_held = if gets_more { entry.tokens.max(MIN_TOKENS_WHEN_QUEUED) } else { entry.tokens };
+        // Where size costs money, a waiter stays out of a long queue. But not for ever, if the lock is busy (rule E7).
+        let is_thrifty = store.charges_by_size() && grants < MIN_QUEUE;
+        let max_queue = if is_thrifty { store.max_queue().min(MIN_QUEUE) } else { store.max_queue() };
+        let edit = match standing {
+            EntryState::Granted => Edit::Extend(entry),
+            _ => Edit::Acquire { entry, kind, tokens_if_held, max_queue },
         };
-        let answer_by = self.0.clock.now() + request.op_timeout();
-        let refresh_interval = queue_ttl(entry.ttl()) / 3;
-        let updater = self.0.clone();
-        let acquire = move |record: &mut Record, view: &ExpiryView| {
-            // The writes of other waiters could defeat this one until the unused lease has expired (rule E6).
-            if kind == AcquireKind::Refresh
-                && standing != EntryState::Granted
-                && record.holder(&entry.id).is_some_and(|holder| !view.is_expired(&entry.id, holder.expires))
-            {
-                return AcquireOutcome::Queued;
-            }
-            // `Try` does not create a queue entry, but still refreshes an existing one.
-            let is_full =
-                kind == AcquireKind::Enqueue && record.queue.len() >= updater.max_queue(refresh_interval, grants);
-            let mut entry = entry.clone();
-            let must_wait = record.holders.iter().any(|holder| holder.entry.id != entry.id);
-            // Only remote stores get extra tokens. Other stores are so fast that the tokens would run ahead of the clock (rule T2).
-            let is_remote = || updater.store.read_clock().is_none();
-            if must_wait && entry.mode == Mode::Exclusive && is_remote() {
-                entry.tokens = entry.tokens.max(MIN_TOKENS_WHEN_QUEUED);
-            }
-            record.acquire(entry, if is_full { AcquireKind::Try } else { kind }, view)
+        let mut submission = Submission::new(edit, self.0.clock.now() + request.op_timeout());
+        submission.options.is_bulk = request.is_bulk && standing != EntryState::Granted;
+        let gate = gate.map(|gate| (gate.clone(), Then::Keep));
+        let Some(updated) = self.0.commit(request.key(), submission, gate, Some(request)).await? else {
+            return Ok(None);
         };
-        let mut update = Update::new(&self.0, request.key(), purpose, answer_by);
-        update.terms.is_bulk = request.is_bulk && standing != EntryState::Granted;
-        update.gate = gate.map(|gate| (&**gate, Then::Keep));
-        update.acquisition = Some(request);
-        let Some(updated) = update.run(acquire).await? else { return Ok(None) };
         match updated.answer {
             AcquireOutcome::ModeConflict(other) => Err(request.mode_conflict(other)),
             AcquireOutcome::Held if updated.snapshot.record.is_full_for(request.mode()) => {
@@ -234,13 +216,13 @@ impl<S: RecordStore> RecordBackend<S> {
         &self,
         request: &Request,
         subscription: &Subscription,
-        queued: Updated<AcquireOutcome, S::Version>,
+        queued: Committed<S::Version>,
         speed: &mut QueueSpeed,
     ) -> Result<Option<Taken>> {
         let updater = &self.0;
         let key = request.key();
         let id = request.holder();
-        let Updated { snapshot, mut view, sent: refreshed, .. } = queued;
+        let Committed { snapshot, mut view, sent: refreshed, .. } = queued;
         let mut snapshot = Arc::unwrap_or_clone(snapshot);
         let ttl = queue_ttl(request.ttl().get());
         let taken = loop {
@@ -271,7 +253,7 @@ impl<S: RecordStore> RecordBackend<S> {
                 break Some(Taken { holder: holder.clone(), sent: refreshed, ttl });
             }
         };
-        updater.cache(key, snapshot);
+        updater.record(key).remember(snapshot);
         Ok(taken)
     }
 }

@@ -2,11 +2,9 @@
 
 use super::entrance::PassedGate;
 use super::gate::LONGEST_HOLD;
-use super::lease::{RecordLease, UnreleasedLease};
-use super::retry::ChangeKind;
-use super::update::{Transition, removal};
+use super::lease::{RecordLease, UnreleasedLease, transfer};
 use super::updater::RecordUpdater;
-use super::{Entry, ExpiryView, Holder, RecordStore, Snapshot};
+use super::{AcquireOutcome, Edit, Entry, ExpiryView, Holder, RecordStore, Snapshot};
 use crate::backend::{NoteStore, Parked};
 use crate::types::op_timeout::OP_TIMEOUT;
 use crate::{
@@ -49,9 +47,8 @@ impl<S: RecordStore> RecordBackend<S> {
         ttl: Duration,
         gate: Option<PassedGate<S>>,
     ) -> Arc<dyn Lease> {
-        let since = self.0.clock.now();
         if let Some(gate) = &gate {
-            gate.keep_until(since + LONGEST_HOLD);
+            gate.keep_until(self.0.clock.now() + LONGEST_HOLD);
         }
         let deadline = Deadline::new(self.0.valid_until(holder, sent, ttl));
         self.0.notifier.add_holder(&holder.entry.id, &deadline);
@@ -64,19 +61,8 @@ impl<S: RecordStore> RecordBackend<S> {
             deadline,
             op_timeout: request.op_timeout(),
             state: Arc::default(),
-            hold: Mutex::new(Some(UnreleasedLease { since, gate, _counted: self.0.leases.clone() })),
+            hold: Mutex::new(Some(UnreleasedLease { gate, _counted: self.0.leases.clone() })),
         })
-    }
-
-    pub(super) async fn remove(
-        &self,
-        key: &LockKey,
-        id: &HolderId,
-        op_timeout: Duration,
-        purpose: ChangeKind,
-    ) -> Result<bool> {
-        let answer_by = self.0.clock.now() + op_timeout;
-        Ok(self.0.update(key, purpose, answer_by, removal(id.clone())).await?.answer)
     }
 
     fn info(&self, key: &LockKey, mut snapshot: Snapshot<S::Version>) -> Result<LockInfo> {
@@ -85,15 +71,16 @@ impl<S: RecordStore> RecordBackend<S> {
         Ok(lock_info(key, &snapshot, &view))
     }
 
-    /// Gives a parked lock a new time. `change` returns whether the record has that lock.
-    async fn change_parked(&self, request: &Request, parked: &Parked, change: impl Transition<bool>) -> Result<bool> {
-        let answer_by = self.0.clock.now() + request.op_timeout();
-        let refuses_late_ticket = request.refuses_late_ticket;
-        let id = parked.holder.clone();
-        let change = move |record: &mut super::Record, view: &ExpiryView| {
-            !(refuses_late_ticket && record.is_late(&id, view)) && change(record, view)
+    /// Gives a parked lock a new time. Returns whether the record has that lock.
+    async fn prolong_parked(&self, request: &Request, parked: &Parked, at_least: bool) -> Result<bool> {
+        let edit = Edit::Prolong {
+            id: parked.holder.clone(),
+            ttl_ms: request.ttl().as_millis(),
+            origin: self.0.store.parked_origin(),
+            at_least,
+            refuses_late: request.refuses_late_ticket,
         };
-        Ok(self.0.update(request.key(), ChangeKind::Renew(request.ttl().get()), answer_by, change).await?.answer)
+        Ok(self.0.edit(request.key(), edit, request.op_timeout()).await?.answer != AcquireOutcome::NotFound)
     }
 }
 
@@ -120,7 +107,7 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn withdraw(&self, request: &Request) -> Result<()> {
-        self.remove(request.key(), &request.holder(), request.op_timeout(), ChangeKind::Withdraw).await.map(drop)
+        self.0.edit(request.key(), Edit::Withdraw(request.holder()), request.op_timeout()).await.map(drop)
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
@@ -143,7 +130,8 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn break_lock(&self, key: &LockKey, holder: &HolderId) -> Result<bool> {
-        let is_removed = self.remove(key, holder, OP_TIMEOUT, ChangeKind::Remove).await?;
+        let is_removed =
+            self.0.edit(key, Edit::Remove(holder.clone()), OP_TIMEOUT).await?.answer != AcquireOutcome::NotFound;
         if is_removed {
             self.0.notifier.revoke(holder, self.0.clock.now());
         }
@@ -164,28 +152,16 @@ impl<S: RecordStore> LockBackend for RecordBackend<S> {
     }
 
     async fn adopt(&self, request: &Request, parked: &Parked) -> Result<Option<Arc<dyn Lease>>> {
-        let adopted = self.0.transfer(&parked.holder, request, self.0.store.origin()).await?;
+        let adopted = transfer(&self.0, &parked.holder, request, self.0.store.origin()).await?;
         Ok(adopted.map(|(holder, sent)| self.lease(request, &holder, sent, holder.entry.ttl(), None)))
     }
 
     async fn prolong(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        let id = parked.holder.clone();
-        let ttl_ms = request.ttl().as_millis();
-        let origin = self.0.store.parked_origin();
-        self.change_parked(request, parked, move |record: &mut super::Record, view: &ExpiryView| {
-            record.prolong(&id, ttl_ms, origin.clone(), view).is_some()
-        })
-        .await
+        self.prolong_parked(request, parked, false).await
     }
 
     async fn prolong_at_least(&self, request: &Request, parked: &Parked) -> Result<bool> {
-        let id = parked.holder.clone();
-        let ttl_ms = request.ttl().as_millis();
-        let origin = self.0.store.parked_origin();
-        self.change_parked(request, parked, move |record: &mut super::Record, view: &ExpiryView| {
-            record.prolong_at_least(&id, ttl_ms, origin.clone(), view)
-        })
-        .await
+        self.prolong_parked(request, parked, true).await
     }
 
     async fn diagnose(&self) -> Result<crate::Diagnosis> {

@@ -2,14 +2,11 @@
 
 use super::backend::lock_info;
 use super::gate::{Entered, Gate, Gates, LONGEST_HOLD, Take, Visit};
-use super::retry::ChangeKind;
-use super::update::removal;
 use super::updater::RecordUpdater;
-use super::writer::Patience;
-use super::{Entry, ExpiryView, Holder, MAX_TOKEN_LEAD, Record, RecordStore, Snapshot};
+use super::{Edit, Entry, ExpiryView, Holder, MAX_TOKEN_LEAD, Record, RecordStore, Snapshot};
 use crate::backend::lease::queue_ttl;
 use crate::flow::batcher::Batching;
-use crate::{Effect, Mode, Moment, Request, Result, drift};
+use crate::{Effect, Mode, Moment, Request, Result, drift, locked};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +15,7 @@ const WAIT_FACTOR: u32 = 3;
 /// Enough for a thousand clients with the longest holds.
 const LONGEST_WAIT: Duration = Duration::from_secs(200);
 
-pub(super) type PassedGate<S> = Box<dyn Gate<<S as RecordStore>::Version>>;
+pub(super) type PassedGate<S> = Arc<dyn Gate<<S as RecordStore>::Version>>;
 
 /// Where an acquisition stands after the gate.
 pub(super) enum Entrance<S: RecordStore> {
@@ -103,23 +100,16 @@ impl<S: RecordStore> RecordUpdater<S> {
     ) -> Result<Visited<S>> {
         let key = request.key();
         let ttl = request.ttl().get();
-        let from = self.clock.now();
-        let answer_by = from + request.op_timeout();
-        let mut turn = self
-            .writers
-            .of(key)
-            .0
-            .turn(Patience { from, answer_by, round_trip: self.round_trip(), renews_after: None })
-            .await;
-        // A take may change the record.
-        turn.known = None;
+        let answer_by = self.clock.now() + request.op_timeout();
+        let cached = self.record(key);
+        self.wait_for_turn(&cached, request, answer_by).await;
         if !self.knows_time(ttl) {
             let snapshot = self.read(key, answer_by).await?;
             self.view(key, &snapshot)?;
-            self.cache(key, snapshot);
+            cached.remember(snapshot);
         }
         let visit = Visit { key: key.clone(), wait: Duration::ZERO, answer_by, has_leases: false };
-        let last_wait = self.last_wait(key);
+        let last_wait = *locked(&cached.last_wait);
         let first_gate = last_wait.and(Some(gates));
         let Some(mut reply) = self.take(first_gate, request, &visit, request.tokens(), ttl).await? else {
             return Ok(Visited::Entered(Entrance::Record(None)));
@@ -133,7 +123,6 @@ impl<S: RecordStore> RecordUpdater<S> {
             let again = self.take(Some(gates), request, &visit, request.tokens(), ttl).await?;
             reply = again.unwrap_or(reply);
         }
-        drop(turn);
         self.record_round_trip(reply.sent);
         let record = &reply.entered.snapshot.record;
         let usual = patience(record, &reply.view, queue_ttl(ttl));
@@ -146,7 +135,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         };
         let is_closed = reply.entered.is_closed;
         let is_contended = record.holder(&request.holder()).is_none() && (is_closed || !record.is_idle());
-        self.set_last_wait(key, is_contended.then_some(Duration::ZERO));
+        *locked(&cached.last_wait) = is_contended.then_some(Duration::ZERO);
         if is_contended && is_closed && !wait.is_zero() {
             request.report_waiting(lock_info(key, &reply.entered.snapshot, &reply.view));
             if request.cancel().is_fired() {
@@ -163,7 +152,7 @@ impl<S: RecordStore> RecordUpdater<S> {
             };
             let took = self.clock.now().since(began);
             if waited.as_ref().is_some_and(|reply| reply.entered.gate.is_some()) {
-                self.set_last_wait(key, Some(took));
+                *locked(&cached.last_wait) = Some(took);
             } else if took + drift(wait) >= wait {
                 return Ok(Visited::InVain(wait));
             }
@@ -172,7 +161,12 @@ impl<S: RecordStore> RecordUpdater<S> {
         }
         let GateReply { entered: Entered { gate, snapshot, .. }, sent, ttl, .. } = reply;
         let holder = snapshot.record.holder(&request.holder()).cloned();
-        self.cache(key, snapshot);
+        if holder.is_some() && !is_contended {
+            self.count_take(&cached, snapshot, sent);
+        } else {
+            cached.remember(snapshot);
+        }
+        let gate = gate.map(Arc::from);
         Ok(Visited::Entered(match holder {
             Some(holder) => Entrance::Taken(Taken { holder, sent, ttl }, gate),
             None => Entrance::Record(gate),
@@ -206,8 +200,7 @@ impl<S: RecordStore> RecordUpdater<S> {
 
     /// The request may still wait in the store. A write without the gate stops it (rule G2).
     async fn leave(self: &Arc<Self>, request: &Request) -> Result<Entrance<S>> {
-        let answer_by = self.clock.now() + request.op_timeout();
-        let left = self.update(request.key(), ChangeKind::Withdraw, answer_by, removal(request.holder()));
+        let left = self.edit(request.key(), Edit::Withdraw(request.holder()), request.op_timeout());
         left.await.map(|_| Entrance::Cancelled).map_err(|error| error.with_effect(Effect::Unknown))
     }
 }

@@ -1,14 +1,15 @@
 //! [`RecordLease`]: a held lock.
 
+use super::commit::crowded;
 use super::entrance::PassedGate;
 use super::gate::Then;
-use super::retry::ChangeKind;
-use super::update::{Update, crowded, removal};
 use super::updater::RecordUpdater;
-use super::{ExpiryView, Holder, Record, RecordStore};
+use super::writer::Submission;
+use super::{AcquireOutcome, Edit, Entry, Holder, RecordStore};
 use crate::backend::Parked;
 use crate::backend::lease::queue_ttl;
 use crate::backend::lease::{renew_by, slowest_reply};
+use crate::flow::batcher::yield_once;
 use crate::types::mutex::locked;
 use crate::types::op_timeout::OP_TIMEOUT;
 use crate::{Deadline, FencingToken, HolderId, Lease, LockKey, Moment, Release, ReleaseState, Request, Result};
@@ -40,7 +41,6 @@ pub(super) struct RecordLease<S: RecordStore> {
 
 /// What the first attempt to release a lease needs.
 pub(super) struct UnreleasedLease<S: RecordStore> {
-    pub(super) since: Moment,
     pub(super) gate: Option<PassedGate<S>>,
     pub(super) _counted: Arc<()>,
 }
@@ -58,13 +58,13 @@ impl<S: RecordStore> RecordLease<S> {
         let slowest_reply = slowest_reply(ttl, self.op_timeout).max(answer_by.since(now));
         // A batch counts as hanging when a first attempt would end (rule K1).
         let hangs_after = (ttl / 9 * 2).min(self.op_timeout).min(OP_TIMEOUT).min(before.since(now) / 2);
-        let id = self.holder();
-        let renew = move |record: &mut Record, view: &ExpiryView| record.renew(&id, view);
+        let renew = Edit::Renew { id: self.holder(), ttl };
         async move {
             let last = before.min(updater.clock.now() + slowest_reply.saturating_mul(REQUESTS_PER_RENEWAL));
-            let mut update = Update::new(&updater, &key, ChangeKind::Renew(ttl), answer_by.max(last));
-            update.terms.slowest_reply = slowest_reply;
-            update.terms.batch_hangs_after = hangs_after;
+            let mut renew = Submission::new(renew, answer_by.max(last));
+            renew.options.slowest_reply = slowest_reply;
+            renew.options.batch_hangs_after = hangs_after;
+            renew.overtakes_after = updater.batches.renewals.hangs_at(hangs_after);
             let is_renewed_by_another_attempt = async {
                 deadline.moved(before).await;
                 deadline.at() > before.max(updater.clock.now())
@@ -73,12 +73,14 @@ impl<S: RecordStore> RecordLease<S> {
                 biased;
                 // On a slow store, a further request would only be in the way of the next renewal.
                 true = is_renewed_by_another_attempt => return Ok(()),
-                renewed = update.run(renew) => renewed?.ok_or_else(crowded)?,
+                renewed = updater.commit(&key, renew, None, None) => renewed?.ok_or_else(crowded)?,
             };
             let now = updater.clock.now();
             let is_extended = match renewed.answer {
-                Some(holder) => deadline.extend(now, updater.valid_until(&holder, renewed.sent, ttl)),
-                None => {
+                AcquireOutcome::Granted(holder) => {
+                    deadline.extend(now, updater.valid_until(&holder, renewed.sent, ttl))
+                }
+                _ => {
                     // Once the holder has started releasing the lock, a missing entry does not count as a lost lock (rule R4).
                     if state.is_held() {
                         deadline.mark_gone(now);
@@ -90,17 +92,11 @@ impl<S: RecordStore> RecordLease<S> {
         }
     }
 
-    /// Prepares the release, and returns the gate that it opens.
-    async fn end_hold(&self, answer_by: Moment) -> Option<(PassedGate<S>, Then)> {
-        let clock = &self.updater.clock;
-        let UnreleasedLease { since, gate, .. } = locked(&self.hold).take()?;
-        let now = clock.now();
-        let stretch = (since + self.updater.shortest_hold(&self.key)).since(now);
-        if !stretch.is_zero() && !self.is_bulk {
-            clock.sleep(stretch.min(answer_by.min(self.deadline.at()).since(now) / 4)).await;
-        }
-        let ends_soon = self.deadline.at().since(now) <= queue_ttl(Duration::MAX);
-        Some((gate?, if ends_soon { Then::OpenUnflushed } else { Then::Open }))
+    /// Returns the gate that the release opens.
+    fn end_hold(&self) -> Option<(PassedGate<S>, Then)> {
+        let gate = locked(&self.hold).take()?.gate?;
+        let ends_soon = self.deadline.at().since(self.updater.clock.now()) <= queue_ttl(Duration::MAX);
+        Some((gate, if ends_soon { Then::OpenUnflushed } else { Then::Open }))
     }
 }
 
@@ -150,21 +146,40 @@ impl<S: RecordStore> Lease for RecordLease<S> {
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let updater = &self.updater;
-        let purpose = ChangeKind::Release { is_still_wanted: self.is_for_several_tasks && !self.is_bulk };
         let remove = pin!(async {
-            let gate = self.end_hold(answer_by).await;
-            let mut update = Update::new(updater, &self.key, purpose, answer_by);
-            update.terms.is_bulk = self.is_bulk;
-            update.gate = gate.as_ref().map(|(gate, then)| (&**gate, *then));
-            let updated = update.run(removal(self.holder())).await?.ok_or_else(crowded)?;
+            let gate = self.end_hold();
+            if self.is_for_several_tasks && !self.is_bulk && updater.record(&self.key).may_have_waiters() {
+                // Let the client's next request join the queue first, or it would compete with the next holder.
+                yield_once().await;
+            }
+            let mut release = Submission::new(Edit::Release(self.holder()), answer_by);
+            release.options.is_bulk = self.is_bulk;
+            let released = updater.commit(&self.key, release, gate, None).await?.ok_or_else(crowded)?;
             // An earlier write of this call may have removed the lease (rule R4).
-            Ok(updated.answer || (updated.is_repeated && updater.clock.now() < self.deadline.at()))
+            let was_removed = released.is_repeated && updater.clock.now() < self.deadline.at();
+            Ok(released.answer != AcquireOutcome::NotFound || was_removed)
         });
         self.state.release(&self.deadline, &updater.clock, remove).await
     }
 
     async fn park(&self, request: &Request) -> Result<Option<Parked>> {
-        let parked = self.updater.transfer(&self.holder.entry.id, request, self.updater.store.parked_origin()).await?;
+        let parked =
+            transfer(&self.updater, &self.holder.entry.id, request, self.updater.store.parked_origin()).await?;
         Ok(parked.map(|(holder, _)| Parked::new(holder.entry.id, FencingToken(holder.token))))
     }
+}
+
+/// Gives an exclusive lock to `request`. Returns its entry and the time from which it counts, or `None` if `from` is no
+/// holder.
+pub(super) async fn transfer<S: RecordStore>(
+    updater: &Arc<RecordUpdater<S>>,
+    from: &HolderId,
+    request: &Request,
+    origin: Option<String>,
+) -> Result<Option<(Holder, Moment)>> {
+    let Request { refuses_late_ticket: refuses_late, job_ends: ends, .. } = *request;
+    let edit = Edit::Transfer { from: from.clone(), to: Entry::of(request, origin), ends, refuses_late };
+    let transferred = updater.edit(request.key(), edit, request.op_timeout()).await?;
+    let AcquireOutcome::Granted(holder) = transferred.answer else { return Ok(None) };
+    Ok(Some((holder, transferred.sent)))
 }

@@ -47,26 +47,28 @@
 // - document.rs: `Record` and its JSON
 // - transitions.rs: acquire, renew and remove, as functions of a record
 // - store_clock.rs, expiry.rs: the time on the store's clock, and which entries have expired
-// - planner.rs, retry.rs, streaks.rs: when a client writes, when it reads, and when it tries again
+// - planner.rs: whether a change needs a write, and when a waiter reads
+// - edit.rs, writer/: a caller's change as data, and the state machine that commits the changes of a record in groups
 // - store.rs, connect.rs: the traits that the author of a store implements
 // - polling.rs: settings of stores that are polled, most of them over HTTP
-// - update.rs: one call's change of a record, from its first attempt to its last
-// - writer.rs, round.rs: the changes of a record that wait in a client go out as one compare-and-swap
-// - updater.rs: what the updates of a client share
+// - commit.rs, send.rs: run that state machine for its callers, and send its requests
+// - updater.rs: what the records of a client share
 // - batches.rs: requests that gather go out as one
 // - gate.rs, entrance.rs: a lock of the server in front of the record, which orders the waiters
 // - backend.rs, lease.rs: the `LockBackend` and its leases
 // - acquire.rs: a try, and a wait in the queue
 // - purge.rs: deletes the records of unused locks
 //
-// The files of the first four lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
+// The files of the first five lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
 // checker in testing/model-check can run them with every possible order of events. What only it needs is hidden from the docs.
 
 mod acquire;
 mod backend;
 mod batches;
+mod commit;
 mod connect;
 mod document;
+pub(crate) mod edit;
 mod entrance;
 mod expiry;
 #[doc(hidden)]
@@ -75,15 +77,14 @@ mod lease;
 mod planner;
 mod polling;
 mod purge;
-mod retry;
-mod round;
+mod send;
 mod store;
 mod store_clock;
-mod streaks;
 mod transitions;
-mod update;
 mod updater;
-mod writer;
+pub(crate) mod writer;
+
+use edit::Edit;
 
 pub use crate::backend::notifier::WaiterNotifier;
 pub use crate::compat::HandOver;

@@ -261,7 +261,7 @@ pub trait RecordStore: fmt::Debug + Send + Sync + 'static {
 }
 
 /// A change to one record.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Change<V> {
     /// The key of the lock.
     pub key: LockKey,
@@ -293,7 +293,7 @@ pub enum SwapOutcome<V> {
 }
 
 /// A copy of a stored record and its version.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Snapshot<V> {
     /// The record, or the default record if the key has none.
     pub record: Record,

@@ -24,7 +24,7 @@ impl StoreTime {
 }
 
 /// A reading of the store's clock, taken between `sent` and `received`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ClockReading {
     /// The time on the store's clock, rounded down.
     pub at: StoreTime,
@@ -55,7 +55,7 @@ impl ClockReading {
 }
 
 /// The current time on the store's clock, which is between `earliest` and `latest`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[doc(hidden)]
 pub struct StoreNow {
     /// A lower bound on the clock's current time.

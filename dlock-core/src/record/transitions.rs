@@ -143,20 +143,20 @@ impl Record {
         self.renew(id, view)
     }
 
-    /// Like [`prolong`](Self::prolong), but never to an earlier time. Returns whether the record has this holder.
+    /// Like [`prolong`](Self::prolong), but never to an earlier time.
     pub(super) fn prolong_at_least(
         &mut self,
         id: &HolderId,
         ttl_ms: u64,
         origin: Option<String>,
         view: &ExpiryView,
-    ) -> bool {
+    ) -> Option<Holder> {
         self.expire_and_grant(view);
-        let Some(holder) = self.holders.iter_mut().find(|holder| holder.entry.id == *id) else { return false };
+        let holder = self.holders.iter_mut().find(|holder| holder.entry.id == *id)?;
         if view.alive.contains(id) {
             // The expiry time says nothing, so the lock gets its whole time again (rule C2).
             let ttl_ms = ttl_ms.max(holder.entry.ttl_ms);
-            return self.prolong(id, ttl_ms, origin, view).is_some();
+            return self.prolong(id, ttl_ms, origin, view);
         }
         // The time always changes, so that the write stops all requests in flight (rule P6).
         holder.expires =
@@ -164,7 +164,7 @@ impl Record {
         let left = holder.expires.since(view.now.earliest);
         holder.entry.ttl_ms = u64::try_from(left.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX);
         holder.entry.origin = origin;
-        true
+        Some(holder.clone())
     }
 
     /// Removes a holder or a waiter. Returns whether the record contained the entry.

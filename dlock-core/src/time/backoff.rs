@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
+pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pauses between retries, which double from 10 ms up to 1 s. Each pause is shortened by a random amount, so that clients do
