@@ -2,12 +2,12 @@
 
 use crate::{Action, Setup, World};
 use stateright::{Checker, Expectation, HasDiscoveries, Model, Property};
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::{Duration, Instant};
 
 /// The result of [`explore`].
 #[derive(Debug)]
-pub struct Report {
+pub struct Report<A = Action> {
     /// The number of distinct states.
     pub states: usize,
     /// The number of states on the longest path that the search followed.
@@ -15,7 +15,7 @@ pub struct Report {
     /// How long the search took.
     pub took: Duration,
     /// The violated properties, each with the events that lead to the violation.
-    pub violations: Vec<(&'static str, Vec<Action>)>,
+    pub violations: Vec<(&'static str, Vec<A>)>,
     /// The names of the special cases that the search reached, such as `crashed in the queue`.
     pub seen: Vec<&'static str>,
 }
@@ -67,10 +67,20 @@ impl Check {
 
 /// Visits all states that `setup` allows. If `setup` injects a fault, the search stops at the first violation.
 pub fn explore(setup: Setup) -> Report {
+    let has_fault = setup.fault.is_some();
+    report(Check(setup), has_fault)
+}
+
+pub(crate) fn report<M>(model: M, has_fault: bool) -> Report<M::Action>
+where
+    M: Model + Send + Sync + 'static,
+    M::State: Hash + Clone + PartialEq + Send + Sync + 'static,
+    M::Action: Clone + PartialEq,
+{
     let start = Instant::now();
     let threads = std::thread::available_parallelism().map_or(2, usize::from);
-    let finish_when = if setup.fault.is_some() { HasDiscoveries::AnyFailures } else { HasDiscoveries::All };
-    let checker = Check(setup).checker().threads(threads).finish_when(finish_when).spawn_bfs().join();
+    let finish_when = if has_fault { HasDiscoveries::AnyFailures } else { HasDiscoveries::All };
+    let checker = model.checker().threads(threads).finish_when(finish_when).spawn_bfs().join();
     let mut violations = Vec::new();
     let mut seen = Vec::new();
     for (name, path) in checker.discoveries() {

@@ -7,6 +7,8 @@
 //! - a clock that jumps.
 //!
 //! [`Setup`] limits the number of clients and events. [`Fault`] injects a violation that the model checker must detect.
+//!
+//! Each client of this model has one caller. [`group_commit`] covers the callers that share a client.
 
 mod action;
 mod client;
@@ -14,6 +16,7 @@ mod clock;
 mod explore;
 mod fault;
 mod gate;
+pub mod group_commit;
 mod liveness;
 mod network;
 mod properties;

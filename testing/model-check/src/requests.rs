@@ -1,4 +1,4 @@
-//! How clients handle requests and replies. This code mirrors `RecordUpdater` in `dlock-core`, and follows rules R1 to R3.
+//! How clients handle requests and replies. This code mirrors a `Writer` with one caller, and follows rules R1 to R3.
 
 use crate::clock::reading;
 use crate::world::key;
@@ -68,7 +68,7 @@ impl World {
         Snapshot { record: self.record.clone(), version: self.version, ..Snapshot::new(None, Some(reading)) }
     }
 
-    /// Plans an update and sends it, in the same way as `RecordUpdater::update`. `start` is the record, if the client already has it. The
+    /// Plans an update and sends it, in the same way as `Writer::begin`. `start` is the record, if the client already has it. The
     /// `bool` is `true` if the record comes from the store, and `false` if it comes from the client's cache.
     fn update(&mut self, setup: &Setup, index: usize, operation: Operation, mut start: Option<(Snapshot<u8>, bool)>) {
         let now = self.now();
