@@ -37,14 +37,14 @@ pub(super) async fn serve(world: Arc<World>) {
     let guard = holder.process.host.runtime.spawn(lock.acquire()).await.unwrap().unwrap();
     holder.acquired(&lock, &guard);
 
-    let until = clock.now() + Duration::from_secs(12);
+    let until = clock.now() + Duration::from_secs(14);
     world.add_fault_until(until);
     for link in fleet.processes.iter().flat_map(|process| &process.links) {
         link.set(Condition::Overloaded(EACH), until);
     }
-    let results = fleet.send(5 * CALLS_PER_SECOND, 5).await;
-    // In the first seconds, the clients learn the store's capacity.
-    let served = results[results.len() / 5 * 3..].iter().filter(|is_served| **is_served).count();
+    let results = fleet.send(5 * CALLS_PER_SECOND, 7).await;
+    // The initial windows of three clients are 2.4 s of the store's work. Then the clients know its capacity.
+    let served = results[results.len() / 7 * 5..].iter().filter(|is_served| **is_served).count();
     holder.meet_if(Rule::OverloadLeavesProgress, true);
     if served < CALLS_PER_SECOND as usize {
         holder.violation(Rule::OverloadLeavesProgress, format_args!("saw only {served} calls succeed in two seconds"));
