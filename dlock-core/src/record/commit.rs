@@ -139,7 +139,8 @@ impl<S: RecordStore> RecordUpdater<S> {
         loop {
             let changed = record.changed.notified();
             let (until, call) = {
-                let RecordState { writer, callers } = &mut *locked(&record.state);
+                let mut state = locked(&record.state);
+                let RecordState { writer, callers } = &mut *state;
                 let now = self.clock.now();
                 if writer.is_outrun(now) {
                     acquisition.inspect(|request| request.report_outrun());
@@ -156,6 +157,7 @@ impl<S: RecordStore> RecordUpdater<S> {
                         for member in members {
                             callers.entry(member).and_modify(|member| member.call = Some(call.clone()));
                         }
+                        drop(state);
                         record.changed.notify_waiters();
                         continue;
                     }
@@ -203,14 +205,13 @@ impl<S: RecordStore> RecordUpdater<S> {
     /// Waits as long as an edit would, for a take at a gate, which the writer does not send.
     pub(super) async fn wait_for_turn(&self, record: &CachedRecord<S::Version>, request: &Request, answer_by: Moment) {
         let since = self.clock.now();
-        let like_a_take = Submission::new(Edit::Remove(request.holder()), answer_by);
         loop {
             let changed = record.changed.notified();
             let turn = self.with_writer(record, |writer, client| {
                 if writer.is_outrun(client.now) {
                     request.report_outrun();
                 }
-                writer.turn_of(&like_a_take, since, client.round_trip())
+                writer.free_at(since, answer_by, client.round_trip())
             });
             if self.clock.timeout_at(turn, changed).await.is_none() {
                 return;

@@ -41,6 +41,10 @@ impl Edit {
         }
     }
 
+    pub(super) fn is_removal(&self) -> bool {
+        self.ttl().is_none()
+    }
+
     pub(super) fn is_renewal(&self) -> bool {
         matches!(self, Self::Extend(_) | Self::Renew { .. } | Self::Prolong { .. })
     }

@@ -60,7 +60,7 @@ impl<S: RecordStore> RecordUpdater<S> {
                     StoreReply::Conflict(present.map(without_time))
                 }
                 Some(SwapOutcome::Throttled(error)) => StoreReply::Throttled(error),
-                None => StoreReply::InDoubt,
+                None => StoreReply::ConflictOrWritten,
             })
         };
         with_urgency(options.is_renewal, exchange).await.unwrap_or_else(StoreReply::Failed)

@@ -73,6 +73,7 @@ struct State {
     reads: usize,
     writes: usize,
     conflicts: usize,
+    last_write_limit: Option<Moment>,
     /// How long each reply takes.
     delay: Duration,
     /// The numbers of the requests that the store carries out, but never answers.
@@ -196,6 +197,10 @@ impl FakeStore {
         self.state.lock().unwrap().reads
     }
 
+    pub(crate) fn last_write_limit(&self) -> Moment {
+        self.state.lock().unwrap().last_write_limit.unwrap()
+    }
+
     pub(crate) fn conflicts(&self) -> usize {
         self.state.lock().unwrap().conflicts
     }
@@ -302,6 +307,7 @@ impl RecordStore for FakeStore {
 
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         self.state.lock().unwrap().writes += 1;
+        self.state.lock().unwrap().last_write_limit = Some(change.answer_by);
         self.travel(self.profile.request_time + self.profile.write_time).await;
         let store = self.reach_lock(&change.key)?;
         if self.profile.rival == Rival::NewHolder {

@@ -200,3 +200,32 @@ async fn write_goes_on_without_the_task_that_began_it() {
     assert!(guard.as_ref().unwrap().is_some());
     assert_eq!((time, store.writes()), (ROUND_TRIP, 2));
 }
+
+#[tokio::test(start_paused = true)]
+async fn shared_write_gives_a_dead_connection_no_more_time_than_a_renewal_would() {
+    let (store, backend) = remote();
+    let [held, first, other] = [reader(), reader(), reader()];
+    let Attempt::Acquired(lease) = store.timed(backend.try_acquire(&held)).await.0.unwrap() else { panic!("held") };
+    let first = begin(backend.try_acquire(&first)).await;
+    let renewal = begin(lease.renew(backend.clock().now() + SECOND)).await;
+    let tried = begin(backend.try_acquire(&other)).await;
+    let ((_, renewed, _), _) = store.timed(async { tokio::join!(first, renewal, tried) }).await;
+    renewed.unwrap();
+    assert_eq!(store.writes(), 3);
+    assert!(store.last_write_limit() < backend.clock().now() + other.op_timeout());
+}
+
+#[tokio::test(start_paused = true)]
+async fn reader_behind_a_release_gets_the_floor_of_a_writer_that_came_in_between() {
+    let (store, backend) = remote();
+    let [held, reader] = [writer(), reader()];
+    let Attempt::Acquired(lease) = store.timed(backend.try_acquire(&held)).await.0.unwrap() else { panic!("held") };
+    let release = begin(lease.release(Moment::MAX)).await;
+    let reader = begin(backend.try_acquire(&reader)).await;
+    store.timed(release).await.0.unwrap();
+    // The store removes the record after each of the two writers.
+    let token = store.healthy_client().lock("a").run(async |held| held.token()).await.unwrap();
+    store.pass(ROUND_TRIP).await;
+    let Attempt::Acquired(reader) = store.timed(reader).await.0.unwrap() else { panic!("held") };
+    assert!(reader.fence_floor() >= Some(token));
+}

@@ -142,8 +142,8 @@ pub enum StoreReply<V, E> {
         lag: Duration,
     },
     Conflict(Option<Snapshot<V>>),
-    /// The write may have succeeded, and another client may have written since.
-    InDoubt,
+    /// A batch can't tell: the write may have succeeded, and another client may have written since.
+    ConflictOrWritten,
     Throttled(E),
     /// Also a lost reply. The error says whether the store may have carried out the request.
     Failed(E),

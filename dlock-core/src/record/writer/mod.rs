@@ -4,6 +4,14 @@
 //! The first caller that finds the record free sends one request for all edits that wait. The store's reply then
 //! [answers them, or lets them wait again](Writer::receive).
 //!
+//! | the store's reply | the members of the request |
+//! |---|---|
+//! | written | get their answers |
+//! | a record, a conflict, or throttled | wait again, and share the next request with all that have come since |
+//! | failed, or lost | get that error; their callers decide whether to repeat or to withdraw |
+//!
+//! A caller that is dropped, cancelled or out of time is in no later request. One in flight goes on for the others.
+//!
 //! Waiting only avoids conflicts. It is always safe to overtake a request, because each write is a compare-and-swap.
 
 mod fairness;
@@ -80,11 +88,13 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
     }
 
     /// Adds an edit, and returns the number of its caller.
-    pub fn submit(&mut self, submission: Submission, now: Moment) -> u64 {
+    pub fn submit(&mut self, mut submission: Submission, now: Moment) -> u64 {
+        // Otherwise, this edit would lift the limit of a renewal's requests, which replaces a dead connection (rule K1).
+        let options = &mut submission.options;
+        options.slowest_reply = options.slowest_reply.min(options.answer_by.since(now));
         if self.edits.is_empty() {
             self.retries = Retries::new();
             self.usual = Duration::ZERO;
-            // A missing record is always a guess: others may have created and removed it, and no version shows that.
             let cached = self.known.take().map(|known| known.snapshot).filter(|cached| cached.version.is_some());
             let guess = || submission.may_guess.then(|| Arc::new(Snapshot::new(None, None)));
             self.known = cached.or_else(guess).map(|snapshot| Known { snapshot, read_in: None });
@@ -110,7 +120,7 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
             match edit.stage {
                 EditStage::Done(ref reply) => return Step::Reply(reply.clone()),
                 // A write must not be dropped, so the member with the most time stays until the store's own limit.
-                EditStage::Sent { answer_by, .. } if edit.answer_by() >= answer_by => {
+                EditStage::Sent { latest_limit, .. } if edit.answer_by() >= latest_limit => {
                     return Step::AwaitReply(Moment::MAX);
                 }
                 EditStage::Sent { .. } if now < edit.answer_by() => return Step::AwaitReply(edit.answer_by()),
@@ -140,23 +150,28 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
         self.edits.values().any(|edit| is_member(&edit.stage)).then_some(sent)
     }
 
-    /// When an edit may begin a request. It waits for a quarter of its time at most (rules E12 and K3).
-    pub(super) fn turn_of(&self, submission: &Submission, since: Moment, round_trip: Duration) -> Moment {
-        let answer_by = submission.options.answer_by;
+    /// When the record is free for a caller that has waited `since`. Each wait takes at most a quarter of the caller's
+    /// remaining time (rules E12 and K3).
+    pub(super) fn free_at(&self, since: Moment, answer_by: Moment, round_trip: Duration) -> Moment {
         let patience = answer_by.since(since) / 4;
-        let Some(sent) = self.in_flight_since() else {
-            return match self.pause {
-                (_, Pause::Backoff) if submission.edit.is_of_holder() => since,
-                (until, _) => until.min(since + patience),
-            };
-        };
-        let hangs_after = (self.usual.max(round_trip) * 3).max(HANGS_AFTER);
-        let hangs_at = (sent + hangs_after).min(sent.min(since) + patience);
-        if !submission.options.is_renewal {
-            return hangs_at;
+        match self.in_flight_since() {
+            Some(sent) => (sent + (self.usual.max(round_trip) * 3).max(HANGS_AFTER)).min(sent.min(since) + patience),
+            None => self.pause.0.min(since + patience),
         }
-        // On a slow store, a renewal's second write would defeat its first, or need a new connection (rule K1).
-        hangs_at.max(submission.overtakes_after).max(sent + self.usual / 4 * 5).min(answer_by)
+    }
+
+    /// Like [`free_at`](Self::free_at), with the exceptions for a holder's edits.
+    fn turn_of(&self, submission: &Submission, since: Moment, round_trip: Duration) -> Moment {
+        let answer_by = submission.options.answer_by;
+        let free_at = self.free_at(since, answer_by, round_trip);
+        match self.in_flight_since() {
+            // On a slow store, a renewal's second write would defeat its first, or need a new connection (rule K1).
+            Some(sent) if submission.options.is_renewal => {
+                free_at.max(submission.overtakes_after).max(sent + self.usual / 4 * 5).min(answer_by)
+            }
+            None if self.pause.1 == Pause::Backoff && submission.edit.is_of_holder() => since,
+            _ => free_at,
+        }
     }
 
     /// The edits that share the request of `leader`. None has been cancelled, or is out of time (rules T3 and P6).
@@ -170,7 +185,7 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
         };
         let mut members: Vec<_> = self.edits.iter().filter(|(id, edit)| joins(**id, edit)).map(|(id, _)| *id).collect();
         // Removals go first, so that the other edits find their room.
-        members.sort_by_key(|member| self.edits[member].submission.edit.ttl().is_some());
+        members.sort_by_key(|member| !self.edits[member].submission.edit.is_removal());
         members
     }
 
@@ -184,7 +199,7 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
         let ttl = edits().filter_map(|edit| edit.submission.edit.ttl()).min().unwrap_or(Duration::MAX);
         let is_usable = |known: &Known<V>| edits().all(|edit| edit.has_seen(known)) || client.knows_time(ttl);
         let Some(basis) = self.known.clone().filter(is_usable) else {
-            return Some(self.send(members, options, None, now));
+            return Some(self.start_call(members, options, None, now));
         };
         let view = match client.view(&basis.snapshot) {
             Ok(view) => view,
@@ -199,7 +214,7 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
             edits().map(|edit| edit.submission.edit.apply(record, &view, now, client.round_trip())).collect()
         };
         match plan_update(&basis.snapshot.record, is_current, must_write, apply) {
-            UpdatePlan::Read => Some(self.send(members, options, None, now)),
+            UpdatePlan::Read => Some(self.start_call(members, options, None, now)),
             UpdatePlan::Answer(answers) => {
                 // The record may have been outdated when the later members began, so these read it again (rule E4).
                 let answered = members.into_iter().zip(answers);
@@ -211,12 +226,12 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
                 let expected = basis.snapshot.version.clone();
                 let answer_by = options.reply_by(now);
                 let change = Change { key: self.key.clone(), expected, next, granted, answer_by };
-                Some(self.send(members, options, Some(Swap { change, view, basis, answers }), now))
+                Some(self.start_call(members, options, Some(Swap { change, view, basis, answers }), now))
             }
         }
     }
 
-    fn send(
+    fn start_call(
         &mut self,
         members: Vec<u64>,
         options: SendOptions,
@@ -233,7 +248,9 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
         self.pause.0 = Moment::MIN;
         self.known = None;
         let is_write = swap.is_some();
-        self.update(&members, |edit| edit.stage = EditStage::Sent { number, answer_by: options.answer_by, is_write });
+        self.update(&members, |edit| {
+            edit.stage = EditStage::Sent { number, latest_limit: options.answer_by, is_write }
+        });
         Box::new(StoreCall { number, members, sent: now, options, may_share: self.retries.may_share(), swap })
     }
 
@@ -270,7 +287,7 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
                 present.into_iter().for_each(|present| self.learn(present, number));
                 self.retry_after_conflict(&members, client.jitter(backoff), now);
             }
-            (StoreReply::InDoubt, Some(Swap { basis, .. })) => {
+            (StoreReply::ConflictOrWritten, Some(Swap { basis, .. })) => {
                 let backoff = self.retries.conflict(&basis, sent, now);
                 self.distrust_earlier_reads(&members);
                 self.update(&members, |edit| edit.is_repeated = true);
@@ -372,7 +389,10 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
             self.pause_for(pause, Pause::Fairness, now);
         }
         self.own_version.clone_from(&written.version);
-        self.known.insert(Known::new(written, None)).snapshot.clone()
+        let written = Known::new(written, None);
+        // Others may create a removed record and remove it again. No version would show that its tokens are outdated.
+        self.known = written.snapshot.version.is_some().then(|| written.clone());
+        written.snapshot
     }
 
     /// Keeps a record that the client has read for another purpose, unless the writer's own requests bring a newer one.

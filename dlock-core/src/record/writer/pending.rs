@@ -20,10 +20,10 @@ pub(super) struct Pending<V, E> {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum EditStage<V, E> {
     WaitingSince(Moment),
-    /// `answer_by` is the latest time limit among the members of the request.
+    /// `latest_limit` is the latest time limit among the members of the request.
     Sent {
         number: u64,
-        answer_by: Moment,
+        latest_limit: Moment,
         is_write: bool,
     },
     Done(Result<Committed<V>, Failure<E>>),

@@ -165,7 +165,7 @@ impl World {
             Event::Doubt(at) if setup.fault == Some(Fault::TakesDoubtForConflict) => {
                 world.reply(at, Some(StoreReply::Conflict(None)));
             }
-            Event::Doubt(at) => world.reply(at, Some(StoreReply::InDoubt)),
+            Event::Doubt(at) => world.reply(at, Some(StoreReply::ConflictOrWritten)),
             Event::Throttle(at) => world.reply(at, Some(StoreReply::Throttled(Effect::Unknown))),
             Event::Tick => {
                 world.ticks -= 1;
