@@ -33,6 +33,7 @@ pub(super) const CHECKS: &[(&str, Needs, Check)] = &[
     ("failed and killed runs are repeated", Needs::Jobs, jobs::failed_and_killed_runs_are_repeated),
     ("spawned jobs run each period once", Needs::SpawnedJobs, spawned::each_period_runs_once),
     ("spawned job takes over a killed run", Needs::SpawnedJobs, spawned::killed_run_is_taken_over),
+    ("two loops on one key get turns", Needs::SpawnedJobs, spawned::loops_get_turns),
     ("pause and retry", Needs::Orders, jobs::pause_and_retry),
     ("crontab keeps its key and its pause", Needs::Orders, crontab::line_keeps_its_key_and_its_pause),
     ("overlapping line starts each time once", Needs::LineOptions, crontab::overlapping_line_starts_each_time_once),

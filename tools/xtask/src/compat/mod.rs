@@ -107,11 +107,10 @@ fn build_earlier(commit: &str) -> TaskResult<PathBuf> {
     // With an example, the dependencies have the same features as in the tests.
     build.args(["--bin=dlock", "--example=quickstart"]);
     if sources.join("dlock-core/src/jobs/spawn.rs").exists() {
-        // Release 5 has spawned jobs, but no program for them.
-        if !sources.join("tools/xtask/src/bin/replica.rs").exists() {
-            let replica = sources.join("tools/xtask/src/bin/dlock-replica.rs");
-            std::fs::write(&replica, include_str!("../bin/replica.rs")).map_err(at(&replica))?;
-        }
+        // Both releases run the checkout's program. Release 5 has spawned jobs, but no program for them.
+        let name = if sources.join("tools/xtask/src/bin/replica.rs").exists() { "replica" } else { "dlock-replica" };
+        let replica = sources.join(format!("tools/xtask/src/bin/{name}.rs"));
+        std::fs::write(&replica, include_str!("../bin/replica.rs")).map_err(at(&replica))?;
         build.arg("--bin=dlock-replica");
     }
     build.env("RUSTC_WORKSPACE_WRAPPER", wrapper).env("CARGO_BUILD_BUILD_DIR", target_folder()?);

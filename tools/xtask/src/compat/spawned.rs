@@ -1,6 +1,6 @@
-//! The checks of jobs that services of both releases spawn.
+//! The checks of jobs that services of both releases spawn, and of their loops on one lock.
 
-use super::checks::ensure;
+use super::checks::{ensure, ensure_growth};
 use super::client::{Client, Run, wait_for};
 use super::jobs::{expect_history, expect_skip};
 use crate::shell::TaskResult;
@@ -36,4 +36,21 @@ pub(super) fn killed_run_is_taken_over(one: &Client, other: &Client, key: &str) 
     next.stop()?;
     expect_skip(one, key, "--once-for=1")?;
     expect_history([one, other], key, &[("never_ended", one), ("succeeded", other)])
+}
+
+/// The first client writes the lock without a break, so the second gets in only if the first pauses (rule E12).
+pub(super) fn loops_get_turns(one: &Client, other: &Client, key: &str) -> TaskResult {
+    const TURNS: usize = 50;
+    let first = one.spawn_job(key, "loop")?;
+    wait_for_runs(&[&first], TURNS)?;
+    let second = other.spawn_job(key, "loop")?;
+    for replica in [&second, &first, &second] {
+        wait_for_runs(&[replica], replica.lines().len() + TURNS)?;
+    }
+    // The last line may be unfinished.
+    let tokens =
+        |replica: &Run| replica.lines().into_iter().rev().skip(1).filter_map(|line| line.parse().ok()).collect();
+    let mut tokens = [&first, &second].map::<_, Vec<u64>>(tokens).concat();
+    tokens.sort_unstable();
+    ensure_growth(&tokens)
 }
