@@ -148,7 +148,8 @@ Tickets:
   No process stays to hold the lock. `dlock run TICKET` keeps the ticket while
   its step runs, and ends the step if the lock is lost. With a ticket that is
   used up, `run`, `renew` and `release` exit with 76. If the store is down,
-  they try for 30s. ZooKeeper has no tickets.";
+  they try for 30s. ZooKeeper has no tickets. Neither has Consul with
+  consul_lock=true.";
 
 pub(crate) const MOVE: &str = "\
 Examples:

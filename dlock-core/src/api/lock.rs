@@ -190,7 +190,8 @@ impl Lock {
     /// If the store is away when the job ends, the client keeps trying until the lease ends. It then logs a warning, and `release`
     /// fails. [`run`](Lock::run) still returns the job's output.
     ///
-    /// The lock must be exclusive, and the time at most a day. ZooKeeper answers [`Unsupported`](crate::ErrorKind::Unsupported).
+    /// The lock must be exclusive, and the time at most a day. ZooKeeper, and Consul with `consul_lock=true`, answer
+    /// [`Unsupported`](crate::ErrorKind::Unsupported).
     ///
     /// ```
     /// # use dlock_core as dlocks;

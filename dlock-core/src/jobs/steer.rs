@@ -13,7 +13,8 @@ const MAX_REASON_BYTES: usize = 200;
 
 impl Job {
     /// Lets no run of this job begin on any machine, until [`resume`](Self::resume) or the time `until`. A run in progress goes on;
-    /// [break](crate::Locks::break_lock) its lock to stop it. A second pause replaces the reason and the end of the first.
+    /// [break](crate::Locks::break_lock) its lock to stop it at its next renewal.
+    /// A second pause replaces the reason and the end of the first.
     ///
     /// A spawned job waits meanwhile. Other calls fail with [`Paused`](ErrorKind::Paused), unless they are [forced](Self::force) or
     /// the work is done. Clients of releases without this method ignore a pause.
