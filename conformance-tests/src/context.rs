@@ -134,8 +134,8 @@ impl CaseContext {
         self.builder(self.client_with_timeout(proxy, STEADY).await).op_timeout(STEADY).build().expect("a client")
     }
 
-    /// The shortest supported TTL of at least `millis` milliseconds, or else the store's longest TTL. A session gets at least
-    /// [`STEADY`], because its end fails calls.
+    /// The shortest supported TTL of at least `millis` milliseconds, or else the store's longest TTL. A session gets at
+    /// least [`STEADY`], because its end fails calls.
     pub(crate) fn ttl(&self, millis: u64) -> Duration {
         let has_session = self.capabilities.lifetime == Lifetime::Session;
         self.supported_ttl(Duration::from_millis(millis).max(if has_session { STEADY } else { Duration::ZERO }))

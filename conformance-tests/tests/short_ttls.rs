@@ -1,4 +1,5 @@
-//! Checks that a sound store passes although it allows only short TTLs, as ZooKeeper does with its sample configuration.
+//! Checks that a sound store passes although it allows only short TTLs, as ZooKeeper does with its sample
+//! configuration.
 
 use async_trait::async_trait;
 use dlock_conformance::{AnyRecordStore, Fault, Harness, Outcome, any_store, cases, check, run_case};

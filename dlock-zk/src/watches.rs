@@ -2,8 +2,8 @@
 //!
 //! After a reconnect, zookeeper-client 0.11 sends all watched paths again. Above 128 KiB, it sends several requests with the same id, takes
 //! the second reply for an error, and never connects again. So the nodes that don't fit share one recursive watch on dlock's folder. That
-//! is not the rule, because the session then hears of every lock. If the server has no recursive watches, the client polls
-//! those nodes.
+//! is not the rule, because the session then hears of every lock. If the server has no recursive watches, the client
+//! polls those nodes.
 
 use crate::folders::missing;
 use dlock_core::{Clock, locked};

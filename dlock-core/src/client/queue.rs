@@ -1,4 +1,5 @@
-//! [`LocalQueue`]: runs the [`Machine`] of one lock. It reads the clock, sets the timer, and carries out the machine's actions.
+//! [`LocalQueue`]: runs the [`Machine`] of one lock. It reads the clock, sets the timer, and carries out the machine's
+//! actions.
 
 use super::acquisition::Acquisition;
 use super::claim::Claim;

@@ -97,7 +97,8 @@ impl Store {
         self.runtime().check()
     }
 
-    /// Begins the tries of a call whose limit is `until`. In the `Background`, [`Moment::MAX`] means the life of the client.
+    /// Begins the tries of a call whose limit is `until`. In the `Background`, [`Moment::MAX`] means the life of the
+    /// client.
     pub(crate) fn retry(&self, stake: Stake, until: Moment) -> Retry<'_> {
         Retry::without_client(&self.clock, stake, until).of_client(&self.status)
     }

@@ -1,7 +1,7 @@
 //! What teams build on a lock: elections, all or any of several locks, scopes and tickets.
 //!
-//! No pattern has code for a particular store. Most of their work goes through the public API, but they also use the client's internals,
-//! such as its watchdog, its calls that outlive their caller, and its requests for parked locks.
+//! No pattern has code for a particular store. Most of their work goes through the public API, but they also use the
+//! client's internals, such as its watchdog, its calls that outlive their caller, and its requests for parked locks.
 
 pub(crate) mod all;
 pub(crate) mod all_guard;

@@ -59,8 +59,9 @@
 // - acquire.rs: a try, and a wait in the queue
 // - purge.rs: deletes the records of unused locks
 //
-// The files of the first five lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So the model
-// checker in testing/model-check can run them with every possible order of events. What only it needs is hidden from the docs.
+// The files of the first five lines do no I/O. Nor do they read a clock, except in `ClockReading::of_this_machine`. So
+// the model checker in testing/model-check can run them with every possible order of events. What only it needs is
+// hidden from the docs.
 
 mod acquire;
 mod backend;

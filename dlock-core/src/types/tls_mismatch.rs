@@ -3,8 +3,9 @@
 use crate::Error;
 use std::fmt;
 
-/// Whether the first connection failed because the client's and the server's TLS settings don't fit. Such an error has the kind
-/// [`Unavailable`](crate::ErrorKind::Unavailable), but a retry helps only after somebody has changed a setting or a certificate.
+/// Whether the first connection failed because the client's and the server's TLS settings don't fit. Such an error has
+/// the kind [`Unavailable`](crate::ErrorKind::Unavailable), but a retry helps only after somebody has changed a setting
+/// or a certificate.
 pub fn is_tls_mismatch(error: &Error) -> bool {
     std::error::Error::source(error).is_some_and(|source| source.is::<TlsMismatch>())
 }

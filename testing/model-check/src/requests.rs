@@ -68,8 +68,9 @@ impl World {
         Snapshot { record: self.record.clone(), version: self.version, ..Snapshot::new(None, Some(reading)) }
     }
 
-    /// Plans an update and sends it, in the same way as `Writer::begin`. `start` is the record, if the client already has it. The
-    /// `bool` is `true` if the record comes from the store, and `false` if it comes from the client's cache.
+    /// Plans an update and sends it, in the same way as `Writer::begin`. `start` is the record, if the client already
+    /// has it. The `bool` is `true` if the record comes from the store, and `false` if it comes from the client's
+    /// cache.
     fn update(&mut self, setup: &Setup, index: usize, operation: Operation, mut start: Option<(Snapshot<u8>, bool)>) {
         let now = self.now();
         loop {
