@@ -79,6 +79,7 @@ impl SendOptions {
 
 /// What a caller does next. Unless it has its reply, it then asks again.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "each edit ends in the large variant")]
 pub enum Step<V, E> {
     /// Send this request for all its members, and give its reply to the writer.
     Send(Box<StoreCall<V>>),

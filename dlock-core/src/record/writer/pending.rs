@@ -18,6 +18,7 @@ pub(super) struct Pending<V, E> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[allow(clippy::large_enum_variant, reason = "each edit ends in the large variant")]
 pub(super) enum EditStage<V, E> {
     WaitingSince(Moment),
     /// `latest_limit` is the latest time limit among the members of the request.
