@@ -29,12 +29,12 @@ fn start() -> (Clock, Memory) {
 }
 
 /// Advances the clock by this many milliseconds. All tasks can run after each millisecond.
+///
+/// tokio's time must be paused, so that a sleep ends as soon as no task can go on.
 async fn pass(clock: &Clock, millis: u32) {
     for _ in 0..millis {
         clock.advance(Duration::from_millis(1));
-        for _ in 0..20 {
-            tokio::task::yield_now().await;
-        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
 
@@ -57,7 +57,7 @@ fn keep_busy(client: &Locks, clock: &Clock, hold: Duration) -> Arc<AtomicU32> {
     acquisitions
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn waiter_gets_a_briefly_held_lock_long_before_its_next_poll() {
     let (clock, memory) = start();
     let guard = remote(&memory, 0).new_client().lock("a").acquire().await.unwrap();
@@ -68,7 +68,7 @@ async fn waiter_gets_a_briefly_held_lock_long_before_its_next_poll() {
     assert!(waiter.is_finished());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn early_reads_end_if_the_queue_stands_still() {
     let (clock, memory) = start();
     let _guard = remote(&memory, 0).new_client().lock("a").acquire().await.unwrap();
@@ -82,7 +82,7 @@ async fn early_reads_end_if_the_queue_stands_still() {
     assert!((5..=6).contains(&reads), "{reads} reads in six poll intervals");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn busy_clients_get_equal_shares_without_conflicts() {
     let (clock, memory) = start();
     let store = remote(&memory, 1);
@@ -97,7 +97,7 @@ async fn busy_clients_get_equal_shares_without_conflicts() {
     assert_eq!(store.conflicts(), conflicts);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn busy_client_lets_another_client_join_the_queue() {
     // The busy tasks use all tokens of a lease at once. Without a gap, their client would write the record all the time.
     for arrival_ms in (300..400).step_by(7) {
@@ -116,7 +116,7 @@ async fn busy_client_lets_another_client_join_the_queue() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn release_does_not_conflict_with_the_request_of_the_next_task() {
     let (clock, memory) = start();
     let store = remote_with(&memory, 1, Profile { write_time: Duration::from_millis(8), ..Profile::default() });
@@ -132,7 +132,7 @@ async fn release_does_not_conflict_with_the_request_of_the_next_task() {
     assert_eq!(store.conflicts(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn client_retries_quickly_for_a_while_if_the_lock_changes_hands() {
     let (clock, memory) = start();
     let store = remote_with(&memory, 1, Profile { rival: Rival::NewHolder, ..Profile::default() });
@@ -145,7 +145,7 @@ async fn client_retries_quickly_for_a_while_if_the_lock_changes_hands() {
     assert!(conflicts <= 30, "{conflicts} more attempts in a second");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn wait_that_loses_every_conflict_times_out_and_reports_no_outage() {
     let (clock, memory) = start();
     let store = remote_with(&memory, 5, Profile { rival: Rival::NewHolder, ..Profile::default() });
@@ -161,7 +161,7 @@ async fn wait_that_loses_every_conflict_times_out_and_reports_no_outage() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn crowd_of_clients_gets_the_lock_from_a_slow_store() {
     let (clock, memory) = start();
     // Each request takes 50 ms.
@@ -181,7 +181,7 @@ async fn crowd_of_clients_gets_the_lock_from_a_slow_store() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lease_ends_in_time_however_old_the_time_of_a_read_is() {
     let (clock, memory) = start();
     let exact = remote(&memory, 0).new_client();
@@ -201,7 +201,7 @@ async fn lease_ends_in_time_however_old_the_time_of_a_read_is() {
     assert!(lease.deadline().at() <= clock.now(), "two holders for {:?}", lease.deadline().at().since(clock.now()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn many_readers_of_one_client_keep_their_leases() {
     let clock = Clock::manual();
     let store = remote(&Memory::with_clock(clock.clone()), 5);
