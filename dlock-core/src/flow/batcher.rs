@@ -16,7 +16,7 @@ const SLOTS: usize = 2;
 /// A request waits for a slot for at most this share of its time, because the earlier batches may hang (rule K1).
 const PATIENCE_SHARE: u32 = 16;
 
-/// How long a request waits for [others that are on their way](Batching::Expected).
+/// A batch waits for [requests that are on their way](Batching::Expected) until none has come for this time.
 const GATHER: Duration = Duration::from_millis(1);
 
 /// A kind of request that the store `S` can serve for many locks at once.
@@ -206,16 +206,22 @@ impl<S: Send + Sync + 'static, R: Batchable<S>> Drop for Sender<S, R> {
 impl<S: Send + Sync + 'static, R: Batchable<S>> BatcherState<S, R> {
     async fn gather(&self) {
         let size = (self.size)(&self.store);
-        let expects_more = {
+        // The number of requests so far, if a batch still has room for those that are on their way.
+        let expects_more = || {
             let waiting = locked(&self.waiting);
-            let requests = &waiting.requests;
-            requests.len() < size && requests.iter().any(|queued| queued.batching == Batching::Expected)
+            let is_expected = waiting.requests.iter().any(|queued| queued.batching == Batching::Expected);
+            (is_expected && waiting.requests.len() < size).then_some(waiting.added)
         };
-        if expects_more {
-            self.clock.sleep(GATHER).await;
-        } else {
+        let Some(mut seen) = expects_more() else {
             // One reply wakes many tasks. Those that are ready to run can join without any delay.
-            yield_once().await;
+            return yield_once().await;
+        };
+        loop {
+            self.clock.sleep(GATHER).await;
+            match expects_more() {
+                Some(added) if added > seen => seen = added,
+                _ => return,
+            }
         }
     }
 
