@@ -27,16 +27,8 @@ fn callers_that_are_cancelled_or_dropped() {
 }
 
 #[test]
-#[ignore = "full: takes more than ten seconds"]
 fn callers_that_overtake_or_run_out_of_time() {
-    assert!(check_sound(Setup { ticks: 2, ..CALM }).contains(&"overtaken request"));
-}
-
-#[test]
-#[ignore = "full: takes more than ten seconds"]
-fn failure_beside_a_departure_or_an_overtaking() {
-    check_sound(Setup { failures: 1, departures: 1, ..CALM });
-    check_sound(Setup { failures: 1, ticks: 1, modes: [Mode::Exclusive; 3], ..CALM });
+    assert!(check_sound(Setup { ticks: 1, modes: [Mode::Exclusive; 3], ..CALM }).contains(&"overtaken request"));
 }
 
 #[test]

@@ -21,7 +21,7 @@ pub struct Setup {
     pub failures: u8,
     /// How many callers may be cancelled or dropped.
     pub departures: u8,
-    /// How often time may pass while a request is in flight. One step lets a caller overtake, and two end its time.
+    /// How often time may pass while a request is in flight.
     pub ticks: u8,
     /// The rule violation to inject, if any.
     pub fault: Option<Fault>,

@@ -9,7 +9,8 @@ use dlock_core::record::{ExpiryView, Record, Snapshot, StoreNow};
 use dlock_core::{Effect, Mode, Moment};
 use std::time::Duration;
 
-const TIME_LIMIT: Duration = Duration::from_millis(1_500);
+/// The time of each caller. A tick ends that of the first, and lets the second overtake a request.
+const TIME_LIMITS: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(3), Duration::from_secs(3)];
 
 /// An event of the model. A caller is named by its index, and a request by its position among those in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -194,8 +195,7 @@ impl World {
         let writer = &mut self.writers[client];
         let caller = &mut self.callers[index];
         let call = caller.call.unwrap_or_else(|| {
-            // The second caller has more time, so that the members of a request have different limits.
-            let answer_by = now + if index == 0 { TIME_LIMIT } else { TIME_LIMIT * 2 };
+            let answer_by = now + TIME_LIMITS[index];
             let number = writer.submit(Submission::new(caller.next_edit(setup.modes[index]), answer_by), now);
             Call { number, answer_by, version: self.version, is_cancelled: false }
         });
