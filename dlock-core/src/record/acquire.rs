@@ -168,7 +168,7 @@ impl<S: RecordStore> RecordBackend<S> {
     ) -> Result<Option<Committed<S::Version>>> {
         let store = &self.0.store;
         let entry = Entry::of(request, store.origin());
-        // Other stores than remote ones are so fast that extra tokens would run ahead of the clock (rule T2).
+        // A store on this machine is so fast that extra tokens would run ahead of the clock (rule T2).
         let gets_more = entry.mode == Mode::Exclusive && store.read_clock().is_none();
         let tokens_if_held = if gets_more { entry.tokens.max(MIN_TOKENS_WHEN_QUEUED) } else { entry.tokens };
         // Where size costs money, a waiter stays out of a long queue. But not for ever, if the lock is busy (rule E7).

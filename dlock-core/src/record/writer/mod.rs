@@ -89,8 +89,7 @@ impl<V: Clone + PartialEq, E: Clone> Writer<V, E> {
 
     /// Adds an edit, and returns the number of its caller.
     pub fn submit(&mut self, mut submission: Submission, now: Moment) -> u64 {
-        // Otherwise, this edit would lift the limit of a renewal's requests, which replaces a dead connection (rule
-        // K1).
+        // Otherwise, a request that this edit shares with a renewal would wait longer on a dead connection (rule K1).
         let options = &mut submission.options;
         options.slowest_reply = options.slowest_reply.min(options.answer_by.since(now));
         if self.edits.is_empty() {
