@@ -7,7 +7,7 @@ use super::queue::RequestQueue;
 use super::throttling;
 use super::window::Load;
 use crate::time::once_a_minute::OnceAMinute;
-use crate::{Clock, Effect, Error, Moment, Result, locked};
+use crate::{Clock, Effect, Error, ErrorKind, Moment, Result, locked};
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -54,7 +54,9 @@ pub(crate) struct Limiter {
 struct LimiterState {
     queues: [RequestQueue; CLASSES],
     last_id: u64,
+    /// When the store last served a request, and when it last throttled one.
     last_answer: Moment,
+    last_throttling: Moment,
     shortest_ttl: Duration,
 }
 
@@ -81,7 +83,8 @@ impl Limiter {
     pub(crate) fn new(clock: Clock, op_timeout: Duration) -> Self {
         let cap = |class| if class == Class::Withdrawal as usize { MAX_WITHDRAWALS } else { usize::MAX };
         let queues = std::array::from_fn(|class| RequestQueue::new(cap(class)));
-        let state = LimiterState { queues, last_id: 0, last_answer: Moment::MIN, shortest_ttl: Duration::MAX };
+        let (last_answer, last_throttling) = (Moment::MIN, Moment::MIN);
+        let state = LimiterState { queues, last_id: 0, last_answer, last_throttling, shortest_ttl: Duration::MAX };
         Self { clock, op_timeout, state: Mutex::new(state), warning: OnceAMinute::new() }
     }
 
@@ -101,7 +104,8 @@ impl Limiter {
     /// Waits for a slot as long as the store answers other requests.
     ///
     /// A silent store must not delay the report of its outage. So a new request fails here after `op_timeout` of
-    /// silence, because the store may only be overloaded. Any other request is sent shortly before that time.
+    /// silence, because the store may only be overloaded. Any other request is sent shortly before that time. A store
+    /// that throttles every request counts as silent.
     pub(crate) async fn admit(&self, class: Class) -> Result<Slot<'_>> {
         let (mut slot, admitted) = self.arrive(class);
         if let Some(admitted) = admitted {
@@ -187,7 +191,7 @@ impl Slot<'_> {
             let now = clock.now();
             silent_sleeps = if limiter.last_answer() == before { silent_sleeps + 1 } else { 0 };
             if class == Class::New && silent_sleeps == TIMEOUT_SHARE && now >= wake_at {
-                return Err(Error::no_answer(Effect::NotApplied));
+                return Err(self.unsent());
             }
             let is_last_sleep = silent_sleeps == TIMEOUT_SHARE - 1;
             // Nobody waits for the error of a withdrawal.
@@ -198,6 +202,14 @@ impl Slot<'_> {
             // The requests in flight may hang by now.
             limiter.change(class, |_, _| ());
         }
+    }
+
+    fn unsent(&self) -> Error {
+        if locked(&self.limiter.state).last_throttling < self.arrived {
+            return Error::no_answer(Effect::NotApplied);
+        }
+        let message = "the store throttles requests, and has served none in time; raise its capacity";
+        Error::new(ErrorKind::Unavailable, message).with_effect(Effect::NotApplied)
     }
 
     fn time_limit(&self, now: Moment) -> Moment {
@@ -226,7 +238,7 @@ impl Slot<'_> {
     }
 
     fn throttled(&self) {
-        self.limiter.record_answer();
+        locked(&self.limiter.state).last_throttling = self.limiter.clock.now();
         let mut phase = locked(&self.phase);
         if let SlotPhase::Sent { load, ref mut was_throttled, .. } = *phase {
             *was_throttled = true;

@@ -120,3 +120,31 @@ fn only_one_new_request_is_in_flight_while_releases_wait() {
     releases[0].answered();
     assert_eq!(window(&limiter), 16);
 }
+
+#[tokio::test(start_paused = true)]
+async fn store_that_throttles_everything_fails_all_waiting_requests_in_time() {
+    let limiter = limiter();
+    let began = limiter.clock.now();
+    let call = async || {
+        let slot = limiter.admit(Class::New).await?;
+        while limiter.clock.now() < slot.answer_by {
+            slot.run(async { throttling::report() }).await;
+            limiter.clock.sleep(SECOND / 10).await;
+        }
+        Ok::<_, Error>(())
+    };
+    let calls = futures_util::future::join_all((0..1000).map(|_| call()));
+    let ended = tokio::select! {
+        biased;
+        ended = calls => ended,
+        () = async {
+            loop {
+                tokio::time::sleep(SECOND / 100).await;
+                limiter.clock.advance(SECOND / 100);
+            }
+        } => unreachable!(),
+    };
+    assert!(limiter.clock.now().since(began) < 7 * SECOND);
+    let error = ended.into_iter().find_map(Result::err).expect("most requests are never sent");
+    assert!(error.to_string().contains("throttles") && error.effect() == Effect::NotApplied, "{error}");
+}
