@@ -250,3 +250,18 @@ async fn standbys_that_ask_for_more_than_the_store_serves_cost_their_client_no_l
     }
     test.await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn two_tasks_in_a_loop_share_few_leases() {
+    let store = remote(&Memory::with_clock(Clock::manual()), 5);
+    let locks = store.new_client();
+    let task = async || {
+        for _ in 0..1000 {
+            let guard = locks.lock("a").acquire().await.unwrap();
+            tokio::task::yield_now().await;
+            guard.release().await.unwrap();
+        }
+    };
+    store.timed(async { tokio::join!(task(), task()) }).await;
+    assert!(store.writes() <= 20, "{} writes", store.writes());
+}

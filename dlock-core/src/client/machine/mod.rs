@@ -333,7 +333,7 @@ impl<T, L: Clone> Machine<T, L> {
             Mode::Shared => waiters.min(TOKENS.1),
             Mode::Exclusive if self.rules.local_window.is_zero() => 1,
             // More tasks may arrive, so ask for more than the last lease needed.
-            Mode::Exclusive if waiters > 1 || self.leases.len() > 0 => {
+            Mode::Exclusive if waiters > 1 || self.leases.len() > 0 || self.leases.used_tokens() > 1 => {
                 (self.leases.used_tokens() * 4).max(waiters).clamp(TOKENS.0, TOKENS.1)
             }
             Mode::Exclusive | Mode::Permit { .. } => 1,
