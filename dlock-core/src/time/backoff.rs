@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub(crate) const FIRST_PAUSE: Duration = Duration::from_millis(10);
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 
 /// The pauses between retries, which double from 10 ms up to 1 s. Each pause is shortened by a random amount, so that clients do
@@ -14,7 +14,12 @@ pub fn backoff() -> impl Iterator<Item = Duration> + Send {
 
 /// The pause after a failure that has this many failures in a row before it.
 pub(crate) fn pause_after(earlier_failures: u32, longest: Duration) -> Duration {
-    jitter(FIRST_PAUSE.saturating_mul(2u32.saturating_pow(earlier_failures)).min(longest))
+    jitter(doubled(earlier_failures).min(longest))
+}
+
+/// The first pause, doubled this many times.
+pub(crate) fn doubled(times: u32) -> Duration {
+    FIRST_PAUSE.saturating_mul(2u32.saturating_pow(times))
 }
 
 /// Shortens a pause by up to a half, at random.

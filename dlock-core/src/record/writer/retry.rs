@@ -2,7 +2,7 @@
 
 use super::Known;
 use crate::Moment;
-use crate::time::backoff::FIRST_PAUSE;
+use crate::time::backoff::doubled;
 use std::time::Duration;
 
 /// How long conflicts are retried without backoff. Under contention, immediate retries succeed more often.
@@ -69,7 +69,7 @@ impl<V: Clone + PartialEq> Retries<V> {
     /// Counts a throttled write, and returns the longest pause.
     pub(super) fn throttled(&mut self) -> Duration {
         self.throttles = self.throttles.saturating_add(1);
-        FIRST_PAUSE.saturating_mul(2u32.saturating_pow(self.throttles - 1))
+        doubled(self.throttles - 1)
     }
 }
 
