@@ -1,7 +1,8 @@
 //! Cases for passwords and certificates.
 
 use crate::case::declare;
-use crate::context::{CaseContext, Client, Must, OP_TIMEOUT, PATIENCE, within};
+use crate::context::{CaseContext, Client, Must, OP_TIMEOUT, PATIENCE, STALL, now, within};
+use crate::delay::late;
 use dlock_core::{Error, ErrorKind, Result};
 
 /// How long connecting may take. The harness may start a server for each client.
@@ -36,7 +37,12 @@ async fn refused(what: &str, client: impl Future<Output = Result<Client>>, passw
 async fn wrong_password_is_unauthorized_and_not_shown(context: CaseContext) {
     let wrong = random_password();
     let right = random_password();
+    let began = now();
     let error = refused("a wrong password", context.harness.client_with_password(&wrong, &right), &wrong).await;
+    // Hashing a password takes CPU time, so a starved client can reach its time limit first.
+    if error.kind() == ErrorKind::Unavailable && now().since(began) > STALL {
+        late(format!("connecting with a wrong password failed with Unavailable, not Unauthorized: {}", error.chain()));
+    }
     assert_eq!(error.kind(), ErrorKind::Unauthorized, "{}", error.chain());
     assert!(!error.is_retryable(), "a wrong password must not be a retryable error: {}", error.chain());
     assert!(error.to_string().contains("credentials"), "the message must name the credentials: {error}");

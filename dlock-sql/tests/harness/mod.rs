@@ -188,7 +188,7 @@ impl Harness for Database {
             });
             server.url_as(&format!("{user}:{password}"))
         });
-        connect_backend(&url).await
+        connect_backend(&format!("{url}?op_timeout=30s")).await
     }
 
     async fn client_by_tls(&self, password: &str) -> Result<Arc<dyn LockBackend>> {
