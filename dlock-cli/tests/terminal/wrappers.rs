@@ -7,6 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 #[derive(Clone, Copy, Debug)]
 enum Wrapper {
@@ -109,8 +110,9 @@ fn no_worker_runs_beside_the_next_holder(wrapper: Wrapper, end: End, has_termina
         terminal.wait_for("was lost");
     }
     let mut next = store.dlock(&["run", "--wait", "60s", "k", "--", "sh", "-c", CHECK]);
-    let next = next.current_dir(store.folder.path()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    if !matches!(end, End::Broken | End::MaxHold) {
+    let next = next.current_dir(store.folder.path()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // These holds end by themselves, perhaps before the next holder has to wait.
+    if !matches!(end, End::Broken | End::MaxHold | End::SupervisorSuspended) {
         store.wait_for_waiter("k");
     }
     let dlock = pid(store, "dlock");
@@ -130,21 +132,29 @@ fn no_worker_runs_beside_the_next_holder(wrapper: Wrapper, end: End, has_termina
         End::StoreCutOff => link.cut(),
         End::Broken | End::MaxHold => {}
     }
-    let seen = String::from_utf8(next.wait_with_output().unwrap().stdout).unwrap();
+    let next = next.wait_with_output().unwrap();
     if matches!(end, End::Suspended) {
         kill_process(dlock, Signal::CONT).unwrap();
     }
     let daemon_has_survived = kill_process(daemon, Signal::KILL).is_ok();
     fs::write(store.path("end"), "").unwrap();
     let shown = terminal.shown.lock().unwrap().clone();
-    assert_eq!(seen, "checked\n", "{wrapper:?} {end:?}, terminal: {has_terminal}\n{shown}");
+    let seen = String::from_utf8_lossy(&next.stdout);
+    assert_eq!(seen, "checked\n", "{wrapper:?} {end:?}, terminal: {has_terminal}\n{shown}\n{}", stderr(&next));
     assert!(daemon_has_survived, "{wrapper:?} {end:?}, terminal: {has_terminal}");
     terminal.finish();
+}
+
+/// A test with many cases at once starts dozens of processes. Several such tests would starve their servers.
+fn alone() -> MutexGuard<'static, ()> {
+    static CROWD: Mutex<()> = Mutex::new(());
+    CROWD.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn check_all_ends(wrapper: Wrapper) {
     // A missing program or right must be reported by the test's own thread.
     wrapper.around("");
+    let _alone = alone();
     let ends = [
         End::Exit,
         End::ToDlock(Signal::TERM),
@@ -157,12 +167,16 @@ fn check_all_ends(wrapper: Wrapper) {
         End::StoreCutOff,
         End::MaxHold,
     ];
+    // In the last five, the wrapper only gets the same signals for another reason.
+    let ends = if dlock_fixtures::is_full() || matches!(wrapper, Wrapper::Su) { &ends[..] } else { &ends[..5] };
     // One of the two is the usual way to meet this wrapper.
     let is_usual = |has_terminal: &bool| *has_terminal == matches!(wrapper, Wrapper::Sudo);
     for has_terminal in [true, false].into_iter().filter(|one| is_usual(one) || dlock_fixtures::is_full()) {
         std::thread::scope(|scope| {
-            for end in ends {
-                scope.spawn(move || no_worker_runs_beside_the_next_holder(wrapper, end, has_terminal));
+            for &end in ends {
+                let thread = std::thread::Builder::new().name(format!("{wrapper:?} {end:?}"));
+                let case = move || no_worker_runs_beside_the_next_holder(wrapper, end, has_terminal);
+                thread.spawn_scoped(scope, case).unwrap();
             }
         });
     }
@@ -218,6 +232,7 @@ const WRAPPERS: [Wrapper; 4] = [Wrapper::Su, Wrapper::Runuser, Wrapper::Sudo, Wr
 fn line_of_another_user_ends_with_its_replica_and_at_its_timeout() {
     // A missing program or right must be reported by the test's own thread.
     drop(WRAPPERS.map(|wrapper| wrapper.around("")));
+    let _alone = alone();
     std::thread::scope(|scope| {
         for wrapper in WRAPPERS {
             for is_killed in [true, false] {
