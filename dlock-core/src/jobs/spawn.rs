@@ -18,7 +18,8 @@ impl Job {
     ///   tries again, and if possible another one. A scheduled time is given up after six failures, and a period or an id after three,
     ///   until someone calls [`retry`](Self::retry). Each failure is logged as a warning.
     /// - An interruption is no failure, unless you set [`attempts`](Self::attempts). If a run is stopped, or loses its process or its
-    ///   lock, a standby takes over at once. After ten crashes in one period, the replicas warn and slow down.
+    ///   lock, a standby takes over as soon as the lock is free, which can take the TTL. After ten crashes in one
+    ///   period, the replicas warn and slow down.
     /// - The task outlasts all errors of the store. From a success to the next time, it sends one request an hour, to check that the
     ///   store still knows its schedule.
     ///
