@@ -139,7 +139,7 @@ macro_rules! on_every {
             on_redis redis "redis";
             on_etcd etcd "etcd";
             on_postgres postgres "sql";
-            on_dynamo dynamo "dynamo";
+            on_dynamo dynamo "dynamo" "full";
             on_zk zk "zk" "full";
             on_consul consul "consul" "full";
             on_firestore firestore "firestore" "full";

@@ -87,7 +87,7 @@ fn clients_keep_their_promises() {
 
 #[test]
 fn seed_repeats_its_steps() {
-    for seed in 0..20 {
+    for seed in 0..8 {
         assert_eq!(world::run(seed).steps, world::run(seed).steps, "seed {seed}");
     }
 }

@@ -57,10 +57,15 @@ const TEST_THREADS: &str = "4";
 const WHOLE_SUITE: [&str; 4] =
     ["dlock-conformance/memory", "dlock-etcd/conformance", "dlock-redis/conformance", "dlock-zk/conformance"];
 /// The programs that run the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`] and `pressure`.
-const QUICK_SUITE: [&str; 3] = ["dlock-dynamo/conformance", "dlock-local/conformance", "dlock-sql/postgres"];
+const QUICK_SUITE: [&str; 2] = ["dlock-dynamo/conformance", "dlock-local/conformance"];
 /// The programs whose servers or drivers need the most CPU time. At the short level, they run the quick cases of [`RECORD_GROUPS`].
-const COSTLY: [&str; 4] =
-    ["dlock-cosmos/conformance", "dlock-firestore/conformance", "dlock-kube/conformance", "dlock-object/conformance"];
+const COSTLY: [&str; 5] = [
+    "dlock-cosmos/conformance",
+    "dlock-firestore/conformance",
+    "dlock-kube/conformance",
+    "dlock-mongo/conformance",
+    "dlock-object/conformance",
+];
 /// The groups that test a record store's own code.
 const RECORD_GROUPS: &str =
     "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,notes,outages,lost_replies,refusals";
@@ -75,7 +80,8 @@ const WHOLE_GROUPS: &str =
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
 /// These programs only compute. They run at the full level, or if they are named.
-const MODEL_CHECKER: [&str; 2] = ["dlock-model-check/faults", "dlock-model-check/sound"];
+const MODEL_CHECKER: [&str; 3] =
+    ["dlock-model-check/faults", "dlock-model-check/group_commit", "dlock-model-check/sound"];
 /// These tests need a whole core for their renewals.
 const MANY_LEASES: &str = "ten_thousand_leases";
 /// The stores whose own Go clients run next to dlock at the full level.
