@@ -79,7 +79,7 @@ impl Fence {
     /// `key` is a key of the fence's own, outside the ranges that you read or delete. Use it with only one lock. The
     /// user needs the permission to read and write the keys that begin with it.
     ///
-    /// The response is that of `txn`, so [`succeeded`](TxnResponse::succeeded) refers to its own conditions. Holders of
+    /// The response is that of `txn`, so `succeeded` refers to its own conditions. Holders of
     /// a shared lock or a permit are refused only after a later exclusive holder.
     ///
     /// # Cancel safety
