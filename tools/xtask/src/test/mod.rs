@@ -54,10 +54,16 @@ const EXAMPLE_FOR_EACH_STORE: &str = "config_swap";
 /// How many tests of a program run at the same time. This can exceed the number of CPUs, because most tests spend their time waiting.
 const TEST_THREADS: &str = "4";
 /// The programs that run the whole conformance suite at the short level.
-const WHOLE_SUITE: [&str; 4] =
-    ["dlock-conformance/memory", "dlock-etcd/conformance", "dlock-redis/conformance", "dlock-zk/conformance"];
+const WHOLE_SUITE: [&str; 6] = [
+    "dlock-cli/two_stores",
+    "dlock-conformance/memory",
+    "dlock-etcd/conformance",
+    "dlock-local/conformance",
+    "dlock-redis/conformance",
+    "dlock-zk/conformance",
+];
 /// The programs that run the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`] and `pressure`.
-const QUICK_SUITE: [&str; 2] = ["dlock-dynamo/conformance", "dlock-local/conformance"];
+const QUICK_SUITE: [&str; 1] = ["dlock-dynamo/conformance"];
 /// The programs whose servers or drivers need the most CPU time. At the short level, they run the quick cases of [`RECORD_GROUPS`].
 const COSTLY: [&str; 5] = [
     "dlock-cosmos/conformance",
@@ -70,7 +76,7 @@ const COSTLY: [&str; 5] = [
 const RECORD_GROUPS: &str =
     "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,notes,outages,lost_replies,refusals";
 /// The programs that test no further store, and so leave out [`WHOLE_GROUPS`] at the short level.
-const NO_FURTHER_STORE: [&str; 2] = ["dlock-cli/two_stores", "dlock-sql/pgbouncer"];
+const NO_FURTHER_STORE: [&str; 1] = ["dlock-sql/pgbouncer"];
 /// The groups whose quick cases the other stores run at the short level. The remaining groups mostly test code that the stores share.
 const QUICK_GROUPS: &str =
     "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,any,batches,outages";

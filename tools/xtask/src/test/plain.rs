@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 /// The packages and programs that plain `cargo test` runs in full.
-pub(super) const WHOLE: [&str; 4] = ["dlock-core", "dlock-local", "dlock-conformance/memory", "dlock-cli/two_stores"];
+pub(super) const WHOLE: [&str; 2] = ["dlock-core", "dlock-conformance/memory"];
 /// The command's tests that check more if it has more stores. They run with both sets of features.
 const DEPEND_ON_FEATURES: [&str; 4] = ["bad_input::", "manners::", "newcomer::", "urls::"];
 
@@ -21,7 +21,7 @@ pub(super) fn tests_of_the_command() -> TaskResult<BTreeMap<String, Vec<String>>
         let name = format!("dlock-cli/{}", message["target"]["name"].as_str().unwrap_or_default());
         let is_of_command =
             message["manifest_path"].as_str().is_some_and(|path| path.ends_with("dlock-cli/Cargo.toml"));
-        if !is_of_command || message["target"]["kind"][0] != "test" || WHOLE.contains(&name.as_str()) {
+        if !is_of_command || message["target"]["kind"][0] != "test" {
             continue;
         }
         let ignored = list(Command::new(program).arg("--ignored"))?;
