@@ -3,7 +3,7 @@
 use crate::common::{Replica, SOON, TestStore, stderr, wait_for_exit};
 use crate::pty::Terminal;
 use dlock_fixtures::{needed, wait_until, with_parameters};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
@@ -123,7 +123,10 @@ fn no_worker_runs_beside_the_next_holder(wrapper: Wrapper, end: End, has_termina
         End::SupervisorKilled => kill_process(supervisor, Signal::KILL).unwrap(),
         End::WrapperAndSupervisorKilled => {
             kill_process(pid(store, "wrapper"), Signal::KILL).unwrap();
-            terminal.wait_for("sent SIGTERM");
+            // `sudo` itself kills its command's group two seconds later, so a late supervisor has nothing to signal.
+            wait_until("SIGTERM, or the end of the job", SOON, || {
+                terminal.shown.lock().unwrap().contains("sent SIGTERM") || test_kill_process(supervisor).is_err()
+            });
             // The job may have ended by now.
             let _ = kill_process(supervisor, Signal::KILL);
         }
