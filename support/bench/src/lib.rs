@@ -5,7 +5,8 @@
 //! lock implementation in turn. Absolute rates depend on the machine, so the most important result is the *ratio* to a baseline measured in
 //! the same round. All rates and latencies are calculated from [`Sample`]s. Each sample contains the timings of one acquisition.
 //!
-//! Lock implementations in other languages run as separate processes, which the benchmark controls through the [`protocol`].
+//! Further clients, and the dlock of another checkout, run as separate processes. The benchmark controls them through
+//! the [`protocol`].
 
 mod client_per_task;
 mod dlock;

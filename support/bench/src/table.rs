@@ -53,7 +53,7 @@ pub fn markdown(report: &Report) -> String {
     text
 }
 
-/// Compares dlock with the baseline and the best other lock in the most important workloads.
+/// Shows dlock in the most important workloads.
 fn summary(report: &Report) -> String {
     let no_work = Duration::ZERO;
     let columns = [
@@ -69,28 +69,23 @@ fn summary(report: &Report) -> String {
         return String::new();
     }
     let mut text = format!(
-        "\n| **dlock** (ratio to the baseline), and the best other lock | {} |\n|---|{}\n",
+        "\n| **dlock** (ratio to the baseline) | {} |\n|---|{}\n",
         headings.join(" | "),
         "---:|".repeat(measured.len())
     );
     for store in report.stores() {
-        let cells = measured.iter().map(|workload| summary_cell(workload, rows(report, store, &workload.name)));
+        let cells = measured.iter().map(|workload| summary_cell(workload, &rows(report, store, &workload.name)));
         let _ = writeln!(text, "| {store} | {} |", cells.collect::<Vec<_>>().join(" | "));
     }
     text
 }
 
-fn summary_cell(workload: &Workload, mut rows: Vec<&Row>) -> String {
+fn summary_cell(workload: &Workload, rows: &[&Row]) -> String {
     let is_idle_time = workload.measures_idle_time();
-    if is_idle_time {
-        rows.sort_by_key(|row| row.time_at(0.5));
-    }
-    let figure = |row: &Row| if is_idle_time { time_text(row.time_at(0.5)) } else { rate_text(row.rate) };
-    let best = |role| rows.iter().find(|row| row.role == role);
-    let Some(dlock) = best(Role::Dlock) else { return "-".to_owned() };
+    let Some(dlock) = rows.iter().find(|row| row.role == Role::Dlock) else { return "-".to_owned() };
+    let figure = if is_idle_time { time_text(dlock.time_at(0.5)) } else { rate_text(dlock.rate) };
     let ratio = dlock.ratio.filter(|_| !is_idle_time).map(|(ratio, ..)| format!(" ({})", ratio_text(ratio)));
-    let peer = best(Role::Peer).map(|peer| format!("; {}: {}", peer.subject, figure(peer)));
-    format!("**{}**{}{}", figure(dlock), ratio.unwrap_or_default(), peer.unwrap_or_default())
+    format!("**{figure}**{}", ratio.unwrap_or_default())
 }
 
 /// Formats a report for a terminal.

@@ -38,10 +38,10 @@ enum Task {
     Install(install::Install),
     /// Start servers, print their URLs, and keep them running
     Servers(servers::Servers),
-    /// Compare dlock with the stores' own client libraries and with other lock libraries
+    /// Measure dlock, and compare it with other locks
     #[cfg(feature = "bench")]
     Bench(bench::Bench),
-    /// Compare dlock with the stores' own client libraries and with other lock libraries
+    /// Measure dlock, and compare it with other locks
     #[cfg(not(feature = "bench"))]
     #[command(disable_help_flag = true)]
     Bench {

@@ -3,7 +3,6 @@
 use async_trait::async_trait;
 use dlock_bench::{Client, HeldLock, Result, Subject};
 use std::sync::Arc;
-use tokio::sync::{Mutex, OwnedMutexGuard};
 
 struct Connect<C>(C);
 struct Acquire<A>(A);
@@ -51,48 +50,5 @@ where
 impl<R: Future<Output = Result<()>> + Send> HeldLock for Release<R> {
     async fn release(self: Box<Self>) -> Result<()> {
         self.0.await
-    }
-}
-
-struct Sequential<S>(S);
-
-struct SequentialClient {
-    client: Arc<dyn Client>,
-    mutex: Arc<Mutex<()>>,
-}
-
-struct SequentialLock {
-    lock: Box<dyn HeldLock>,
-    mutex_guard: OwnedMutexGuard<()>,
-}
-
-/// Wraps a lock implementation so that only one task per client uses it at a time. The other tasks wait inside the client rather than in
-/// the store's queue. If a lock needs an acquire request and a release request for each hand-over, it can't beat this baseline.
-pub(crate) fn sequential(subject: impl Subject + 'static) -> impl Subject {
-    Sequential(subject)
-}
-
-#[async_trait]
-impl<S: Subject> Subject for Sequential<S> {
-    async fn client(&self) -> Result<Arc<dyn Client>> {
-        Ok(Arc::new(SequentialClient { client: self.0.client().await?, mutex: Arc::default() }))
-    }
-}
-
-#[async_trait]
-impl Client for SequentialClient {
-    async fn acquire(&self, key: &str) -> Result<Box<dyn HeldLock>> {
-        let mutex_guard = self.mutex.clone().lock_owned().await;
-        Ok(Box::new(SequentialLock { lock: self.client.acquire(key).await?, mutex_guard }))
-    }
-}
-
-#[async_trait]
-impl HeldLock for SequentialLock {
-    async fn release(self: Box<Self>) -> Result<()> {
-        let Self { lock, mutex_guard } = *self;
-        let released = lock.release().await;
-        drop(mutex_guard);
-        released
     }
 }

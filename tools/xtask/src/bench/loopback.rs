@@ -1,21 +1,15 @@
-//! The second table: many workloads and locks on loopback, where CPU time decides.
+//! Measures dlock with many workloads on loopback, where CPU time decides.
 
-use super::peers::build_peers;
 use super::{AWS_VARIABLES, Bench, STORES, build, machine};
 use crate::install::provide_all;
 use crate::shell::{TaskResult, at, root, run};
 use dlock_bench::{NotRun, Report};
-use dlock_fixtures::{
-    KubeServer, MariaDbServer, PostgresServer, Store, TestServer, with_data_on_disk, with_parameters,
-};
+use dlock_fixtures::{PostgresServer, Store, TestServer, with_data_on_disk, with_parameters};
 use std::path::Path;
 use std::process::Command;
 
 /// The stores whose servers write to a disk. The others keep their data in memory if there is room.
 const ON_DISK: [&str; 5] = ["etcd", "zookeeper", "postgres", "mariadb", "mongodb"];
-
-/// The number of connections to a database. Some locks need a connection for each waiting task.
-const MAX_CONNECTIONS: u32 = 400;
 
 /// Returns the row of a store in the table of test servers, unless the store has no server.
 fn row(store: &str) -> Option<&'static Store> {
@@ -31,11 +25,8 @@ fn start(store: &str) -> (Option<Box<dyn TestServer>>, String) {
         (_, None) => return (None, "memory:".to_owned()),
         ("postgres", _) => {
             // The `pg_stat_statements` extension counts requests.
-            let settings =
-                [&format!("max_connections={MAX_CONNECTIONS}"), "shared_preload_libraries=pg_stat_statements"];
-            Box::new(PostgresServer::start_with(&settings, None))
+            Box::new(PostgresServer::start_with(&["shared_preload_libraries=pg_stat_statements"], None))
         }
-        ("mariadb", _) => Box::new(MariaDbServer::start_with(&[&format!("--max-connections={MAX_CONNECTIONS}")], None)),
         (_, Some(row)) => row.start().0,
     };
     let needs_set_up = ["dynamodb", "postgres", "mariadb", "nats"].contains(&store);
@@ -47,31 +38,21 @@ pub(super) fn bench(options: &Bench, folder: &Path) -> TaskResult {
     let all = || STORES.iter().map(|(store, _)| *store).collect();
     let stores: Vec<&str> =
         if options.stores.is_empty() { all() } else { options.stores.iter().map(String::as_str).collect() };
-    let with_peers = !options.no_peers && options.against.is_none();
     let servers = stores.iter().filter_map(|store| row(store)).flat_map(|row| row.programs).copied();
-    provide_all(&servers.chain(with_peers.then_some("go")).collect::<Vec<_>>())?;
+    provide_all(&servers.collect::<Vec<_>>())?;
     let other_program = folder.join("dlock-of-other-checkout");
     if let Some(checkout) = &options.against {
         // Copy the program, because the next build replaces it.
-        std::fs::copy(build(checkout, &stores, false)?, &other_program).map_err(at(&other_program))?;
+        std::fs::copy(build(checkout, &stores)?, &other_program).map_err(at(&other_program))?;
     }
-    let program = build(&root(), &stores, with_peers)?;
-    let peers = if with_peers { Some(build_peers(&folder.join("peers"), &stores)?) } else { None };
+    let program = build(&root(), &stores)?;
     let mut report = Report { notes: environment(options), ..Report::default() };
     for store in stores {
-        let kube = (store == "kubernetes").then(KubeServer::start);
-        let (_server, url) = match &kube {
-            Some(kube) => (None, kube.url()),
-            None if ON_DISK.contains(&store) => with_data_on_disk(|| start(store)),
-            None => start(store),
-        };
+        let (_server, url) = if ON_DISK.contains(&store) { with_data_on_disk(|| start(store)) } else { start(store) };
         let json = folder.join(format!("{store}.json"));
         let mut compare = Command::new(&program);
         compare.args(["compare", store, &url]).arg("--json").arg(&json);
-        compare.envs(AWS_VARIABLES).envs(kube.iter().flat_map(KubeServer::environment));
-        if let Some(folder) = &peers {
-            compare.arg("--peers").arg(folder);
-        }
+        compare.envs(AWS_VARIABLES);
         if options.against.is_some() {
             compare.arg("--against").arg(&other_program);
         }
@@ -112,9 +93,9 @@ fn environment(options: &Bench) -> Vec<String> {
     let (rounds, length) = if options.quick { (3, "0.3 s") } else { (7, "2 s") };
     let rounds = options.rounds.unwrap_or(rounds);
     let mut notes = machine();
-    notes.push(format!("{rounds} rounds of {length} for each lock; the locks took turns"));
+    notes.push(format!("{rounds} rounds of {length}"));
     notes.push(
-        "the same durability for all locks: Redis without persistence, PostgreSQL with fsync=off, MariaDB with \
+        "durability: Redis without persistence, PostgreSQL with fsync=off, MariaDB with \
          innodb_flush_log_at_trx_commit=2, MongoDB with w=majority and its journal"
             .to_owned(),
     );

@@ -1,8 +1,7 @@
-//! `cargo xtask bench`: compares dlock with the stores' own client libraries and with other lock libraries.
+//! `cargo xtask bench`: measures dlock, and compares it with other locks.
 
 mod loopback;
 mod network;
-mod peers;
 mod plots;
 mod row;
 mod tables;
@@ -94,7 +93,7 @@ pub(crate) struct Bench {
     /// The number of rounds for each lock [default: 1; on loopback, 7, or 3 with --quick]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Measure CPU costs instead: more workloads and locks, without a network and with less durability. The options below imply this one
+    /// Measure CPU costs instead: dlock alone with more workloads, without a network and with less durability. The options below imply this one
     #[arg(long, group = "on_loopback")]
     loopback: bool,
     /// Measure fewer workloads in shorter rounds
@@ -103,10 +102,7 @@ pub(crate) struct Bench {
     /// Measure only these groups
     #[arg(long, group = "on_loopback", value_delimiter = ',', value_parser = GROUPS)]
     only: Vec<String>,
-    /// Skip the lock libraries that take long to build: distributed-lock, and those in other languages
-    #[arg(long, group = "on_loopback")]
-    no_peers: bool,
-    /// Measure only dlock, and compare it with another checkout of dlock, such as a git worktree of an older commit
+    /// Compare dlock with another checkout of dlock, such as a git worktree of an older commit
     #[arg(long, group = "on_loopback", value_name = "PATH")]
     against: Option<PathBuf>,
 }
@@ -114,8 +110,8 @@ pub(crate) struct Bench {
 pub(crate) fn bench(options: &Bench) -> TaskResult {
     let folder = root().join("target/bench");
     std::fs::create_dir_all(&folder).map_err(at(&folder))?;
-    let Bench { loopback, quick, only, no_peers, against, .. } = options;
-    if *loopback || *quick || !only.is_empty() || *no_peers || against.is_some() {
+    let Bench { loopback, quick, only, against, .. } = options;
+    if *loopback || *quick || !only.is_empty() || against.is_some() {
         loopback::bench(options, &folder)
     } else {
         network::bench(options, &folder)
@@ -123,13 +119,12 @@ pub(crate) fn bench(options: &Bench) -> TaskResult {
 }
 
 /// Builds the comparison of a checkout, and returns the path of the program.
-fn build(checkout: &Path, stores: &[&str], with_peers: bool) -> TaskResult<PathBuf> {
+fn build(checkout: &Path, stores: &[&str]) -> TaskResult<PathBuf> {
     // These stores share one build, because each other set of features would compile the dependencies again.
     let together = [MAIN_STORES, &["mariadb"]].concat();
     let needs_them = together.iter().any(|store| stores.contains(store));
     let selected = STORES.iter().filter(|(store, _)| stores.contains(store) || needs_them && together.contains(store));
-    let mut features: BTreeSet<&str> = selected.map(|(_, feature)| *feature).collect();
-    features.extend((with_peers && stores.contains(&"redis")).then_some("distributed-lock"));
+    let features: BTreeSet<&str> = selected.map(|(_, feature)| *feature).collect();
     if features.contains("etcd") {
         provide_all(&["protoc"])?;
     }

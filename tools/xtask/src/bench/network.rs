@@ -1,8 +1,7 @@
 //! Runs the benchmarks that have a durable server behind a network.
 
-use super::peers::{build_go, build_java};
 use super::{AWS_VARIABLES, Bench, MAIN_STORES, build, machine, tables};
-use crate::install::provide_all;
+use crate::install::{go, provide_all};
 use crate::shell::{TaskResult, at, interrupted, root, run};
 use dlock_bench::time_text;
 use dlock_fixtures::{
@@ -127,15 +126,19 @@ fn server_programs(store: &str) -> TaskResult<&'static [&'static str]> {
 fn build_all(stores: &[&str], peers: Option<&Path>) -> TaskResult<PathBuf> {
     if let Some(folder) = peers {
         std::fs::create_dir_all(folder).map_err(at(folder))?;
+        let sources = root().join("tools/bench/compare/peers");
         if stores.contains(&"etcd") {
             provide_all(&["go"])?;
-            build_go(folder, stores)?;
+            run(go()?.args(["build", "-o"]).arg(folder.join("go-peer")).current_dir(sources.join("go")))?;
         }
         if ["redis", "zookeeper", "dynamodb"].iter().any(|store| stores.contains(store)) {
-            build_java(folder).map_err(|error| format!("{error}; install Maven and a JDK, or add --alone"))?;
+            let mut maven = Command::new("mvn");
+            maven.args(["-q", "-B", "-f"]).arg(sources.join("java/pom.xml")).arg("package");
+            maven.arg(format!("-Dout={}", folder.display()));
+            run(&mut maven).map_err(|error| format!("{error}; install Maven and a JDK, or add --alone"))?;
         }
     }
-    build(&root(), stores, false)
+    build(&root(), stores)
 }
 
 impl Benchmark<'_> {

@@ -109,19 +109,14 @@ fn install_azurite() -> TaskResult {
 fn install_python_clients() -> TaskResult {
     const PACKAGES: &[&str] = &["redis==6.4.0", "kazoo==2.10.0"];
     let folder = root().join("target/python");
-    unless_done(&folder.join("installed"), &PACKAGES.join(" "), || venv(&folder, PACKAGES).map(drop))
-}
-
-/// Creates a Python environment with these packages, and returns its folder.
-pub(crate) fn venv(folder: &Path, packages: &[&str]) -> TaskResult<PathBuf> {
-    let python = folder.join("bin/python");
-    if !python.exists() {
-        run(Command::new("python3").args(["-m", "venv"]).arg(folder))?;
-    }
-    // pip finishes quickly if the packages are already installed.
-    let install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
-    run(Command::new(python).args(install).args(packages))?;
-    Ok(folder.to_owned())
+    unless_done(&folder.join("installed"), &PACKAGES.join(" "), || {
+        let python = folder.join("bin/python");
+        if !python.exists() {
+            run(Command::new("python3").args(["-m", "venv"]).arg(&folder))?;
+        }
+        let install = ["-m", "pip", "install", "--quiet", "--disable-pip-version-check"];
+        run(Command::new(python).args(install).args(PACKAGES))
+    })
 }
 
 /// Calls `work`, unless the file `stamp` shows that it has succeeded for the same `input`.

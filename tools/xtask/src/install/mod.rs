@@ -2,8 +2,6 @@
 
 mod build;
 
-#[cfg(feature = "bench")]
-pub(crate) use build::venv;
 pub(crate) use build::{build_etcd_server, build_programs, built_program, install_zookeeper_server};
 
 use crate::shell::{TaskResult, cargo, interrupted, is_ci, root, run, succeeds};

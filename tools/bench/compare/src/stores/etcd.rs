@@ -1,19 +1,13 @@
-//! On etcd, the benchmark compares dlock with the raw client and with etcd's own lock.
+//! On etcd, the benchmark compares dlock with the server's lock service, and with the mutex of Go's client.
 
+use super::address;
 use crate::closures::subject;
 use crate::harness::{Rival, Rivals};
-use crate::setup::Setup;
 use async_trait::async_trait;
-use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
-use etcd_client::{
-    Client, Compare, CompareOp, DeleteOptions, EventType, GetOptions, LockOptions, PutOptions, SortOrder, SortTarget,
-    Txn, TxnOp, TxnOpResponse, WatchOptions,
-};
-use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use dlock_bench::{RequestCounter, Result, RunningCount, Subject};
+use etcd_client::{Client, DeleteOptions, GetOptions, LockOptions, Txn, TxnOp};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::{OnceCell, oneshot};
 
 /// The TTL of a client's lease, in seconds. It is long enough to outlast the benchmark.
 const LEASE_TTL: i64 = 3_600;
@@ -23,158 +17,13 @@ const LOCKS: &[Rival] =
 
 pub(crate) const RIVALS: Rivals = Rivals { store: "etcd", one_key: LOCKS, many_keys: LOCKS, in_overview: 2 };
 
-pub(crate) fn add_subjects(setup: &mut Setup) -> Result<()> {
-    let address = address(setup.plain_url());
-    pairs(setup, address.clone());
-    queue(setup, address.clone());
-    own_lock(setup, address.clone());
-    setup.request_counter = Some(Arc::new(Messages(address)));
-    Ok(())
-}
-
-/// Returns the host and the port of `etcd://host:port/prefix`.
-fn address(url: &str) -> String {
-    url.split(['/', '?']).nth(2).unwrap_or_default().to_owned()
-}
-
-async fn connect(address: &str) -> Result<(Client, i64)> {
-    let mut client = Client::connect([address], None).await?;
-    let lease = client.lease_grant(LEASE_TTL, None).await?.id();
-    Ok((client, lease))
-}
-
-/// One transaction acquires the lock by creating a key, and another releases it by deleting the key.
-fn pairs(setup: &mut Setup, address: String) {
-    let raw = subject(move || {
-        let address = address.clone();
-        async move {
-            let (client, lease) = connect(&address).await?;
-            Ok(move |key: String| {
-                let mut client = client.clone();
-                async move {
-                    let absent = Compare::create_revision(key.as_str(), CompareOp::Equal, 0);
-                    let put = TxnOp::put(key.as_str(), "", Some(PutOptions::new().with_lease(lease)));
-                    let made = client.txn(Txn::new().when([absent]).and_then([put])).await?;
-                    let revision = made.header().map_or(0, |header| header.revision());
-                    if !made.succeeded() {
-                        return Err("another holder has the lock".into());
-                    }
-                    Ok(async move { delete(&mut client, &key, revision).await })
-                }
-            })
-        }
-    });
-    setup.add("raw txn + txn", Role::PairBaseline, "uses one connection, and one lease for all keys", raw);
-}
-
-async fn delete(client: &mut Client, key: &str, revision: i64) -> Result<()> {
-    let ours = Compare::create_revision(key, CompareOp::Equal, revision);
-    let done = client.txn(Txn::new().when([ours]).and_then([TxnOp::delete(key, None)])).await?;
-    if done.succeeded() { Ok(()) } else { Err("the lock was lost".into()) }
-}
-
-#[derive(Default)]
-struct Deletions {
-    /// For each key, the waiter to notify when the key is deleted.
-    waiters: HashMap<Vec<u8>, oneshot::Sender<()>>,
-    /// Keys that were deleted while no task was waiting for them.
-    deleted: HashSet<Vec<u8>>,
-}
-
-type SharedDeletions = Arc<Mutex<Deletions>>;
-
-/// Watches for deleted keys. Call this function before the first waiter joins the queue. Otherwise, the watch would have to request past
-/// events, which etcd delays by up to 100 ms.
-async fn watch(client: &mut Client, key: &str) -> Result<SharedDeletions> {
-    let shared = SharedDeletions::default();
-    let mut events = client.watch(format!("{key}/"), Some(WatchOptions::new().with_prefix())).await?;
-    let deletions = shared.clone();
-    tokio::spawn(async move {
-        while let Ok(Some(message)) = events.message().await {
-            let deleted = message.events().iter().filter(|event| event.event_type() == EventType::Delete);
-            for key in deleted.filter_map(|event| Some(event.kv()?.key().to_vec())) {
-                let mut deletions = deletions.lock().expect("no task panicked");
-                match deletions.waiters.remove(&key) {
-                    // Sending fails if the waiter was cancelled.
-                    Some(waiter) => drop(waiter.send(())),
-                    None => drop(deletions.deleted.insert(key)),
-                }
-            }
-        }
-    });
-    Ok(shared)
-}
-
-/// A lock whose queue consists of etcd keys. Each waiter adds a key, and waits until the previous key is deleted.
-fn queue(setup: &mut Setup, address: String) {
-    let raw = subject(move || {
-        let address = address.clone();
-        async move {
-            let (client, lease) = connect(&address).await?;
-            let watched = Arc::new(OnceCell::new());
-            Ok(move |key: String| {
-                let mut client = client.clone();
-                let watched = watched.clone();
-                async move {
-                    let shared: &SharedDeletions = watched.get_or_try_init(|| watch(&mut client, &key)).await?;
-                    let own = format!("{key}/{}", uuid::Uuid::new_v4().simple());
-                    let put = TxnOp::put(own.as_str(), "", Some(PutOptions::new().with_lease(lease)));
-                    let last_two = GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Descend);
-                    let get = TxnOp::get(format!("{key}/"), Some(last_two.with_limit(2).with_keys_only()));
-                    let made = client.txn(Txn::new().and_then([put, get])).await?;
-                    let revision = made.header().map_or(0, |header| header.revision());
-                    let before = made.op_responses().iter().find_map(|answer| match answer {
-                        TxnOpResponse::Get(found) => found.kvs().get(1).map(|kv| kv.key().to_vec()),
-                        _ => None,
-                    });
-                    if let Some(before) = before {
-                        let (sender, deleted) = oneshot::channel();
-                        let must_wait = {
-                            let mut shared = shared.lock().expect("no task panicked");
-                            !shared.deleted.remove(&before) && shared.waiters.insert(before, sender).is_none()
-                        };
-                        if must_wait {
-                            deleted.await?;
-                        }
-                    }
-                    Ok(async move { delete(&mut client, &own, revision).await })
-                }
-            })
-        }
-    });
-    let note = "uses one connection, one lease and one watch on the queue; leaves keys behind after errors";
-    setup.add("raw queue, one watch", Role::HandOverBaseline, note, raw);
-}
-
-fn own_lock(setup: &mut Setup, address: String) {
-    let peer = subject(move || {
-        let address = address.clone();
-        async move {
-            let client = Client::connect([&address], None).await?;
-            Ok(move |key: String| {
-                let mut client = client.clone();
-                async move {
-                    // Each acquisition needs its own etcd lease, because two acquisitions with the same lease would both get the
-                    // lock.
-                    let held = client.lock(key, None).await?;
-                    Ok(async move {
-                        client.unlock(held.key()).await?;
-                        Ok(())
-                    })
-                }
-            })
-        }
-    });
-    let note = "uses the server's lock service, with a lease of 60 s for each acquisition, which is not renewed";
-    setup.add("etcd-client lock()", Role::Peer, note, peer);
-}
-
 /// The server's lock service at its fastest, with one lease per client. The tasks of a client don't exclude each other.
 fn lock_rpc(address: String) -> impl Subject {
     subject(move || {
         let address = address.clone();
         async move {
-            let (client, lease) = connect(&address).await?;
+            let mut client = Client::connect([address], None).await?;
+            let lease = client.lease_grant(LEASE_TTL, None).await?.id();
             let client = client.lock_client();
             Ok(move |key: String| {
                 let mut client = client.clone();
@@ -213,7 +62,7 @@ pub(crate) async fn leave_deleted_entries(url: &str, key: &str, count: u32) -> R
 }
 
 /// Counts the gRPC messages that the server has received.
-struct Messages(String);
+pub(super) struct Messages(pub(super) String);
 /// The server's address, and its message count at the start of the measurement.
 struct MessagesBefore(String, u64);
 

@@ -1,98 +1,19 @@
-//! On MariaDB and MySQL, the benchmark compares dlock with raw statements and with `GET_LOCK`.
+//! On MariaDB and MySQL, the benchmark compares dlock with `GET_LOCK`, and with a bare row lock.
 
 use super::sql_pool::{self, Pool};
 use crate::closures::subject;
 use crate::harness::{Rival, Rivals};
-use crate::setup::{Setup, plain_url};
+use crate::setup::plain_url;
 use async_trait::async_trait;
-use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
+use dlock_bench::{RequestCounter, Result, RunningCount, Subject};
 use sqlx::mysql::MySqlPoolOptions;
 use sqlx::{Connection, MySqlConnection, MySqlPool, Row};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Mutex;
-
-/// The number of connections in dlock's pool.
-const POOL: u32 = 5;
-/// The number of connections for `GET_LOCK`. Up to 256 tasks can wait at the same time, and each one needs a connection.
-const BLOCKING_POOL: u32 = 300;
-
-async fn pool(url: &str, connections: u32) -> Result<MySqlPool> {
-    let options = MySqlPoolOptions::new().max_connections(connections).acquire_timeout(Duration::from_secs(60));
-    Ok(options.connect(url).await?)
-}
-
-pub(crate) fn add_subjects(setup: &mut Setup) -> Result<()> {
-    let url = setup.plain_url().to_owned();
-    let note = "uses 5 connections; two updates of one row, each in its own transaction";
-    setup.add_pair_baselines("raw update + update", note, || pairs(url.clone()));
-    get_lock(setup);
-    setup.request_counter = Some(Arc::new(Questions(setup.plain_url().to_owned())));
-    Ok(())
-}
-
-const TABLE: &str = "CREATE TABLE IF NOT EXISTS bench_raw (name varbinary(255) PRIMARY KEY, holder varbinary(64), \
-    until datetime(6), token bigint NOT NULL) ENGINE = InnoDB";
-const MAKE: &str = "INSERT IGNORE INTO bench_raw VALUES (?, NULL, NULL, 0)";
-const ACQUIRE: &str = "UPDATE bench_raw SET holder = ?, until = UTC_TIMESTAMP(6) + INTERVAL 30 SECOND, token = token + 1 \
-    WHERE name = ? AND (holder IS NULL OR until < UTC_TIMESTAMP(6))";
-const RELEASE: &str = "UPDATE bench_raw SET holder = NULL WHERE name = ? AND holder = ?";
-
-/// One statement acquires the lock, and another one releases it.
-fn pairs(url: String) -> impl Subject {
-    subject(move || {
-        let url = url.clone();
-        async move {
-            let pool = pool(&url, POOL).await?;
-            sqlx::query(TABLE).execute(&pool).await?;
-            Ok(move |key: String| {
-                let pool = pool.clone();
-                async move {
-                    let id = uuid::Uuid::new_v4().simple().to_string();
-                    let acquire = || sqlx::query(ACQUIRE).bind(&id).bind(&key).execute(&pool);
-                    if acquire().await?.rows_affected() == 0 {
-                        // The key has no row yet, or another client holds the lock.
-                        sqlx::query(MAKE).bind(&key).execute(&pool).await?;
-                        if acquire().await?.rows_affected() == 0 {
-                            return Err("another holder has the lock".into());
-                        }
-                    }
-                    Ok(async move {
-                        let done = sqlx::query(RELEASE).bind(&key).bind(&id).execute(&pool).await?;
-                        if done.rows_affected() == 1 { Ok(()) } else { Err("the lock was lost".into()) }
-                    })
-                }
-            })
-        }
-    })
-}
 
 async fn wait_for_lock(connection: &mut MySqlConnection, key: &str) -> Result<()> {
     let lock = sqlx::query("SELECT GET_LOCK(?, 60)").bind(key).fetch_one(connection).await?;
     if lock.get::<Option<i64>, _>(0) == Some(1) { Ok(()) } else { Err("GET_LOCK timed out".into()) }
-}
-
-fn get_lock(setup: &mut Setup) {
-    let url = setup.plain_url().to_owned();
-    let peer = subject(move || {
-        let url = url.clone();
-        async move {
-            let pool = pool(&url, BLOCKING_POOL).await?;
-            Ok(move |key: String| {
-                let pool = pool.clone();
-                async move {
-                    let mut connection = pool.acquire().await?;
-                    wait_for_lock(&mut connection, &key).await?;
-                    Ok(async move {
-                        sqlx::query("DO RELEASE_LOCK(?)").bind(&key).execute(&mut *connection).await?;
-                        Ok(())
-                    })
-                }
-            })
-        }
-    });
-    let note = "blocks a connection for each waiting task; writes nothing to disk; has no TTL and no fencing token; does not work behind a pooler";
-    setup.add("GET_LOCK, blocking", Role::Peer, note, peer);
 }
 
 const USUAL_LOCK: Rival = Rival::rust("GET_LOCK", |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())));
@@ -187,7 +108,7 @@ fn lock_in_a_pool(url: String) -> impl Subject {
 }
 
 /// Counts statements with the status variable `Questions`.
-struct Questions(String);
+pub(super) struct Questions(pub(super) String);
 /// A connection pool, and the value of `Questions` at the start of the measurement.
 struct QuestionsBefore(MySqlPool, u64);
 
@@ -199,7 +120,7 @@ async fn count(pool: &MySqlPool) -> Result<u64> {
 #[async_trait]
 impl RequestCounter for Questions {
     async fn start(&self) -> Result<Box<dyn RunningCount>> {
-        let pool = pool(&self.0, 1).await?;
+        let pool = MySqlPoolOptions::new().max_connections(1).connect(&self.0).await?;
         let before = count(&pool).await?;
         Ok(Box::new(QuestionsBefore(pool, before)))
     }

@@ -2,24 +2,16 @@
 
 use crate::closures::subject;
 use crate::harness::{Rival, Rivals};
-use crate::setup::{Setup, plain_url};
+use crate::setup::plain_url;
 use async_trait::async_trait;
 use distributed_lock_core::{DistributedLock, LockHandle};
 use distributed_lock_mongo::MongoDistributedLock;
-use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
+use dlock_bench::{RequestCounter, Result, RunningCount, Subject};
 use mongodb::Client;
 use mongodb::bson::doc;
-use std::sync::Arc;
 
 /// The commands with which the locks read, write and wait.
 const COMMANDS: [&str; 4] = ["aggregate", "delete", "findAndModify", "getMore"];
-
-pub(crate) fn add_subjects(setup: &mut Setup) {
-    let url = setup.plain_url().to_owned();
-    let note = "has the same write concern, and polls every 10 ms (its default); has no queue, no fencing token and no renewals";
-    setup.add("distributed-lock", Role::Baseline, note, distributed_lock(url.clone()));
-    setup.request_counter = Some(Arc::new(Commands(url)));
-}
 
 pub(crate) const RIVALS: Rivals =
     Rivals { store: "MongoDB", one_key: &[USUAL_LOCK], many_keys: &[USUAL_LOCK], in_overview: 1 };
@@ -50,7 +42,7 @@ fn distributed_lock(url: String) -> impl Subject {
 }
 
 /// Counts commands with the server's own statistics.
-struct Commands(String);
+pub(super) struct Commands(pub(super) String);
 /// A client, and the server's count at the start of the measurement.
 struct CommandsBefore(Client, i64);
 

@@ -1,88 +1,15 @@
-//! On PostgreSQL, the benchmark compares dlock with raw statements and with the advisory lock of sqlx.
+//! On PostgreSQL, the benchmark compares dlock with the advisory lock, and with a bare row lock.
 
 use super::sql_pool::{self, Pool};
 use crate::closures::subject;
 use crate::harness::{Rival, Rivals};
-use crate::setup::{Setup, plain_url};
+use crate::setup::plain_url;
 use async_trait::async_trait;
-use dlock_bench::{RequestCounter, Result, Role, RunningCount, Subject};
-use sqlx::postgres::{PgAdvisoryLock, PgPoolOptions};
+use dlock_bench::{RequestCounter, Result, RunningCount, Subject};
+use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection, PgConnection, PgPool, Row};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Mutex;
-
-/// The number of connections in dlock's pool, excluding the connection that listens for notifications.
-const POOL: u32 = 4;
-/// The number of connections for advisory locks. Up to 256 tasks can wait at the same time, and each one needs a connection.
-const BLOCKING_POOL: u32 = 300;
-
-async fn pool(url: &str, connections: u32) -> Result<PgPool> {
-    let options = PgPoolOptions::new().max_connections(connections).acquire_timeout(Duration::from_secs(60));
-    Ok(options.connect(url).await?)
-}
-
-pub(crate) fn add_subjects(setup: &mut Setup) -> Result<()> {
-    let url = setup.plain_url().to_owned();
-    let note = "uses 4 connections; an upsert and an update of one row, each in its own transaction";
-    setup.add_pair_baselines("raw upsert + update", note, || pairs(url.clone()));
-    sqlx_lock(setup);
-    setup.request_counter = Some(Arc::new(Statements(setup.plain_url().to_owned())));
-    Ok(())
-}
-
-const TABLE: &str = "CREATE TABLE IF NOT EXISTS bench_raw \
-    (key text PRIMARY KEY, holder text, until timestamptz, token bigint NOT NULL) WITH (fillfactor = 50)";
-const ACQUIRE: &str = "INSERT INTO bench_raw AS l (key, holder, until, token) \
-    VALUES ($1, $2, clock_timestamp() + interval '30 s', 1) \
-    ON CONFLICT (key) DO UPDATE SET holder = $2, until = clock_timestamp() + interval '30 s', token = l.token + 1 \
-    WHERE l.holder IS NULL OR l.until < clock_timestamp() RETURNING token";
-const RELEASE: &str = "UPDATE bench_raw SET holder = NULL WHERE key = $1 AND holder = $2";
-
-/// One statement acquires the lock, and another one releases it.
-fn pairs(url: String) -> impl Subject {
-    subject(move || {
-        let url = url.clone();
-        async move {
-            let pool = pool(&url, POOL).await?;
-            sqlx::query(TABLE).execute(&pool).await?;
-            Ok(move |key: String| {
-                let pool = pool.clone();
-                async move {
-                    let id = uuid::Uuid::new_v4().simple().to_string();
-                    let row = sqlx::query(ACQUIRE).bind(&key).bind(&id).fetch_optional(&pool).await?;
-                    let _token: i64 = row.ok_or("another holder has the lock")?.get(0);
-                    Ok(async move {
-                        let done = sqlx::query(RELEASE).bind(&key).bind(&id).execute(&pool).await?;
-                        if done.rows_affected() == 1 { Ok(()) } else { Err("the lock was lost".into()) }
-                    })
-                }
-            })
-        }
-    })
-}
-
-fn sqlx_lock(setup: &mut Setup) {
-    let url = setup.plain_url().to_owned();
-    let peer = subject(move || {
-        let url = url.clone();
-        async move {
-            let pool = pool(&url, BLOCKING_POOL).await?;
-            Ok(move |key: String| {
-                let pool = pool.clone();
-                async move {
-                    let guard = PgAdvisoryLock::new(&key).acquire(pool.acquire().await?).await?;
-                    Ok(async move {
-                        guard.release_now().await?;
-                        Ok(())
-                    })
-                }
-            })
-        }
-    });
-    let note = "blocks a connection for each waiting task; writes nothing to disk; has no TTL and no fencing token; does not work behind a pooler";
-    setup.add("sqlx PgAdvisoryLock", Role::Peer, note, peer);
-}
 
 const USUAL_LOCK: Rival =
     Rival::rust("advisory lock", |url| Box::new(lock_on_one_connection(plain_url(url).to_owned())));
@@ -180,7 +107,7 @@ fn lock_in_a_pool(url: String) -> impl Subject {
 }
 
 /// Counts statements with the `pg_stat_statements` extension.
-struct Statements(String);
+pub(super) struct Statements(pub(super) String);
 /// A connection pool, and the server's statement count at the start of the measurement.
 struct StatementsBefore(PgPool, i64);
 
@@ -191,7 +118,7 @@ async fn count(pool: &PgPool) -> Result<i64> {
 #[async_trait]
 impl RequestCounter for Statements {
     async fn start(&self) -> Result<Box<dyn RunningCount>> {
-        let pool = pool(&self.0, 1).await?;
+        let pool = PgPoolOptions::new().max_connections(1).connect(&self.0).await?;
         sqlx::query("CREATE EXTENSION IF NOT EXISTS pg_stat_statements").execute(&pool).await?;
         let before = count(&pool).await?;
         Ok(Box::new(StatementsBefore(pool, before)))

@@ -1,10 +1,5 @@
-import com.fasterxml.jackson.databind.JsonNode;
-import com.fasterxml.jackson.databind.ObjectMapper;
-import java.io.BufferedReader;
-import java.io.InputStreamReader;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.Map;
 import org.apache.curator.framework.CuratorFramework;
 import org.apache.curator.framework.CuratorFrameworkFactory;
 import org.apache.curator.framework.recipes.locks.InterProcessMutex;
@@ -15,9 +10,9 @@ import org.redisson.api.RedissonClient;
 import org.redisson.config.Config;
 
 /**
- * Lets dlock-bench measure the locks of Java clients. Usage: {@code Peer NAME [URL]}.
+ * Lets dlock-bench measure the locks of Java clients. Usage: {@code Peer NAME}.
  *
- * <p>The protocol is described in support/bench/src/protocol.rs. Without a URL, see {@link Load}.
+ * <p>The protocol is described in src/harness/program.rs.
  */
 public final class Peer {
     interface Release {
@@ -67,72 +62,8 @@ public final class Peer {
         };
     }
 
-    /** Runs the threads of one round and returns their samples. */
-    static Map<String, Object> runWorkload(Acquire acquire, JsonNode request) throws Exception {
-        JsonNode workload = request.get("workload");
-        long from = request.get("from").asLong();
-        long until = request.get("until").asLong();
-        long work = workload.get("work_us").asLong();
-        List<long[]> allSamples = new ArrayList<>();
-        List<String> errors = new ArrayList<>();
-        List<Thread> threads = new ArrayList<>();
-        for (int number = 0; number < workload.get("tasks").asInt(); number++) {
-            int task = number;
-            String key = request.get("key").asText() + (workload.get("keys").asText().equals("one") ? "" : "-" + task);
-            Thread thread = new Thread(() -> {
-                List<long[]> samples = new ArrayList<>();
-                try {
-                    Thread.sleep(Math.max(0, (from - System.nanoTime()) / 1_000_000));
-                    long requested = System.nanoTime();
-                    while (requested < until) {
-                        Release release = acquire.acquire(key);
-                        long acquired = System.nanoTime();
-                        if (work > 0) {
-                            Thread.sleep(work / 1_000, (int) (work % 1_000) * 1_000);
-                        }
-                        long releaseStarted = System.nanoTime();
-                        release.release();
-                        long released = System.nanoTime();
-                        samples.add(new long[] {task, requested, acquired, releaseStarted, released});
-                        requested = released;
-                    }
-                } catch (Exception error) {
-                    synchronized (errors) {
-                        errors.add(error.toString());
-                    }
-                }
-                synchronized (allSamples) {
-                    allSamples.addAll(samples);
-                }
-            });
-            threads.add(thread);
-            thread.start();
-        }
-        for (Thread thread : threads) {
-            thread.join();
-        }
-        return errors.isEmpty() ? Map.of("turns", allSamples) : Map.of("error", errors.get(0));
-    }
-
     public static void main(String[] arguments) throws Exception {
-        if (arguments.length == 1) {
-            Load.serve(arguments[0]);
-            System.exit(0);
-        }
-        Acquire acquire = connect(arguments[0], arguments[1]);
-        ObjectMapper json = new ObjectMapper();
-        System.out.println("{}");
-        System.out.flush();
-        BufferedReader lines = new BufferedReader(new InputStreamReader(System.in));
-        for (String line = lines.readLine(); line != null; line = lines.readLine()) {
-            JsonNode request = json.readTree(line);
-            String what = request.get("do").asText();
-            Object response = what.equals("turns")
-                    ? runWorkload(acquire, request)
-                    : Map.of("error", arguments[0] + " does not support " + what);
-            System.out.println(json.writeValueAsString(response));
-            System.out.flush();
-        }
+        Load.serve(arguments[0]);
         System.exit(0);
     }
 }
