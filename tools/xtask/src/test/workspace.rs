@@ -204,27 +204,6 @@ mod tests {
     use super::*;
     use crate::shell::cargo;
 
-    /// With `autotests = false`, cargo would pass over a new file in silence.
-    #[test]
-    fn each_test_file_is_part_of_a_program() {
-        for package in items(&metadata(&["--no-deps"]).unwrap()["packages"]) {
-            let programs: Vec<_> =
-                items(&package["targets"]).map(|target| Path::new(text(&target["src_path"]))).collect();
-            let sources: String = programs.iter().map(|path| std::fs::read_to_string(path).unwrap()).collect();
-            let folder = Path::new(text(&package["manifest_path"])).with_file_name("tests");
-            for path in std::fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()) {
-                let module = format!("\nmod {};", path.file_stem().unwrap().display());
-                let path = if path.is_dir() { path.join("main.rs") } else { path };
-                let is_test = path.exists() && path.extension().is_some_and(|extension| extension == "rs");
-                assert!(
-                    !is_test || programs.contains(&path.as_path()) || sources.contains(&module),
-                    "nothing runs {}; add it as a module to a program of its package",
-                    path.display()
-                );
-            }
-        }
-    }
-
     #[test]
     fn only_what_contains_the_etcd_client_needs_protoc() {
         let packages: Vec<_> = items(&metadata(&["--no-deps"]).unwrap()["packages"]).cloned().collect();

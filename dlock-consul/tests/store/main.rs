@@ -1,0 +1,8 @@
+//! The tests that need no program of their own. Each further program would have to be compiled and linked.
+
+mod hand_over;
+mod interop;
+mod leftovers;
+mod refusals;
+mod session;
+mod support;

@@ -1,0 +1,8 @@
+//! The tests that need no program of their own. Each further program would have to be compiled and linked.
+
+mod faults;
+mod fence;
+mod refusals;
+#[path = "../support/mod.rs"]
+mod support;
+mod table;

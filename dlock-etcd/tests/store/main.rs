@@ -1,0 +1,10 @@
+//! The tests that need no program of their own. Each further program would have to be compiled and linked.
+
+mod fence;
+mod hand_over;
+mod interop;
+mod leftovers;
+mod list;
+mod refusals;
+mod session;
+mod support;

@@ -1,7 +1,0 @@
-//! The tests that need no program of their own. Each further program would have to be compiled and linked.
-#![allow(clippy::duplicate_mod, reason = "each file names the helpers that it uses")]
-
-#[path = "racy_server.rs"]
-mod racy_server;
-#[path = "refusals.rs"]
-mod refusals;

@@ -1,0 +1,11 @@
+//! The tests that need no program of their own. Each further program would have to be compiled and linked.
+
+mod hand_over;
+mod interop;
+mod leftovers;
+mod permits;
+mod refusals;
+mod session;
+#[path = "../support/mod.rs"]
+mod support;
+mod watches;
