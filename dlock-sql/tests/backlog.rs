@@ -6,7 +6,7 @@ mod common;
 use common::{Server, connect};
 use dlock_core::record::{Change, Record, RecordStore};
 use dlock_core::{Clock, Effect, ErrorKind, FencingToken, LockKey, Locks, Result};
-use dlock_fixtures::Relay;
+use dlock_fixtures::{Relay, warnings};
 use dlock_sql::PostgresStore;
 use futures_util::future::join_all;
 use std::time::Duration;
@@ -58,7 +58,7 @@ async fn use_once(locks: &Locks, key: &str) -> Result<FencingToken> {
 
 #[tokio::test]
 async fn requests_that_gather_share_a_statement() {
-    common::warnings::take();
+    warnings::take();
     for server in Server::both() {
         let relay = Relay::slow(server.port(), Duration::from_millis(30));
         let keys = keys();
@@ -90,7 +90,7 @@ async fn requests_that_gather_share_a_statement() {
             join_all(guards.into_iter().map(|guard| guard.release())).await.into_iter().for_each(Result::unwrap);
             assert!(relay.round_trips() < keys.len(), "{} round trips for {} locks", relay.round_trips(), keys.len());
         }
-        assert_eq!(common::warnings::take(), "");
+        assert_eq!(warnings::take(), "");
     }
 }
 

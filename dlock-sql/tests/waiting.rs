@@ -3,10 +3,10 @@
 
 mod common;
 
-use common::{Server, connect, warnings};
+use common::{Server, connect};
 use dlock_core::record::Record;
 use dlock_core::{ErrorKind, LockGuard, Locks, Result};
-use dlock_fixtures::{Relay, wait_until};
+use dlock_fixtures::{Relay, wait_until, warnings};
 use futures_util::future::join_all;
 use sqlx::postgres::PgListener;
 use sqlx::{Connection, MySqlConnection, PgConnection};

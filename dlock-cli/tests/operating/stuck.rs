@@ -1,29 +1,13 @@
 //! The warning about a hold that lasts much longer than usual.
 
+use dlock_fixtures::warnings;
 use dlocks::memory::Memory;
 use dlocks::{Clock, Lock, Locks};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tracing::field::Field;
-use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
-
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<Vec<String>>>);
-
-impl<S: tracing::Subscriber> Layer<S> for Warnings {
-    fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
-        let mut line = String::new();
-        event.record(&mut |field: &Field, value: &dyn std::fmt::Debug| line.push_str(&format!("{field}={value:?} ")));
-        if line.contains("longer than usual") && *event.metadata().level() == tracing::Level::WARN {
-            self.0.lock().unwrap().push(line);
-        }
-    }
-}
 
 #[tokio::test]
 async fn long_hold_is_reported_once_while_it_lasts_and_only_against_its_own_kind() {
-    let warnings = Warnings::default();
-    let _subscriber = tracing::subscriber::set_default(tracing_subscriber::registry().with(warnings.clone()));
+    warnings::take();
     let clock = Clock::manual();
     let locks = Locks::new(Memory::with_clock(clock.clone())).unwrap();
     // Returns the warnings from before the release.
@@ -35,7 +19,8 @@ async fn long_hold_is_reported_once_while_it_lasts_and_only_against_its_own_kind
                 tokio::task::yield_now().await;
             }
         }
-        let found = std::mem::take(&mut *warnings.0.lock().unwrap());
+        let is_report = |line: &&str| line.starts_with("WARN") && line.contains("longer than usual");
+        let found: Vec<_> = warnings::take().lines().filter(is_report).map(str::to_owned).collect();
         guard.release().await.unwrap();
         found
     };

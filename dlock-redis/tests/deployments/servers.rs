@@ -2,9 +2,9 @@
 
 use crate::*;
 use dlock_core::{LockBackend, Severity};
+use dlock_fixtures::warnings;
 use dlock_redis::RedisBackend;
 use futures_util::TryStreamExt;
-use std::sync::{Arc, Mutex};
 
 /// The permissions that the README lists.
 pub(crate) const RIGHTS: &str =
@@ -33,38 +33,16 @@ async fn the_wrong_kind_of_server_is_named() {
     refused(&primary.url(), ErrorKind::Unauthorized, "evalsha").await;
 }
 
-/// Collects the fields of warnings.
-#[derive(Clone, Default)]
-struct Warnings(Arc<Mutex<Vec<String>>>);
-
-impl tracing::Subscriber for Warnings {
-    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
-        *metadata.level() == tracing::Level::WARN
-    }
-    fn event(&self, event: &tracing::Event<'_>) {
-        self.0.lock().unwrap().push(format!("{event:?}"));
-    }
-    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::Id {
-        tracing::Id::from_u64(1)
-    }
-    fn record(&self, _: &tracing::Id, _: &tracing::span::Record<'_>) {}
-    fn record_follows_from(&self, _: &tracing::Id, _: &tracing::Id) {}
-    fn enter(&self, _: &tracing::Id) {}
-    fn exit(&self, _: &tracing::Id) {}
-}
-
 #[tokio::test]
 async fn a_server_that_may_evict_locks_gets_a_warning() {
-    let warnings = Warnings::default();
-    // A global subscriber sees the events of the client's background tasks. No other test uses this policy.
-    tracing::subscriber::set_global_default(warnings.clone()).unwrap();
+    // No other test uses this policy.
+    let seen = || warnings::count("maxmemory-policy is volatile-lru");
+    assert_eq!(seen(), 0);
     for (limit, expected) in [("0", 0), ("64mb", 1)] {
         let server =
             start(&["--maxmemory", limit, "--maxmemory-policy", "volatile-lru", "--rename-command", "CONFIG", ""]);
         connect(&server.url()).await;
-        let seen =
-            warnings.0.lock().unwrap().iter().filter(|text| text.contains("maxmemory-policy is volatile-lru")).count();
-        assert_eq!(seen, expected);
+        assert_eq!(seen(), expected);
     }
 }
 

@@ -4,8 +4,6 @@
 //! needs no quotes.
 #![allow(dead_code, unreachable_pub, clippy::unwrap_used, reason = "each test file uses its part")]
 
-pub mod warnings;
-
 use dlock_core::{LockBackend, Locks, Registry, Result};
 use dlock_fixtures::{MariaDbServer, PostgresServer};
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Tests the index for listings: which tables get it, how `init` builds it, and that it disturbs no lock.
 #![allow(clippy::unwrap_used, clippy::future_not_send, reason = "each test has its own runtime")]
 
-use crate::common::{Server, connect, warnings};
+use crate::common::{Server, connect};
 use dlock_core::{Finding, LockKey, Locks, Registry, Severity};
-use dlock_fixtures::{MariaDbServer, PgBouncer, PostgresServer, Relay, wait_until};
+use dlock_fixtures::{MariaDbServer, PgBouncer, PostgresServer, Relay, wait_until, warnings};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use std::time::Duration;

@@ -3,32 +3,10 @@
 
 use crate::support::{LIMIT, eventually};
 use dlock_core::{Clock, Locks, LostCause};
-use dlock_fixtures::{PATIENT, ZooKeeperServer};
+use dlock_fixtures::{PATIENT, ZooKeeperServer, warnings};
 use futures_util::future::try_join_all;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::timeout;
-
-static WARNINGS: AtomicUsize = AtomicUsize::new(0);
-
-/// Counts the warnings about recursive watches, which no other test causes.
-struct Counter;
-
-impl tracing::Subscriber for Counter {
-    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
-        *metadata.level() == tracing::Level::WARN
-    }
-    fn event(&self, event: &tracing::Event<'_>) {
-        WARNINGS.fetch_add(usize::from(format!("{event:?}").contains("no recursive watches")), Ordering::SeqCst);
-    }
-    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::Id {
-        tracing::Id::from_u64(1)
-    }
-    fn record(&self, _: &tracing::Id, _: &tracing::span::Record<'_>) {}
-    fn record_follows_from(&self, _: &tracing::Id, _: &tracing::Id) {}
-    fn enter(&self, _: &tracing::Id) {}
-    fn exit(&self, _: &tracing::Id) {}
-}
 
 async fn connect(server: &ZooKeeperServer) -> Locks {
     let url = format!("{}?{PATIENT}", server.url());
@@ -37,13 +15,14 @@ async fn connect(server: &ZooKeeperServer) -> Locks {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_beyond_the_single_watches_are_polled_in_batches() {
-    tracing::subscriber::set_global_default(Counter).unwrap();
+    let warned = || warnings::count("no recursive watches");
+    assert_eq!(warned(), 0);
     let manager = "-Dzookeeper.watchManagerName=org.apache.zookeeper.server.watch.WatchManagerOptimized";
     let server = ZooKeeperServer::start_with(manager);
     let locks = connect(&server).await;
     let other = connect(&server).await;
     let guards = try_join_all((0..3_000).map(|number| locks.lock(format!("k{number}")).acquire())).await.unwrap();
-    eventually("the client warns", async || WARNINGS.load(Ordering::SeqCst) > 0).await;
+    eventually("the client warns", async || warned() > 0).await;
     eventually("the client is quiet", async || {
         let before = server.metric("zk_packets_received");
         Clock::system().sleep(Duration::from_secs(2)).await;
@@ -65,7 +44,7 @@ async fn locks_beyond_the_single_watches_are_polled_in_batches() {
     // Without any event, a waiter would read its queue after 30 s.
     let _next = timeout(LIMIT / 2, waiter).await.expect("[delay] the waiter notices the release").unwrap().unwrap();
     assert!(guards.iter().all(|guard| guard.is_valid()));
-    assert_eq!(WARNINGS.load(Ordering::SeqCst), 1);
+    assert_eq!(warned(), 1);
     locks.close().await.unwrap();
     assert_eq!(server.metric("zk_ephemerals_count"), 0);
 }
