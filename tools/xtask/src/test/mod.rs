@@ -1,5 +1,6 @@
 //! `cargo xtask test`: runs tests, doctests and examples with real servers.
 
+mod depth;
 mod log;
 mod plain;
 mod run;
@@ -11,6 +12,7 @@ mod workspace;
 use crate::install::{WRAPPERS, go, programs_of, provide};
 use crate::package::target_folder;
 use crate::shell::{TaskResult, cargo, path_with, root, xtask};
+use depth::Depth;
 use dlock_fixtures::{Store, program};
 use run::{Job, Runner};
 use std::collections::BTreeMap;
@@ -53,36 +55,6 @@ pub(crate) struct Test {
 const EXAMPLE_FOR_EACH_STORE: &str = "config_swap";
 /// How many tests of a program run at the same time. This can exceed the number of CPUs, because most tests spend their time waiting.
 const TEST_THREADS: &str = "4";
-/// The programs that run the whole conformance suite at the short level.
-const WHOLE_SUITE: [&str; 6] = [
-    "dlock-cli/two_stores",
-    "dlock-conformance/memory",
-    "dlock-etcd/conformance",
-    "dlock-local/conformance",
-    "dlock-redis/conformance",
-    "dlock-zk/conformance",
-];
-/// The programs that run the quick cases of all groups at the short level, and the slow cases of [`WHOLE_GROUPS`] and `pressure`.
-const QUICK_SUITE: [&str; 1] = ["dlock-dynamo/conformance"];
-/// The programs whose servers or drivers need the most CPU time. At the short level, they run the quick cases of [`RECORD_GROUPS`].
-const COSTLY: [&str; 5] = [
-    "dlock-cosmos/conformance",
-    "dlock-firestore/conformance",
-    "dlock-kube/conformance",
-    "dlock-mongo/conformance",
-    "dlock-object/conformance",
-];
-/// The groups that test a record store's own code.
-const RECORD_GROUPS: &str =
-    "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,notes,outages,lost_replies,refusals";
-/// The programs that test no further store, and so leave out [`WHOLE_GROUPS`] at the short level.
-const NO_FURTHER_STORE: [&str; 1] = ["dlock-sql/pgbouncer"];
-/// The groups whose quick cases the other stores run at the short level. The remaining groups mostly test code that the stores share.
-const QUICK_GROUPS: &str =
-    "harness,basics,record_store,similar,atomicity,exclusion,tokens,inspect,parking,notes,jobs,any,batches,outages";
-/// The groups that most stores run at the short level, with their slow cases.
-const WHOLE_GROUPS: &str =
-    "waiting,expiry,inspect,lost_replies,late_requests,refusals,sessions::close_ends_the_session_and_its_entries";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
 /// These programs only compute. They run at the full level, or if they are named.
@@ -281,17 +253,8 @@ fn test_command(built: &Built, options: &Test) -> Command {
     let mut command = Command::new(&built.path);
     command.current_dir(&built.folder).env("CARGO_MANIFEST_DIR", &built.folder);
     command.arg(if options.full { "--include-ignored".to_owned() } else { format!("--skip={CROWD}") });
-    let with_pressure = format!("{WHOLE_GROUPS},pressure");
-    let (is_quick, groups, slow) = match built.name.as_str() {
-        name if options.full || WHOLE_SUITE.contains(&name) => ("0", String::new(), ""),
-        "short-backend/conformance" => ("1", String::new(), ""),
-        name if COSTLY.contains(&name) => ("1", RECORD_GROUPS.to_owned(), ""),
-        name if QUICK_SUITE.contains(&name) => ("1", String::new(), &*with_pressure),
-        name if NO_FURTHER_STORE.contains(&name) => ("1", QUICK_GROUPS.to_owned(), ""),
-        _ => ("1", format!("{QUICK_GROUPS},{WHOLE_GROUPS}"), WHOLE_GROUPS),
-    };
-    command.env("DLOCK_CONFORMANCE_QUICK", is_quick).env("DLOCK_CONFORMANCE_GROUPS", groups);
-    command.env("DLOCK_CONFORMANCE_SLOW", slow);
+    let depth = if options.full { Depth::Whole } else { Depth::of(&built.name) };
+    depth.apply(&mut command);
     command
 }
 
