@@ -57,9 +57,6 @@ const EXAMPLE_FOR_EACH_STORE: &str = "config_swap";
 const TEST_THREADS: &str = "4";
 /// This case needs whole CPUs for its time limit, and takes them from the other programs. So it runs only at the full level.
 const CROWD: &str = "hundreds_of_waiters_get_the_lock";
-/// These programs only compute. They run at the full level, or if they are named.
-const MODEL_CHECKER: [&str; 3] =
-    ["dlock-model-check/faults", "dlock-model-check/group_commit", "dlock-model-check/sound"];
 /// These tests need a whole core for their renewals.
 const MANY_LEASES: &str = "ten_thousand_leases";
 /// The stores whose own Go clients run next to dlock at the full level.
@@ -108,9 +105,6 @@ pub(crate) fn test(mut options: Test) -> TaskResult {
     if options.after_cargo_test {
         options.exclude.extend(plain::WHOLE.map(str::to_owned));
         already_run = plain::tests_of_the_command()?;
-    }
-    if !options.full && options.names.is_empty() && options.package.is_empty() {
-        options.exclude.extend(MODEL_CHECKER.map(str::to_owned));
     }
     let options = &options;
     let workspace = Workspace::read(options)?;
