@@ -1,13 +1,13 @@
 //! [`RedisBackend`].
 
-use crate::call::{Call, IfHeld, Operation, Renewer};
-use crate::catalog::Catalog;
 use crate::connection::Connection;
 use crate::lease::RedisLease;
-use crate::list::Lister;
+use crate::listing::Lister;
+use crate::listing::catalog::Catalog;
 use crate::notes::Notes;
-use crate::releases::Released;
-use crate::reply::Answer;
+use crate::protocol::call::{Call, IfHeld, Operation, Renewer};
+use crate::protocol::reply::Answer;
+use crate::topology::releases::Released;
 use async_trait::async_trait;
 use dlock_core::backend::{Lease, NoteStore, Parked};
 use dlock_core::{
@@ -226,7 +226,7 @@ impl LockBackend for RedisBackend {
     }
 
     async fn inspect(&self, key: &LockKey) -> Result<LockInfo> {
-        crate::list::inspect(&self.connection, key).await
+        crate::listing::inspect(&self.connection, key).await
     }
 
     fn list(&self, prefix: &str) -> BoxStream<'static, Result<LockInfo>> {

@@ -1,12 +1,12 @@
 //! [`RedisBuilder`], and the other ways to connect, which build on it.
 
 use crate::backend::RedisBackend;
-use crate::catalog::Catalog;
+use crate::connection::context::Context;
+use crate::connection::dialer::Dialer;
 use crate::connection::{Connection, Entry};
-use crate::context::Context;
 use crate::credentials::{Credentials, Login};
-use crate::dialer::Dialer;
-use crate::sentinel::Sentinels;
+use crate::listing::catalog::Catalog;
+use crate::topology::sentinel::Sentinels;
 use dlock_core::{Config, Driver, Error, LockBackend, LocksBuilder, Result, StoreUrl};
 use futures_util::{FutureExt, TryFutureExt};
 use redis::Client;

@@ -1,13 +1,13 @@
 //! Reads the settings from a Redis URL.
 
-use crate::address::Address;
 use crate::connection::Entry;
+use crate::connection::dialer::Dialer;
+use crate::connection::tls::Tls;
 use crate::credentials::{Credentials, Login};
-use crate::dialer::Dialer;
 use crate::error::from_redis;
-use crate::sentinel::Sentinels;
 use crate::table::{PORT, SENTINEL_PORT};
-use crate::tls::Tls;
+use crate::topology::address::Address;
+use crate::topology::sentinel::Sentinels;
 use dlock_core::backend::input::Secret;
 use dlock_core::{Driver, Error, Result, StoreUrl};
 use redis::{ConnectionAddr, IntoConnectionInfo, RedisConnectionInfo};

@@ -1,10 +1,10 @@
 //! The findings of `dlock doctor`.
 
-use crate::address::Address;
-use crate::cluster::Cluster;
 use crate::connection::{Connection, NO_SLOT_MAP};
 use crate::error::unreachable_node;
-use crate::server_info::Info;
+use crate::protocol::server_info::Info;
+use crate::topology::address::Address;
+use crate::topology::cluster::Cluster;
 use dlock_core::{Diagnosis, Error, Moment, Result};
 use futures_util::future::join_all;
 use redis::aio::ConnectionLike;

@@ -1,6 +1,6 @@
 //! Converts the Redis client's errors to [`Error`]s.
 
-use crate::address::Address;
+use crate::topology::address::Address;
 use dlock_core::{Effect, Error, ErrorKind};
 use redis::{ErrorKind as Kind, RedisError, ServerErrorKind};
 use std::error::Error as StdError;

@@ -1,10 +1,10 @@
 //! [`RedisLease`].
 
-use crate::call::{Call, Operation, Renewer};
 use crate::connection::Connection;
 use crate::error::{from_redis, no_answer};
-use crate::releases::Released;
-use crate::reply::{Answer, read_step};
+use crate::protocol::call::{Call, Operation, Renewer};
+use crate::protocol::reply::{Answer, read_step};
+use crate::topology::releases::Released;
 use async_trait::async_trait;
 use dlock_core::backend::Parked;
 use dlock_core::{

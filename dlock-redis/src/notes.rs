@@ -1,8 +1,8 @@
 //! Keeps each note in a key of its own, without an expiry.
 
-use crate::call::{Call, Operation};
 use crate::connection::Connection;
-use crate::list::Lister;
+use crate::listing::Lister;
+use crate::protocol::call::{Call, Operation};
 use async_trait::async_trait;
 use dlock_core::backend::{Note, NoteStore};
 use dlock_core::{Effect, Error, ErrorKind, LockKey, Moment, Result};

@@ -1,15 +1,16 @@
 //! Opens a store from a URL.
 
 use crate::config::{MYSQL_CAPABILITIES, POSTGRES_CAPABILITIES};
+use crate::connections;
+use crate::connections::login::Login;
 use crate::database::SqlDatabase;
-use crate::environment::{environment, is_postgres};
 use crate::lock_table::LockTable;
-use crate::login::Login;
 use crate::options::SqlOptions;
 use crate::store::{MySqlStore, PostgresStore, SqlStore};
 use crate::table::TABLE;
-use crate::target::Target;
-use crate::{connections, parameters};
+use crate::url::environment::{environment, is_postgres};
+use crate::url::parameters;
+use crate::url::target::Target;
 use async_trait::async_trait;
 use dlock_core::record::{Connect, RecordBackend};
 use dlock_core::{Capabilities, Driver, LockBackend, Result, StoreUrl};

@@ -1,8 +1,8 @@
 //! [`SqlDatabase`]: the databases that this crate supports.
 
+use crate::connections::listen::Listener;
 use crate::diagnosis::Replication;
 use crate::dialect::Dialect;
-use crate::listen::Listener;
 use crate::lock_table::LockTable;
 use async_trait::async_trait;
 use dlock_core::Result;

@@ -1,8 +1,8 @@
 //! Judges the server's settings for `dlock doctor`.
 
-use crate::clustered::Cluster;
-use crate::reply::Reply;
+use crate::mysql::clustered::Cluster;
 use crate::schema::Found;
+use crate::statements::reply::Reply;
 use dlock_core::Diagnosis;
 
 /// What the client can see of the server's replication.

@@ -1,9 +1,9 @@
 //! [`Dialect`]: how to connect and send statements to one kind of database.
 
-use crate::prepared::Prepared;
-use crate::reply::Reply;
+use crate::connections::prepared::Prepared;
+use crate::statements::reply::Reply;
 use crate::statements::{Arg, Query, Statements, Terms};
-use crate::target::{Endpoint, Target};
+use crate::url::target::{Endpoint, Target};
 use async_trait::async_trait;
 use dlock_sql_fence::SqlFence;
 use sqlx::{Connection, Database};

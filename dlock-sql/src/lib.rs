@@ -1,40 +1,27 @@
 #![cfg_attr(not(doctest), doc = include_str!("../README.md"))]
 
-mod clustered;
-mod columns;
+// Users filter logs by their targets, so some events name a target that differs from their module's path.
+
+mod batch;
 mod config;
 mod connect;
 mod connections;
 mod database;
 mod diagnosis;
 mod dialect;
-mod environment;
 mod error;
-mod fate;
 pub mod fence;
 mod gate;
-mod idle;
-mod index;
-mod listen;
 mod lock_table;
-mod login;
-mod many;
 mod mysql;
 mod notes;
 mod options;
-mod parameters;
-mod pgpass;
 mod postgres;
-mod prepared;
-mod reply;
 mod schema;
 mod statements;
 mod store;
-mod swap;
 mod table;
-mod take;
-mod target;
-mod tls;
+mod url;
 
 pub use config::{MYSQL_CAPABILITIES, POSTGRES_CAPABILITIES};
 pub use connect::{driver, driver_with};

@@ -1,14 +1,14 @@
 //! [`LockTable`]: one client's access to the table of locks.
 
+use crate::connections::login::Login;
 use crate::connections::{Connections, lock_wait};
 use crate::database::SqlDatabase;
 use crate::dialect::Dialect;
 use crate::error::{Caller, Problem, classify, explain, is_disconnected, is_locked, no_row};
-use crate::index::Index;
-use crate::login::Login;
 use crate::options::SqlOptions;
-use crate::reply::{Reply, snapshot};
+use crate::schema::index::Index;
 use crate::schema::{self, Found, VERSION};
+use crate::statements::reply::{Reply, snapshot};
 use crate::statements::{Arg, Statements};
 use dlock_core::backend::NoteTurns;
 use dlock_core::record::{Snapshot, WaiterNotifier};

@@ -1,6 +1,6 @@
 //! [`SqlOptions`]: how locks are stored in a database.
 
-use crate::environment::is_postgres;
+use crate::url::environment::is_postgres;
 use dlock_core::record::Purger;
 use dlock_core::{Config, Error, LocksBuilder, Result, StoreUrl};
 use dlock_sql_fence::SqlFence;

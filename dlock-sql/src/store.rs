@@ -1,15 +1,15 @@
 //! [`SqlStore`]: stores lock records in a table.
 
 use crate::config::{LONGEST_POLL_INTERVAL, POLL_INTERVAL};
+use crate::connections::listen::Listener;
 use crate::database::SqlDatabase;
 use crate::gate::SqlGates;
-use crate::listen::Listener;
 use crate::lock_table::LockTable;
 use crate::notes::Notes;
 use crate::options::SqlOptions;
-use crate::reply::listed;
+use crate::statements::reply::listed;
+use crate::statements::swap::Swap;
 use crate::statements::{Arg, NOTE_MARK, PAGE};
-use crate::swap::Swap;
 use async_trait::async_trait;
 use dlock_core::backend::NoteStore;
 use dlock_core::record::gate::Gates;
@@ -165,7 +165,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn swap_many(&self, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
-        crate::many::swap(&self.table, changes).await
+        crate::batch::swap(&self.table, changes).await
     }
 
     fn max_bulk_size(&self) -> usize {
@@ -173,7 +173,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
     }
 
     async fn read_many(&self, keys: &[LockKey], answer_by: Moment) -> Result<Vec<Result<Snapshot<i64>>>> {
-        crate::many::read(&self.table, keys, answer_by).await
+        crate::batch::read(&self.table, keys, answer_by).await
     }
 
     fn notifier(&self) -> WaiterNotifier {
@@ -219,7 +219,7 @@ impl<DB: SqlDatabase> RecordStore for SqlStore<DB> {
         let found = self.table.find().await?;
         let replication = DB::replication(&self.table).await?;
         let mut diagnosis = crate::diagnosis::judge(&settings, &self.table.options.table, &found, &replication);
-        crate::index::Index::of(&self.table, &found).judge(&mut diagnosis).await?;
+        crate::schema::index::Index::of(&self.table, &found).judge(&mut diagnosis).await?;
         Ok(diagnosis)
     }
 
@@ -259,7 +259,7 @@ impl<DB: SqlDatabase> Purge for SqlStore<DB> {
         let mut deleted = 0;
         while let Some(batch) = batches.next().await {
             let batch = batch.into_iter().collect::<Result<Vec<_>>>()?;
-            match crate::many::delete(&self.table, &batch).await? {
+            match crate::batch::delete(&self.table, &batch).await? {
                 Some(count) => deleted += count,
                 None => {
                     for (key, version) in &batch {

@@ -1,11 +1,11 @@
 //! Sends one [`Statement`] on a connection.
 
+use super::idle::Borrowed;
+use super::prepared::{OTHER_SESSION, Prepared, lacks_language};
 use super::{Connections, SEEMS_POOLED, is_wrong_server, lock_wait, timed_out};
 use crate::dialect::Dialect;
 use crate::error::{Problem, classify, has_state, is_locked};
-use crate::idle::Borrowed;
-use crate::prepared::{OTHER_SESSION, Prepared, lacks_language};
-use crate::reply::Reply;
+use crate::statements::reply::Reply;
 use crate::statements::{Arg, Query, Terms};
 use dlock_core::{Clock, Moment};
 use sqlx::AssertSqlSafe;

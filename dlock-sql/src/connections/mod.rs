@@ -1,8 +1,12 @@
 //! [`Connections`]: runs statements on the connections of a pool.
 
 mod exchange;
+mod idle;
+pub(crate) mod listen;
 mod locked_rows;
+pub(crate) mod login;
 mod permits;
+pub(crate) mod prepared;
 mod session;
 
 pub(crate) use exchange::Statement;
@@ -10,15 +14,15 @@ pub(crate) use session::{Session, SharedSession};
 
 use crate::dialect::Dialect;
 use crate::error::{Problem, classify, is_cut_off, is_locked, pool_exhausted};
-use crate::idle::{Borrowed, Idle, PING, SILENT};
-use crate::login::Login;
 use crate::options::SqlOptions;
-use crate::reply::Reply;
 use crate::statements::Arg;
-use crate::target::Target;
+use crate::statements::reply::Reply;
+use crate::url::target::Target;
 use dlock_core::record::is_urgent;
 use dlock_core::{Clock, Moment, locked};
+use idle::{Borrowed, Idle, PING, SILENT};
 use locked_rows::LockedRows;
+use login::Login;
 use permits::Permits;
 use session::Slot;
 use sqlx::pool::PoolOptions;

@@ -1,10 +1,10 @@
 //! [`Session`]: a connection that one caller keeps, because the server has state for it.
 
+use super::idle::Borrowed;
 use super::permits::Permit;
 use super::{Connections, Statement};
 use crate::dialect::Dialect;
-use crate::idle::Borrowed;
-use crate::reply::Reply;
+use crate::statements::reply::Reply;
 use dlock_core::{Clock, Moment, locked};
 use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit};

@@ -3,7 +3,7 @@
 use super::failure::{failed, is_lock_timeout, occupied};
 use crate::dialect::Dialect;
 use crate::error::{Caller, explain, no_row};
-use crate::reply::Reply;
+use crate::statements::reply::Reply;
 use dlock_core::{Effect, Error, Result};
 use dlock_sql_fence::Admission;
 use sqlx::AssertSqlSafe;

@@ -3,7 +3,7 @@
 //! They can't index a part of a table, but the rows of idle locks are a range of their own: they have no expiry time, and a token. Notes
 //! have neither.
 
-use crate::index::{IndexStatements, TOO_MANY_ROWS};
+use crate::schema::index::{IndexStatements, TOO_MANY_ROWS};
 use crate::statements::NOTE_MARK;
 
 /// `is_table` selects the table in `information_schema`, and `claim` is an expression for the name of a named lock.

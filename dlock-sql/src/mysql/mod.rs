@@ -1,21 +1,22 @@
 //! The parts that are specific to MySQL and MariaDB.
 
+pub(crate) mod clustered;
 mod index;
 mod waits;
 
-use crate::clustered::Cluster;
+use crate::connections::listen::Listener;
 use crate::database::SqlDatabase;
 use crate::diagnosis::Replication;
 use crate::dialect::Dialect;
 use crate::error::Caller;
-use crate::listen::Listener;
 use crate::lock_table::LockTable;
-use crate::reply::{Reply, fetch};
 use crate::schema::{VERSION, fences_beside};
+use crate::statements::reply::{Reply, fetch};
 use crate::statements::{Arg, GateStatements, NOT_IDLE, PAGE, Query, Statements, Terms, in_text};
-use crate::target::{Endpoint, Target};
-use crate::tls::Mode;
+use crate::url::target::{Endpoint, Target};
+use crate::url::tls::Mode;
 use async_trait::async_trait;
+use clustered::Cluster;
 use dlock_core::{Clock, Error, Moment, Result};
 use dlock_sql_fence::SqlFence;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};

@@ -4,7 +4,7 @@ mod requests;
 
 use crate::dialect::Dialect;
 use crate::lock_table::LockTable;
-use crate::reply::Row;
+use crate::statements::reply::Row;
 use crate::statements::{Arg, NOTE_MARK};
 use async_trait::async_trait;
 use dlock_core::__private::{Batcher, Batching};

@@ -1,13 +1,13 @@
 //! The reads and writes of notes that gather share statements, as those of locks do.
 
-use crate::columns::Columns;
+use crate::batch::fate::{Fate, Versions, fates};
+use crate::batch::{note_refusal, parts};
 use crate::dialect::Dialect;
 use crate::error::{driver_error, is_locked, no_row};
-use crate::fate::{Fate, Versions, fates};
 use crate::lock_table::LockTable;
-use crate::many::{note_refusal, parts};
-use crate::reply::Row;
 use crate::statements::Arg;
+use crate::statements::columns::Columns;
+use crate::statements::reply::Row;
 use dlock_core::__private::Batchable;
 use dlock_core::{Clock, Effect, Error, ErrorKind, Moment, Result};
 use futures_util::future::join_all;

@@ -1,6 +1,6 @@
 //! PostgreSQL's index for listings. It has only the locks in use and the notes.
 
-use crate::index::{IndexStatements, TOO_MANY_ROWS};
+use crate::schema::index::{IndexStatements, TOO_MANY_ROWS};
 use crate::statements::{NOT_IDLE, NOTE_MARK};
 
 /// Together with the table's id, the key of the advisory lock with which a client claims the build.

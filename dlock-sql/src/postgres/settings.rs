@@ -3,7 +3,7 @@
 //! RDS Proxy stops sharing a connection at the sight of a setting. So behind a pooler, a request makes a setting inside a `DO` block, or
 //! fails if the server's default does not suit it. After such a failure, the client uses the plain form.
 
-use crate::prepared::lacks_language;
+use crate::connections::prepared::lacks_language;
 use crate::statements::Terms;
 
 /// If `synchronous_commit` is off, turns it on for this transaction. Otherwise, a crash could undo a grant.

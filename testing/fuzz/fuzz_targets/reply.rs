@@ -3,14 +3,14 @@
 #![allow(dead_code)]
 
 /// `reply.rs` creates its errors with this function.
-mod connection {
+mod error {
     use dlock_core::{Error, ErrorKind};
 
     pub(crate) fn not_understood(what: &str) -> Error {
         Error::new(ErrorKind::Corrupt, what.to_owned())
     }
 }
-#[path = "../../../dlock-redis/src/reply.rs"]
+#[path = "../../../dlock-redis/src/protocol/reply.rs"]
 mod reply;
 
 use dlock_core::LockKey;

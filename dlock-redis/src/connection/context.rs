@@ -1,0 +1,79 @@
+//! [`Context`]: what all connections of a client share.
+
+use super::dialer::Dialer;
+use super::subscription::Unsubscribed;
+use crate::error::{from_redis, no_answer, runtime_ended};
+use crate::topology::releases::Releases;
+use dlock_core::backend::random_id;
+use dlock_core::{Clock, Effect, Moment, Result, WaiterNotifier};
+use redis::Script;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+pub(crate) struct Context {
+    pub(crate) dialer: Dialer,
+    pub(crate) clock: Clock,
+    /// The client's runtime, on which the connections run. A caller's runtime may stop while other callers still need them.
+    pub(crate) runtime: Handle,
+    pub(crate) op_timeout: Duration,
+    /// How many replicas must have a grant or a renewal before it counts.
+    pub(crate) wait_replicas: u16,
+    pub(crate) script: Script,
+    pub(crate) note_script: Script,
+    /// Whether the client only looks, so that its user needs neither scripts nor channels.
+    pub(crate) is_read_only: bool,
+    /// The channel on which the servers notify this client's waiters.
+    pub(crate) channel: String,
+    pub(crate) waiters: WaiterNotifier,
+    pub(crate) unsubscribed: Unsubscribed,
+    pub(crate) releases: Releases,
+    /// Whether `connect` has succeeded. From then on, a server that is not fit for locks counts as an outage.
+    pub(crate) has_connected: AtomicBool,
+    pub(crate) has_warned_of_eviction: AtomicBool,
+    pub(crate) has_advised_prefix: AtomicBool,
+    pub(crate) is_closed: AtomicBool,
+}
+
+impl Context {
+    pub(crate) fn new(dialer: Dialer, op_timeout: Duration, wait_replicas: u16, is_read_only: bool) -> Self {
+        Self {
+            dialer,
+            clock: Clock::system(),
+            runtime: Handle::current(),
+            op_timeout,
+            wait_replicas,
+            script: Script::new(include_str!("../scripts/lock.lua")),
+            note_script: Script::new(include_str!("../scripts/note.lua")),
+            is_read_only,
+            channel: format!("dlock:{:016x}", random_id()),
+            waiters: WaiterNotifier::default(),
+            unsubscribed: Unsubscribed::default(),
+            releases: Releases::default(),
+            has_connected: AtomicBool::new(false),
+            has_warned_of_eviction: AtomicBool::new(false),
+            has_advised_prefix: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
+        }
+    }
+
+    /// The time limit of a request that begins now.
+    pub(crate) fn answer_by(&self) -> Moment {
+        self.clock.now() + self.op_timeout
+    }
+
+    /// Starts `work` on the client's runtime. The work continues if the returned future is dropped.
+    pub(crate) fn detached<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Result<T>> + Send + use<T, F> {
+        let task = self.runtime.spawn(work);
+        async move { task.await.unwrap_or_else(|_| Err(from_redis(runtime_ended()))) }
+    }
+
+    /// Runs `work`, which changes no lock, until `answer_by`.
+    pub(crate) async fn within<T>(&self, answer_by: Moment, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = self.clock.timeout_at(answer_by, work).await.unwrap_or_else(|| Err(from_redis(no_answer())));
+        result.map_err(|error| error.with_effect(Effect::NotApplied))
+    }
+}

@@ -1,0 +1,257 @@
+//! [`Connection`]: the connections that all calls of a client share.
+//!
+//! For each server, a [`Node`] opens a [`Link`], and reconnects when the link breaks. [`crate::topology`] chooses the
+//! server.
+
+mod batcher;
+pub(crate) mod context;
+pub(crate) mod dialer;
+mod heartbeat;
+pub(crate) mod link;
+pub(crate) mod node;
+mod outbox;
+pub(crate) mod socket;
+mod subscription;
+pub(crate) mod tls;
+mod unsent;
+
+use crate::error::{Failure, from_redis, is_unreplicated, lacks_command, most_telling};
+use crate::protocol::call::{Call, Operation};
+use crate::topology::address::Address;
+use crate::topology::cluster::Cluster;
+use crate::topology::releases::Released;
+use crate::topology::sentinel::{Sentinels, Watch};
+use crate::topology::slot_map::SlotMap;
+use context::Context;
+use dlock_core::backend::first_success;
+use dlock_core::{Clock, Effect, Error, LockKey, Moment, Result, backoff};
+use futures_util::future::{join_all, try_join_all};
+use link::Link;
+use node::{Node, Target};
+use redis::Value;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio_util::task::AbortOnDropHandle;
+
+/// What a client does if its user may not read a cluster's slot map.
+pub(crate) const NO_SLOT_MAP: &str =
+    "the user may not run CLUSTER SLOTS, so only the locks on this node work; grant +cluster|slots";
+
+/// Where a client begins its search for the servers.
+#[derive(Clone)]
+pub(crate) enum Entry {
+    /// One server, or some servers of a cluster.
+    Seeds(Vec<Address>),
+    Sentinels(Sentinels),
+}
+
+impl Entry {
+    /// Whether both name a common server.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Seeds(own), Self::Seeds(other)) => own.iter().any(|address| other.contains(address)),
+            (Self::Sentinels(own), Self::Sentinels(other)) => own.overlaps(other),
+            _ => false,
+        }
+    }
+}
+
+pub(crate) struct Connection {
+    pub(crate) context: Arc<Context>,
+    servers: Servers,
+    /// Repeats the recent releases after each failover.
+    _repeater: AbortOnDropHandle<()>,
+}
+
+#[derive(Clone)]
+enum Servers {
+    One(Arc<Node>),
+    Cluster(Arc<Cluster>),
+}
+
+impl Servers {
+    async fn route(&self, call: &Arc<Call>, answer_by: Moment) -> Result<Value, Failure> {
+        match self {
+            Self::One(node) => node.call(call, answer_by).await,
+            Self::Cluster(cluster) => Box::pin(cluster.call(call, answer_by)).await,
+        }
+    }
+
+    async fn keep_repeating_releases(self, context: Arc<Context>) {
+        while !context.is_closed.load(Ordering::Relaxed) {
+            context.releases.due().await;
+            self.repeat_releases(&context).await;
+        }
+    }
+
+    /// Returns when the primaries have confirmed all recent releases, when these leases have expired, or at the next
+    /// failover (rule D8).
+    async fn repeat_releases(&self, context: &Context) {
+        let failovers = context.releases.failovers();
+        let mut left = context.releases.recent(context.clock.now());
+        let mut pauses = backoff();
+        while !left.is_empty()
+            && context.releases.failovers() == failovers
+            && !context.is_closed.load(Ordering::Relaxed)
+        {
+            let repeat = async |one: Released| {
+                let operation = Operation::Remove { ignore_for: Duration::ZERO };
+                let call = Arc::new(Call { key: one.key.clone(), id: one.id.clone(), operation });
+                let has_failed = self.route(&call, context.answer_by()).await.is_err();
+                (has_failed && one.until > context.clock.now()).then_some(one)
+            };
+            left = join_all(left.into_iter().map(repeat)).await.into_iter().flatten().collect();
+            if !left.is_empty() {
+                context.clock.sleep(pauses.next().unwrap_or_default()).await;
+            }
+        }
+        context.releases.mark_repeated(failovers);
+    }
+}
+
+impl Connection {
+    /// Connects within `op_timeout`. Checks that the server can keep locks, and that the user may run the commands.
+    pub(crate) async fn open(context: Context, entry: Entry) -> Result<Self> {
+        let context = Arc::new(context);
+        let servers = context.within(context.answer_by(), Box::pin(find_servers(&context, entry))).await?;
+        context.has_connected.store(true, Ordering::Relaxed);
+        let _repeater = AbortOnDropHandle::new(tokio::spawn(servers.clone().keep_repeating_releases(context.clone())));
+        Ok(Self { context, servers, _repeater })
+    }
+
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.context.clock
+    }
+
+    /// Returns the reply to a call, or a timeout error if there is no reply by `answer_by`.
+    pub(crate) async fn call(&self, call: Call, answer_by: Moment) -> Result<Value> {
+        let call = Arc::new(call);
+        match (self.servers.route(&call, answer_by).await, &call.operation) {
+            (Ok(reply), _) => Ok(reply),
+            // A failover could lose this grant, so nobody may use it. Undo it, or it would block other clients (rule D5).
+            (Err(Failure::Sent(error)), Operation::Acquire { request, .. }) if is_unreplicated(&error) => {
+                let operation = Operation::Remove { ignore_for: request.ttl().get() };
+                let undo = Arc::new(Call { key: call.key.clone(), id: call.id.clone(), operation });
+                let is_undone = Box::pin(self.servers.route(&undo, answer_by)).await.is_ok();
+                Err(from_redis(error).with_effect(if is_undone { Effect::NotApplied } else { Effect::Unknown }))
+            }
+            (Err(Failure::Sent(error)), _) => Err(from_redis(error)),
+            (Err(Failure::NotSent(error)), _) => Err(error),
+        }
+    }
+
+    /// Removes a holder or a waiter of this client, and returns whether it existed. The client repeats this after a failover.
+    pub(crate) async fn release(&self, released: Released, ignore_for: Duration, answer_by: Moment) -> Result<bool> {
+        let failovers = self.context.releases.failovers();
+        let call =
+            Call { key: released.key.clone(), id: released.id.clone(), operation: Operation::Remove { ignore_for } };
+        let existed = self.call(call, answer_by).await? != Value::Nil;
+        self.context.releases.add(released, failovers, self.clock().now());
+        Ok(existed)
+    }
+
+    /// Makes sure that a failover which is running now does not lose the last releases. Takes at most `op_timeout`.
+    pub(crate) async fn finish_releases(&self) {
+        let context = &self.context;
+        if context.is_closed.load(Ordering::Relaxed) || context.releases.recent(context.clock.now()).is_empty() {
+            return;
+        }
+        let answer_by = context.answer_by();
+        if let Some(sentinels) = self.sentinels() {
+            sentinels.settle(answer_by - context.op_timeout / 4).await;
+        }
+        while context.releases.is_due() && context.clock.now() < answer_by {
+            context.clock.timeout_at(answer_by, Box::pin(self.servers.repeat_releases(context))).await;
+        }
+    }
+
+    pub(crate) fn sentinels(&self) -> Option<&Watch> {
+        match &self.servers {
+            Servers::One(node) => node.sentinels(),
+            Servers::Cluster(_) => None,
+        }
+    }
+
+    pub(crate) fn cluster(&self) -> Option<&Arc<Cluster>> {
+        match &self.servers {
+            Servers::One(_) => None,
+            Servers::Cluster(cluster) => Some(cluster),
+        }
+    }
+
+    /// Returns a connection to each primary. For a cluster, also returns its current slot map.
+    ///
+    /// # Cancel safety
+    /// Cancel-safe.
+    pub(crate) async fn primaries(&self) -> Result<(Vec<Arc<Link>>, Option<Arc<SlotMap>>)> {
+        match &self.servers {
+            Servers::One(node) => Ok((vec![node.link(Moment::MAX).await?], None)),
+            Servers::Cluster(cluster) => {
+                cluster.refresh().await?;
+                let map = cluster.map();
+                let nodes: Vec<_> = map.primaries.iter().map(|address| cluster.node(address)).collect();
+                Ok((try_join_all(nodes.iter().map(|node| node.link(Moment::MAX))).await?, Some(map)))
+            }
+        }
+    }
+
+    /// Checks the connection after a request for this key has timed out. `sent` is when that request was sent.
+    pub(crate) fn report_overdue(&self, key: &LockKey, sent: Moment) {
+        match &self.servers {
+            Servers::One(node) => node.report_overdue(sent),
+            Servers::Cluster(cluster) => cluster.report_overdue(crate::protocol::keys::slot(key.as_str()), sent),
+        }
+    }
+
+    pub(crate) fn close(&self) {
+        self.context.is_closed.store(true, Ordering::Relaxed);
+        match &self.servers {
+            Servers::One(node) => node.disconnect(),
+            Servers::Cluster(cluster) => cluster.disconnect(),
+        }
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl std::fmt::Debug for Connection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Connection").field("channel", &self.context.channel).finish_non_exhaustive()
+    }
+}
+
+async fn find_servers(context: &Arc<Context>, entry: Entry) -> Result<Servers> {
+    let addresses = match entry {
+        Entry::Seeds(addresses) => addresses,
+        Entry::Sentinels(sentinels) => {
+            let node = Node::new(context, Target::Primary(sentinels.watch(context)));
+            node.link(Moment::MAX).await?;
+            return Ok(Servers::One(node));
+        }
+    };
+    let node = |address: Address| (address.clone(), Node::new(context, Target::Server(address)));
+    let mut seeds: Vec<_> = addresses.into_iter().map(node).collect();
+    let attempts: Vec<_> = seeds.iter().map(|(_, node)| node.link(Moment::MAX)).collect();
+    let link = first_success(&context.clock, attempts).await.map_err(most_telling)?;
+    if !link.is_cluster() && seeds.len() > 1 {
+        // Separate servers would each grant the same lock.
+        let message =
+            "the URL has several hosts, but they are not a cluster; name only the primary, or write redis+sentinel://";
+        return Err(Error::invalid_config(message));
+    }
+    if link.is_cluster() {
+        match SlotMap::ask(&link, true).await {
+            Ok(map) => return Ok(Servers::Cluster(Cluster::new(context, seeds, map))),
+            Err(error) if lacks_command(&error) && seeds.len() == 1 => {
+                tracing::warn!(error = NO_SLOT_MAP, "the Redis server is a node of a cluster");
+            }
+            Err(error) => return Err(from_redis(error)),
+        }
+    }
+    Ok(Servers::One(seeds.swap_remove(0).1))
+}

@@ -1,0 +1,180 @@
+//! Reads and writes the rows of many locks with one statement. The record engine of dlock-core collects them.
+
+pub(crate) mod fate;
+
+use crate::dialect::Dialect;
+use crate::error::{Problem, classify, driver_error, is_locked, is_refused, no_row};
+use crate::lock_table::LockTable;
+use crate::statements::Arg;
+use crate::statements::columns::Columns;
+use crate::statements::reply::{Reply, reading, snapshot};
+use dlock_core::record::{Change, Snapshot, SwapOutcome};
+use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
+use fate::{Fate, Versions, fates};
+use futures_util::future::{join_all, try_join_all};
+use serde_json::{Value, json};
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+
+/// RDS Proxy stops sharing a connection after a statement of more than 16 kB. This leaves room for the SQL around the rows.
+const MOST_BYTES_FOR_POOLER: usize = 14_000;
+
+/// Reports that the server has refused a statement for many rows. The callers then send their requests alone, which may succeed.
+pub(crate) fn note_refusal<DB: Dialect>(table: &LockTable<DB>, error: &Error) {
+    let Some(error) = driver_error(error).filter(|error| is_refused(error)) else { return };
+    let warning = if classify(error).0 == Problem::Unsupported {
+        table.updates_many.store(false, Ordering::Relaxed);
+        "the database has refused a statement for many locks, so each lock gets its own"
+    } else {
+        // A constraint or a row policy may have refused only one of the keys.
+        "the database has refused a statement for many locks; trying these locks one by one"
+    };
+    table.connections.warn_once(warning, error);
+}
+
+/// Divides a batch into parts that each fit into one statement.
+pub(crate) fn parts<'a, DB: Dialect, T>(
+    table: &LockTable<DB>,
+    batch: &'a [T],
+    row: impl Fn(&T) -> Value,
+) -> Vec<&'a [T]> {
+    if !table.options.pooler {
+        return vec![batch];
+    }
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
+    for (index, item) in batch.iter().enumerate() {
+        // A backslash in any row gives the whole argument its longest encoding.
+        let more = DB::query("$1", &[Arg::Text(&format!("{}\\", row(item)))]).0.len();
+        if bytes + more > MOST_BYTES_FOR_POOLER && index > start {
+            parts.push(&batch[start..index]);
+            start = index;
+            bytes = 0;
+        }
+        bytes += more;
+    }
+    parts.push(&batch[start..]);
+    parts
+}
+
+pub(crate) async fn read<DB: Dialect>(
+    table: &LockTable<DB>,
+    keys: &[LockKey],
+    answer_by: Moment,
+) -> Result<Vec<Result<Snapshot<i64>>>> {
+    let reads: Vec<_> = parts(table, keys, name).into_iter().map(|keys| read_part(table, keys, answer_by)).collect();
+    Ok(try_join_all(reads).await?.into_iter().flatten().collect())
+}
+
+async fn read_part<DB: Dialect>(
+    table: &LockTable<DB>,
+    keys: &[LockKey],
+    answer_by: Moment,
+) -> Result<Vec<Result<Snapshot<i64>>>> {
+    let sent = Clock::system().now();
+    let names = Value::from_iter(keys.iter().map(name)).to_string();
+    let reply = match table.run(&table.sql.read_many, &[Arg::Text(&names)], answer_by).await {
+        // Older servers have no `JSON_TABLE`.
+        Err(error) if !error.is_retryable() => {
+            note_refusal(table, &error);
+            return Ok(join_all(keys.iter().map(|key| table.read(key, answer_by))).await);
+        }
+        reply => reply?,
+    };
+    let rows: HashMap<_, _> = reply.rows.iter().map(|row| (row.key.as_deref(), row)).collect();
+    let find = |key: &LockKey| snapshot(rows.get(&Some(key.as_str().as_bytes())).ok_or_else(no_row)?, sent);
+    Ok(keys.iter().map(find).collect())
+}
+
+pub(crate) async fn swap<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
+    let parts = parts(table, changes, |change| row(change, i64::MIN));
+    let swaps: Vec<_> = parts.iter().map(|part| swap_part(table, part)).collect();
+    let mut outcomes = Vec::new();
+    for part in join_all(swaps).await {
+        match part {
+            // Another part may have been written.
+            Err(error) if parts.len() > 1 => return Err(error.with_effect(Effect::Unknown)),
+            part => outcomes.extend(part?),
+        }
+    }
+    Ok(outcomes)
+}
+
+async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) -> Result<Vec<SwapOutcome<i64>>> {
+    let sql = &table.sql;
+    let sent = Clock::system().now();
+    let answer_by = changes.iter().map(|change| change.answer_by).max().unwrap_or(sent);
+    let versions: Vec<i64> = changes.iter().map(|_| dlock_core::backend::random_id().cast_signed()).collect();
+    let mut outcomes: Vec<_> = changes.iter().map(|_| SwapOutcome::Conflict(None)).collect();
+    let mut has_written = false;
+    let in_doubt = |error: Error| error.with_effect(Effect::Unknown);
+    for (statement, is_new) in [(&sql.update_many, false), (&sql.insert_many, true)] {
+        let some: Vec<_> = (0..changes.len()).filter(|index| changes[*index].expected.is_none() == is_new).collect();
+        if some.is_empty() {
+            continue;
+        }
+        let rows = Value::from_iter(some.iter().map(|index| row(&changes[*index], versions[*index]))).to_string();
+        let reply = table.write(statement, &[Arg::Text(&rows)], answer_by).await;
+        let reply = match reply {
+            // An insertion can't skip a locked key. After conflicts, the callers send their changes alone (rule E13).
+            Err(error) if driver_error(&error).is_some_and(is_locked) => Ok(Reply::default()),
+            reply => reply.inspect_err(|error| note_refusal(table, error)),
+        };
+        let reply = if has_written { reply.map_err(in_doubt)? } else { reply? };
+        has_written |= reply.affected > 0;
+        let written = |index: usize| SwapOutcome::Written {
+            version: Some(versions[index]),
+            reading: reading(reply.number, sent),
+        };
+        if reply.affected >= some.len() as u64 {
+            some.into_iter().for_each(|index| outcomes[index] = written(index));
+            continue;
+        }
+        let keys: Vec<_> = some.iter().map(|index| changes[*index].key.clone()).collect();
+        let present = read(table, &keys, answer_by).await.map_err(in_doubt)?;
+        let present: Vec<_> = some.into_iter().zip(present.into_iter().map(Result::ok)).collect();
+        let versions_of = |(index, row): &(usize, Option<Snapshot<i64>>)| Versions {
+            expected: changes[*index].expected,
+            next: versions[*index],
+            present: row.as_ref().and_then(|row| row.version),
+        };
+        let rows: Vec<_> = present.iter().map(versions_of).collect();
+        for ((index, row), fate) in present.into_iter().zip(fates(&rows, reply.affected)) {
+            outcomes[index] = match fate {
+                Fate::Written => written(index),
+                Fate::Outdated | Fate::Skipped => SwapOutcome::Conflict(row),
+                Fate::Unknown => SwapOutcome::Conflict(None),
+            };
+        }
+    }
+    Ok(outcomes)
+}
+
+/// Deletes the rows that still have their version, and returns their number. Returns `None` if each needs a statement of its own.
+pub(crate) async fn delete<DB: Dialect>(table: &LockTable<DB>, rows: &[(LockKey, i64)]) -> Result<Option<u64>> {
+    if !table.updates_many.load(Ordering::Relaxed) {
+        return Ok(None);
+    }
+    let row = |(key, version): &(LockKey, i64)| json!({ "name": key.as_str(), "expected": version });
+    let mut deleted = 0;
+    for part in parts(table, rows, row) {
+        let rows = Value::from_iter(part.iter().map(row)).to_string();
+        match table.run(&table.sql.purge_many, &[Arg::Text(&rows)], Moment::MAX).await {
+            Err(error) if error.kind() == ErrorKind::Unexpected => {
+                note_refusal(table, &error);
+                return Ok(None);
+            }
+            reply => deleted += reply?.affected,
+        }
+    }
+    Ok(Some(deleted))
+}
+
+fn name(key: &LockKey) -> Value {
+    json!({ "name": key.as_str() })
+}
+
+fn row(change: &Change<i64>, next: i64) -> Value {
+    Columns::of(&change.next).row(change.key.as_str(), change.expected, next, &change.next.encode())
+}
