@@ -167,10 +167,10 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
             let polled = answer.as_mut().poll(context);
             // A delayed request with an old holder id may be in front of the new one, and would block it.
             store.withdraw_old_ids(request);
-            if request.take_outrun() {
+            if request.take_lost_race() {
                 // From now on, the request waits for other clients, and not for the store.
                 slot.inspect(|slot| slot.ignore());
-                (self.report)(Progress::Outrun);
+                (self.report)(Progress::LostRace);
             }
             if request.take_confirmation() {
                 was_confirmed = true;

@@ -61,8 +61,8 @@ impl EntrySlot<'_> {
         match progress {
             Progress::Queued(_) => self.set_blocked(true),
             // The writes of other readers or permits don't show that the lock has no room.
-            Progress::Outrun if mode == Mode::Exclusive => self.set_blocked(true),
-            Progress::Running | Progress::Admitted | Progress::Outrun => {}
+            Progress::LostRace if mode == Mode::Exclusive => self.set_blocked(true),
+            Progress::Running | Progress::Admitted | Progress::LostRace => {}
             Progress::Failing(_) | Progress::Outage(_) | Progress::Failed(_) => self.set_blocked(false),
         }
     }

@@ -97,8 +97,8 @@ impl<'a> PairAcquisition<'a> {
             let mut answer = pair.new.backend.acquire(&second);
             let answer = std::future::poll_fn(|context| {
                 let polled = answer.as_mut().poll(context);
-                if second.take_outrun() {
-                    request.report_outrun();
+                if second.take_lost_race() {
+                    request.report_lost_race();
                 }
                 if second.take_confirmation() {
                     request.report_queued(second.last_seen());

@@ -142,8 +142,8 @@ impl<S: RecordStore> RecordUpdater<S> {
                 let mut state = locked(&record.state);
                 let RecordState { writer, callers } = &mut *state;
                 let now = self.clock.now();
-                if writer.is_outrun(now) {
-                    acquisition.inspect(|request| request.report_outrun());
+                if writer.has_lost_race(now) {
+                    acquisition.inspect(|request| request.report_lost_race());
                 }
                 match writer.next(caller, &mut LiveEnvironment { updater: self, key, callers, now }) {
                     Step::Reply(reply) => {
@@ -208,8 +208,8 @@ impl<S: RecordStore> RecordUpdater<S> {
         loop {
             let changed = record.changed.notified();
             let turn = self.with_writer(record, |writer, client| {
-                if writer.is_outrun(client.now) {
-                    request.report_outrun();
+                if writer.has_lost_race(client.now) {
+                    request.report_lost_race();
                 }
                 writer.free_at(since, answer_by, client.round_trip())
             });

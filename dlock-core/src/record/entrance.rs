@@ -116,7 +116,7 @@ impl<S: RecordStore> RecordUpdater<S> {
         };
         if reply.shows_another_holder(request) {
             // A short wait may end before the request has joined the queue (rule T6).
-            request.report_outrun();
+            request.report_lost_race();
         }
         if reply.shows_contention(request) {
             // Without the gate, a compare-and-swap would keep losing against a client that takes the lock in a loop.

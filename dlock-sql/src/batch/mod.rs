@@ -1,6 +1,6 @@
 //! Reads and writes the rows of many locks with one statement. The record engine of dlock-core collects them.
 
-pub(crate) mod fate;
+pub(crate) mod outcome;
 
 use crate::dialect::Dialect;
 use crate::error::{Problem, classify, driver_error, is_locked, is_refused, no_row};
@@ -10,8 +10,8 @@ use crate::statements::columns::Columns;
 use crate::statements::reply::{Reply, reading, snapshot};
 use dlock_core::record::{Change, Snapshot, SwapOutcome};
 use dlock_core::{Clock, Effect, Error, ErrorKind, LockKey, Moment, Result};
-use fate::{Fate, Versions, fates};
 use futures_util::future::{join_all, try_join_all};
+use outcome::{Versions, WriteOutcome, write_outcomes};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -140,11 +140,11 @@ async fn swap_part<DB: Dialect>(table: &LockTable<DB>, changes: &[Change<i64>]) 
             present: row.as_ref().and_then(|row| row.version),
         };
         let rows: Vec<_> = present.iter().map(versions_of).collect();
-        for ((index, row), fate) in present.into_iter().zip(fates(&rows, reply.affected)) {
-            outcomes[index] = match fate {
-                Fate::Written => written(index),
-                Fate::Outdated | Fate::Skipped => SwapOutcome::Conflict(row),
-                Fate::Unknown => SwapOutcome::Conflict(None),
+        for ((index, row), outcome) in present.into_iter().zip(write_outcomes(&rows, reply.affected)) {
+            outcomes[index] = match outcome {
+                WriteOutcome::Written => written(index),
+                WriteOutcome::Outdated | WriteOutcome::Skipped => SwapOutcome::Conflict(row),
+                WriteOutcome::Unknown => SwapOutcome::Conflict(None),
             };
         }
     }

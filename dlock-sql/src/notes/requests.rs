@@ -1,6 +1,6 @@
 //! The reads and writes of notes that gather share statements, as those of locks do.
 
-use crate::batch::fate::{Fate, Versions, fates};
+use crate::batch::outcome::{Versions, WriteOutcome, write_outcomes};
 use crate::batch::{note_refusal, parts};
 use crate::dialect::Dialect;
 use crate::error::{driver_error, is_locked, no_row};
@@ -77,7 +77,7 @@ async fn read_together<DB: Dialect>(table: &LockTable<DB>, reads: Vec<&Read>) ->
     reads.into_iter().map(|read| find(read).ok_or_else(no_row)).collect()
 }
 
-async fn write_together<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) -> Result<Vec<Fate>> {
+async fn write_together<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) -> Result<Vec<WriteOutcome>> {
     let answer_by = writes.iter().map(|write| write.row.answer_by).max().unwrap_or(Moment::MAX);
     let statement = if writes[0].expected.is_some() { &table.sql.update_many } else { &table.sql.insert_many };
     let rows = Value::from_iter(writes.iter().map(Write::json)).to_string();
@@ -88,12 +88,12 @@ async fn write_together<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) ->
         Ok(reply) => reply.affected,
         Err(error) if driver_error(&error).is_some_and(is_locked) => 0,
         Err(error) if !error.is_retryable() && error.effect() == Effect::NotApplied => {
-            return Ok(vec![Fate::Skipped; writes.len()]);
+            return Ok(vec![WriteOutcome::Skipped; writes.len()]);
         }
         Err(error) => return Err(error),
     };
     if affected >= writes.len() as u64 {
-        return Ok(vec![Fate::Written; writes.len()]);
+        return Ok(vec![WriteOutcome::Written; writes.len()]);
     }
     let reads = writes.iter().map(|write| &write.row).collect();
     let present = read_together(table, reads).await.map_err(|error| error.with_effect(Effect::Unknown))?;
@@ -103,7 +103,7 @@ async fn write_together<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) ->
         present: stored.map(|(version, _)| version),
     };
     let rows: Vec<_> = writes.iter().zip(present).map(versions_of).collect();
-    Ok(fates(&rows, affected))
+    Ok(write_outcomes(&rows, affected))
 }
 
 async fn read_part<DB: Dialect>(table: &LockTable<DB>, reads: &[Read]) -> Vec<Result<Stored>> {
@@ -122,17 +122,17 @@ async fn write_part<DB: Dialect>(table: &LockTable<DB>, writes: &[Write]) -> Vec
     if let [write] = writes {
         return vec![write.alone(table).await.map(Some)];
     }
-    let reply = |fate| match fate {
-        Fate::Written => Ok(Some(true)),
-        Fate::Outdated => Ok(Some(false)),
-        Fate::Skipped => Ok(None),
-        Fate::Unknown => {
+    let reply = |outcome| match outcome {
+        WriteOutcome::Written => Ok(Some(true)),
+        WriteOutcome::Outdated => Ok(Some(false)),
+        WriteOutcome::Skipped => Ok(None),
+        WriteOutcome::Unknown => {
             let message = "another client has changed the job's history before this write was confirmed";
             Err(Error::new(ErrorKind::Unavailable, message).with_effect(Effect::Unknown))
         }
     };
     match write_together(table, writes).await {
-        Ok(fates) => fates.into_iter().map(reply).collect(),
+        Ok(outcomes) => outcomes.into_iter().map(reply).collect(),
         Err(error) => vec![Err(error); writes.len()],
     }
 }

@@ -12,9 +12,9 @@ pub(crate) type TaskId = u64;
 /// Identifies an extra request for a permit.
 pub(crate) type ExtraId = u64;
 
-/// The settings of a queue.
+/// The settings of one queue's machine.
 #[derive(Clone, Debug)]
-pub(crate) struct Rules {
+pub(crate) struct MachineSettings {
     /// The key as the caller wrote it, for errors.
     pub(crate) key: LockKey,
     pub(crate) mode: Mode,
@@ -46,7 +46,7 @@ pub(crate) enum Progress {
     /// The request has waited for its slot, and is about to be sent (rule K5).
     Admitted,
     /// The request has not joined the queue yet, but the store has shown that other clients are in the way.
-    Outrun,
+    LostRace,
     /// Others are ahead of the request. The value is the state of the lock, if it is known.
     Queued(Option<LockInfo>),
     /// The store has failed, and the request will be repeated.

@@ -22,7 +22,7 @@ pub(super) struct Evidence {
 enum Answer {
     #[default]
     None,
-    Outrun,
+    LostRace,
     Queued,
     FailingSince(Moment),
 }
@@ -31,7 +31,7 @@ pub(super) enum WaitResult {
     /// Others held the lock.
     Busy,
     /// The writes or leases of other clients have kept the request out.
-    Outrun,
+    LostRace,
     Failed(Error),
     /// The store has not answered in time, and nobody is known to be in the way.
     Silent,
@@ -52,9 +52,9 @@ impl Evidence {
         self.last_failure = None;
     }
 
-    pub(super) fn outrun(&mut self) {
+    pub(super) fn lost_race(&mut self) {
         if !matches!(self.present, Answer::Queued) {
-            self.present = Answer::Outrun;
+            self.present = Answer::LostRace;
             self.last_failure = None;
         }
     }
@@ -89,7 +89,7 @@ impl Evidence {
         let is_recent = |at: Option<Moment>| at.is_some_and(|at| now.since(at) * 2 < now.since(since));
         // A lost race is an answer, so the wait does not go on for longer than usual.
         let decides_at = match self.present {
-            Answer::Outrun => silent_at.min(since + FIRST_ANSWER),
+            Answer::LostRace => silent_at.min(since + FIRST_ANSWER),
             _ => silent_at,
         };
         match (&self.present, &self.last_failure) {
@@ -101,7 +101,7 @@ impl Evidence {
             (Answer::Queued, _) => WaitResult::Busy,
             (_, None) if is_own_in_the_way || is_recent(self.blocked_at) => WaitResult::Busy,
             _ if now < decides_at => WaitResult::Undecided(decides_at),
-            (Answer::Outrun, _) => WaitResult::Outrun,
+            (Answer::LostRace, _) => WaitResult::LostRace,
             _ => WaitResult::Silent,
         }
     }
@@ -117,7 +117,7 @@ impl Evidence {
     }
 }
 
-pub(super) fn outrun() -> Error {
+pub(super) fn lost_race() -> Error {
     Error::new(ErrorKind::TimedOut, "other clients kept changing the lock until the time limit was reached")
 }
 

@@ -36,11 +36,11 @@ impl<T, L: Clone> Machine<T, L> {
         self.extras.retain(|extra| extra.id != id);
         let was_free = grant.as_ref().is_some_and(|grant| !grant.follows_wait);
         if let Some(grant) = grant {
-            let lease = self.leases.add(grant, &self.rules, now);
+            let lease = self.leases.add(grant, &self.settings, now);
             if let Some(task) = task {
                 self.offer_to(task, lease, now);
             }
-            self.leases.check(lease, &self.rules, now, &mut self.actions);
+            self.leases.check(lease, &self.settings, now, &mut self.actions);
         }
         self.settle(now);
         if was_free {
@@ -50,9 +50,9 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// Call this after [`settle`](Self::settle), which serves the first waiter.
     pub(super) fn request_extras(&mut self) {
-        let Mode::Permit { .. } = self.rules.mode else { return };
+        let Mode::Permit { .. } = self.settings.mode else { return };
         let taken = self.leases.len() + self.extras.len() + usize::from(self.request.is_some());
-        let count = self.rules.mode.permits().saturating_sub(taken).min(GROWTH).min(MAX_EXTRAS - self.extras.len());
+        let count = self.settings.mode.permits().saturating_sub(taken).min(GROWTH).min(MAX_EXTRAS - self.extras.len());
         let served = self.served_by_own_request() + self.extras.len();
         for waiter in self.waiters.values().skip(served).take(count) {
             let cancel = Cancel::new();

@@ -1,6 +1,6 @@
 //! [`Leases`]: the leases of a queue, who uses them, and when they are renewed or released.
 
-use super::action::{Action, Grant, Rules};
+use super::action::{Action, Grant, MachineSettings};
 use crate::client::hold::{Hold, HoldState, LONGEST_HAND_OVER, LeaseId};
 use crate::flow::renewal::RenewalSchedule;
 use crate::{FencingToken, HolderInfo, Lifetime, LostCause, Mode, Moment, drift, valid_until};
@@ -70,14 +70,14 @@ impl<L: Clone> Leases<L> {
     }
 
     /// The caller must [`offer`](Self::offer) the lease to tasks, and then [`check`](Self::check) it.
-    pub(super) fn add(&mut self, grant: Grant<L>, rules: &Rules, now: Moment) -> LeaseId {
-        let valid_for = (grant.deadline.at() - rules.margin).since(now);
+    pub(super) fn add(&mut self, grant: Grant<L>, settings: &MachineSettings, now: Moment) -> LeaseId {
+        let valid_for = (grant.deadline.at() - settings.margin).since(now);
         // A request in flight could take the lock again, so the release that cancels it must not be put off (rule T1).
-        let may_pass = rules.mode == Mode::Exclusive && !grant.is_in_doubt;
-        let window = if may_pass { rules.local_window.min(valid_for / 3 * 2) } else { Duration::ZERO };
+        let may_pass = settings.mode == Mode::Exclusive && !grant.is_in_doubt;
+        let window = if may_pass { settings.local_window.min(valid_for / 3 * 2) } else { Duration::ZERO };
         let is_short = grant.follows_wait && grant.deadline.at() + USUAL_REPLY < valid_until(now, grant.ttl);
-        let due = grant.schedule(rules).next(grant.deadline.at() - rules.margin, now);
-        let renew_at = match rules.lifetime {
+        let due = grant.schedule(settings).next(grant.deadline.at() - settings.margin, now);
+        let renew_at = match settings.lifetime {
             Lifetime::Lease if is_short => due.min(now + TOP_UP_AFTER),
             Lifetime::Lease => due,
             _ => Moment::MAX,
@@ -91,34 +91,34 @@ impl<L: Clone> Leases<L> {
     }
 
     /// The lease that its holder may hand to another task, and until when (rule T1). Only the newest lease can be valid in the store.
-    pub(super) fn passing(&self, rules: &Rules, now: Moment) -> Option<(LeaseId, Moment)> {
-        self.in_window(rules, now)
+    pub(super) fn passing(&self, settings: &MachineSettings, now: Moment) -> Option<(LeaseId, Moment)> {
+        self.in_window(settings, now)
             .filter(|(_, lease, _)| !lease.grant.tokens.is_empty())
             .map(|(id, _, until)| (id, until))
     }
 
     /// Until when waiting tasks need no new request. If tasks have passed a lease on until its tokens ran out, the last of them will
     /// probably release it in a moment. A request before that would have to queue behind the client's own lease.
-    pub(super) fn defers_request(&self, rules: &Rules, now: Moment) -> Option<Moment> {
-        let (_, lease, until) = self.in_window(rules, now)?;
+    pub(super) fn defers_request(&self, settings: &MachineSettings, now: Moment) -> Option<Moment> {
+        let (_, lease, until) = self.in_window(settings, now)?;
         (!lease.grant.tokens.is_empty() || self.used_tokens > 1).then_some(until)
     }
 
-    fn in_window(&self, rules: &Rules, now: Moment) -> Option<(LeaseId, &LeaseUse<L>, Moment)> {
+    fn in_window(&self, settings: &MachineSettings, now: Moment) -> Option<(LeaseId, &LeaseUse<L>, Moment)> {
         let id = self.next_id.checked_sub(1)?;
         let lease = self.all.get(&id)?;
-        let until = lease.passes_until.min(lease.grant.deadline.at() - rules.margin);
+        let until = lease.passes_until.min(lease.grant.deadline.at() - settings.margin);
         (now < until).then_some((id, lease, until))
     }
 
     /// Creates a hold with the lease's next fencing token. `None` if all tokens are used (rule T2).
-    pub(super) fn offer(&mut self, id: LeaseId, rules: &Rules, now: Moment) -> Option<(Arc<Hold>, L)> {
+    pub(super) fn offer(&mut self, id: LeaseId, settings: &MachineSettings, now: Moment) -> Option<(Arc<Hold>, L)> {
         let lease = self.all.get_mut(&id)?;
         let token = FencingToken(lease.grant.tokens.next()?);
-        let hold = Arc::new(Hold::offer(id, token, lease.grant.deadline.clone(), rules.margin, now));
+        let hold = Arc::new(Hold::offer(id, token, lease.grant.deadline.clone(), settings.margin, now));
         lease.users.push(User { hold: hold.clone(), since: None, is_reported: false, is_watched: false });
         let granted = lease.grant.lease.clone();
-        let valid_until = (lease.grant.deadline.at() - rules.margin).min(now + LONGEST_HAND_OVER);
+        let valid_until = (lease.grant.deadline.at() - settings.margin).min(now + LONGEST_HAND_OVER);
         self.used_tokens += 1;
         self.check_by(id, valid_until);
         Some((hold, granted))
@@ -150,14 +150,20 @@ impl<L: Clone> Leases<L> {
     }
 
     /// Checks the leases that are due.
-    pub(super) fn tick<T>(&mut self, rules: &Rules, now: Moment, actions: &mut Vec<Action<T, L>>) {
+    pub(super) fn tick<T>(&mut self, settings: &MachineSettings, now: Moment, actions: &mut Vec<Action<T, L>>) {
         while let Some(&(_, id)) = self.checks.first().filter(|(at, _)| *at <= now) {
-            self.check(id, rules, now, actions);
+            self.check(id, settings, now, actions);
         }
     }
 
     /// Reports the holds that are over, renews the lease if it is due, and releases it if no task needs it.
-    pub(super) fn check<T>(&mut self, id: LeaseId, rules: &Rules, now: Moment, actions: &mut Vec<Action<T, L>>) {
+    pub(super) fn check<T>(
+        &mut self,
+        id: LeaseId,
+        settings: &MachineSettings,
+        now: Moment,
+        actions: &mut Vec<Action<T, L>>,
+    ) {
         let Some(lease) = self.all.get_mut(&id) else { return };
         lease.users.iter_mut().for_each(|user| user.report(now, actions));
         lease.users.iter_mut().for_each(|user| user.watch(actions));
@@ -171,7 +177,8 @@ impl<L: Clone> Leases<L> {
         if lease.users.iter().any(|user| !user.is_reported) {
             if now >= lease.renew_at {
                 lease.renew_at = Moment::MAX;
-                let answer_by = lease.grant.schedule(rules).answer_by(lease.grant.deadline.at() - rules.margin, now);
+                let answer_by =
+                    lease.grant.schedule(settings).answer_by(lease.grant.deadline.at() - settings.margin, now);
                 actions.push(Action::Renew { id, lease: lease.grant.lease.clone(), answer_by });
             }
             next = next.min(lease.renew_at);
@@ -181,11 +188,11 @@ impl<L: Clone> Leases<L> {
     }
 
     /// Schedules the next renewal. The caller must then [`check`](Self::check) the lease.
-    pub(super) fn renewed(&mut self, id: LeaseId, outcome: Renewal, rules: &Rules, now: Moment) {
+    pub(super) fn renewed(&mut self, id: LeaseId, outcome: Renewal, settings: &MachineSettings, now: Moment) {
         // If the lease is being released, a missing entry does not mean that the lock was lost (rule R4).
         let Some(lease) = self.all.get_mut(&id) else { return };
-        let schedule = lease.grant.schedule(rules);
-        let deadline = lease.grant.deadline.at() - rules.margin;
+        let schedule = lease.grant.schedule(settings);
+        let deadline = lease.grant.deadline.at() - settings.margin;
         match outcome {
             Renewal::Extended => lease.renew_at = schedule.next(deadline, now),
             Renewal::Failed => lease.renew_at = schedule.retry_at(deadline, now),
@@ -225,9 +232,9 @@ pub(crate) enum Renewal {
 }
 
 impl<L> Grant<L> {
-    fn schedule(&self, rules: &Rules) -> RenewalSchedule {
-        let validity = self.ttl.saturating_sub(drift(self.ttl) + rules.margin);
-        RenewalSchedule { validity, op_timeout: rules.op_timeout }
+    fn schedule(&self, settings: &MachineSettings) -> RenewalSchedule {
+        let validity = self.ttl.saturating_sub(drift(self.ttl) + settings.margin);
+        RenewalSchedule { validity, op_timeout: settings.op_timeout }
     }
 }
 

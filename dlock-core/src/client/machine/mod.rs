@@ -14,7 +14,7 @@ mod leases;
 #[cfg(test)]
 mod simulation;
 
-pub(crate) use action::{Action, ExtraId, Grant, Progress, Rules, TaskId, Wanted};
+pub(crate) use action::{Action, ExtraId, Grant, MachineSettings, Progress, TaskId, Wanted};
 pub(crate) use evidence::{FIRST_ANSWER, timed_out};
 pub(crate) use leases::Renewal;
 
@@ -32,7 +32,7 @@ use std::time::Duration;
 
 /// `T` is a task's reply channel, and `L` a lease.
 pub(crate) struct Machine<T, L> {
-    rules: Rules,
+    settings: MachineSettings,
     waiters: BTreeMap<TaskId, LocalWaiter<T>>,
     /// The id that the next task will get.
     next_task: TaskId,
@@ -78,9 +78,9 @@ const TOKENS: (u64, u64) = (16, 1024);
 pub(crate) const GRACE: Duration = Duration::from_millis(100);
 
 impl<T, L: Clone> Machine<T, L> {
-    pub(crate) fn new(rules: Rules) -> Self {
+    pub(crate) fn new(settings: MachineSettings) -> Self {
         Self {
-            rules,
+            settings,
             waiters: BTreeMap::new(),
             next_task: 0,
             overdue: BTreeSet::new(),
@@ -115,7 +115,7 @@ impl<T, L: Clone> Machine<T, L> {
         if self.evidence.seen.is_some() || !self.is_own_in_the_way() {
             return self.evidence.seen.clone();
         }
-        let mut info = LockInfo::free(self.rules.key.clone());
+        let mut info = LockInfo::free(self.settings.key.clone());
         info.holders.push(self.leases.newest_holder()?);
         Some(info)
     }
@@ -157,7 +157,7 @@ impl<T, L: Clone> Machine<T, L> {
                 return;
             }
             Progress::Admitted => return,
-            Progress::Outrun => self.evidence.outrun(),
+            Progress::LostRace => self.evidence.lost_race(),
             Progress::Queued(info) => self.evidence.queued(info),
             Progress::Failing(error) => self.evidence.failed(error, now),
             // The tasks that wait now did not send this request, and get a request of their own.
@@ -191,9 +191,9 @@ impl<T, L: Clone> Machine<T, L> {
         if let Some(grant) = grant {
             self.was_waiting = true;
             self.evidence.granted();
-            let lease = self.leases.add(grant, &self.rules, now);
-            while self.offer_to_next(lease, serves_below, now) && self.rules.mode == Mode::Shared {}
-            self.leases.check(lease, &self.rules, now, &mut self.actions);
+            let lease = self.leases.add(grant, &self.settings, now);
+            while self.offer_to_next(lease, serves_below, now) && self.settings.mode == Mode::Shared {}
+            self.leases.check(lease, &self.settings, now, &mut self.actions);
             self.judge_overdue(now);
         }
         self.settle(now);
@@ -210,9 +210,9 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// A task that did not wait in this queue has got a lease.
     pub(crate) fn taken(&mut self, grant: Grant<L>, now: Moment) -> Option<(Arc<Hold>, L)> {
-        let lease = self.leases.add(grant, &self.rules, now);
-        let offer = self.leases.offer(lease, &self.rules, now);
-        self.leases.check(lease, &self.rules, now, &mut self.actions);
+        let lease = self.leases.add(grant, &self.settings, now);
+        let offer = self.leases.offer(lease, &self.settings, now);
+        self.leases.check(lease, &self.settings, now, &mut self.actions);
         self.settle(now);
         offer
     }
@@ -253,7 +253,7 @@ impl<T, L: Clone> Machine<T, L> {
         let lost = hold.release(now).lost_cause();
         let is_passed = may_pass
             && lost.is_none()
-            && self.leases.passing(&self.rules, now).is_some_and(|(lease, _)| lease == hold.lease)
+            && self.leases.passing(&self.settings, now).is_some_and(|(lease, _)| lease == hold.lease)
             && self.offer_to_next(hold.lease, TaskId::MAX, now);
         self.note_own_leases(now);
         self.leases.leave(hold, lost.unwrap_or(LostCause::Released), now, &mut self.actions);
@@ -263,15 +263,15 @@ impl<T, L: Clone> Machine<T, L> {
     }
 
     pub(crate) fn renewed(&mut self, lease: LeaseId, outcome: Renewal, now: Moment) {
-        self.leases.renewed(lease, outcome, &self.rules, now);
-        self.leases.check(lease, &self.rules, now, &mut self.actions);
+        self.leases.renewed(lease, outcome, &self.settings, now);
+        self.leases.check(lease, &self.settings, now, &mut self.actions);
         self.settle(now);
     }
 
     /// Time has passed.
     pub(crate) fn tick(&mut self, now: Moment) {
         self.note_own_leases(now);
-        self.leases.tick(&self.rules, now, &mut self.actions);
+        self.leases.tick(&self.settings, now, &mut self.actions);
         self.settle(now);
     }
 
@@ -299,7 +299,7 @@ impl<T, L: Clone> Machine<T, L> {
         if self.request.is_some() || !self.extras.is_empty() {
             return;
         }
-        match self.leases.defers_request(&self.rules, now) {
+        match self.leases.defers_request(&self.settings, now) {
             Some(until) => self.request_at = until,
             None => self.send_request(first.label.clone()),
         }
@@ -308,7 +308,7 @@ impl<T, L: Clone> Machine<T, L> {
     fn send_request(&mut self, label: Arc<str>) {
         let cancel = Cancel::new();
         let wanted = Wanted { tokens: self.tokens(), label, cancel: cancel.clone(), was_waiting: self.was_waiting };
-        let serves_below = if self.rules.mode == Mode::Exclusive { TaskId::MAX } else { self.next_task };
+        let serves_below = if self.settings.mode == Mode::Exclusive { TaskId::MAX } else { self.next_task };
         self.request = Some(PendingRequest { cancel: Some(cancel), serves_below, is_running: false });
         self.actions.push(Action::Request(wanted));
     }
@@ -328,10 +328,10 @@ impl<T, L: Clone> Machine<T, L> {
     /// The number of fencing tokens to request. Each task needs its own, and unused tokens drive later ones ahead of the clock (rule T2).
     fn tokens(&self) -> u32 {
         let waiters = self.waiters.len() as u64;
-        let tokens = match self.rules.mode {
+        let tokens = match self.settings.mode {
             // No later task may join a shared lease.
             Mode::Shared => waiters.min(TOKENS.1),
-            Mode::Exclusive if self.rules.local_window.is_zero() => 1,
+            Mode::Exclusive if self.settings.local_window.is_zero() => 1,
             // More tasks may arrive, so ask for more than the last lease needed.
             Mode::Exclusive if waiters > 1 || self.leases.len() > 0 || self.leases.used_tokens() > 1 => {
                 (self.leases.used_tokens() * 4).max(waiters).clamp(TOKENS.0, TOKENS.1)
@@ -352,7 +352,7 @@ impl<T, L: Clone> Machine<T, L> {
     /// Returns `false` if the task no longer waits, or if no token is left.
     fn offer_to(&mut self, task: TaskId, lease: LeaseId, now: Moment) -> bool {
         let Entry::Occupied(waiter) = self.waiters.entry(task) else { return false };
-        let Some((hold, granted)) = self.leases.offer(lease, &self.rules, now) else { return false };
+        let Some((hold, granted)) = self.leases.offer(lease, &self.settings, now) else { return false };
         self.actions.push(Action::Offer(waiter.remove().reply, hold, granted));
         true
     }
@@ -367,7 +367,7 @@ impl<T, L: Clone> Machine<T, L> {
     /// Ends the wait of a task whose time is up, unless the store still has time to answer. Returns when to judge the task again.
     fn judge(&mut self, task: TaskId, now: Moment) -> Moment {
         let Some(&LocalWaiter { since, first_answer_by, .. }) = self.waiters.get(&task) else { return Moment::MAX };
-        let silent_at = first_answer_by.max(since + FIRST_ANSWER).min(since + self.rules.op_timeout);
+        let silent_at = first_answer_by.max(since + FIRST_ANSWER).min(since + self.settings.op_timeout);
         let verdict = self.evidence.verdict(since, silent_at, self.is_own_in_the_way(), now);
         let is_silent = matches!(verdict, WaitResult::Silent);
         let error = match verdict {
@@ -376,8 +376,8 @@ impl<T, L: Clone> Machine<T, L> {
                 return until;
             }
             // The writes of other readers or permits don't show that the lock had no room.
-            WaitResult::Outrun if self.rules.mode != Mode::Exclusive => evidence::outrun(),
-            WaitResult::Busy | WaitResult::Outrun => timed_out(self.last_seen()),
+            WaitResult::LostRace if self.settings.mode != Mode::Exclusive => evidence::lost_race(),
+            WaitResult::Busy | WaitResult::LostRace => timed_out(self.last_seen()),
             WaitResult::Failed(error) => error,
             WaitResult::Silent if self.waits_for_runtime() => runtime_is_stalled(),
             WaitResult::Silent => self.evidence.no_answer(),
@@ -403,7 +403,7 @@ impl<T, L: Clone> Machine<T, L> {
 
     /// Whether the client's own leases leave no room for another task.
     fn is_own_in_the_way(&self) -> bool {
-        match self.rules.mode {
+        match self.settings.mode {
             Mode::Exclusive => self.leases.len() > 0,
             Mode::Shared => false,
             Mode::Permit { limit } => self.leases.len() as u64 >= u64::from(limit.get()),

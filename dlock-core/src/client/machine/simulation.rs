@@ -75,7 +75,7 @@ impl World {
         let permit = Mode::Permit { limit: random.random_range(2..5u32).try_into().unwrap() };
         let modes = [[Mode::Exclusive; 3], [Mode::Exclusive, Mode::Shared, Mode::Shared], [permit; 3]];
         let clients = modes[random.random_range(0..3)].map(|mode| {
-            let rules = Rules {
+            let settings = MachineSettings {
                 key: LockKey::new("k").unwrap(),
                 mode,
                 margin: Duration::from_millis([0, 0, 1_000][random.random_range(0..3)]),
@@ -83,7 +83,7 @@ impl World {
                 op_timeout: Duration::from_secs(5),
                 lifetime: Lifetime::Lease,
             };
-            Client { machine: Machine::new(rules), request: None, granted: None }
+            Client { machine: Machine::new(settings), request: None, granted: None }
         });
         Self {
             random,
@@ -171,7 +171,7 @@ impl World {
                 if self.handle(client, |machine, now| machine.start(&hold, max_hold, now)).is_err() {
                     return self.run_task(task, true);
                 }
-                let is_exclusive = self.clients[client].machine.rules.mode == Mode::Exclusive;
+                let is_exclusive = self.clients[client].machine.settings.mode == Mode::Exclusive;
                 let last = self.started_tokens.last().copied().unwrap_or_default();
                 assert!(hold.token.0 > if is_exclusive { last } else { earlier_token }, "a token did not grow");
                 assert!(self.started_tokens.insert(hold.token.0), "a token was used twice");
@@ -213,7 +213,7 @@ impl World {
         if !self.queue.contains(&client) {
             self.queue.push_back(client);
         }
-        let mode = self.clients[client].machine.rules.mode;
+        let mode = self.clients[client].machine.settings.mode;
         let is_free = self.queue[0] == client && self.has_room_for(mode);
         // The grant can cross the cancellation.
         let is_granted = is_free && (!is_cancelled || self.random.random_bool(0.5));
@@ -262,7 +262,7 @@ impl World {
     fn deliver(&mut self, index: usize, may_fail: bool) {
         match self.in_flight.remove(index) {
             InFlight::Extra { client, id } => {
-                let mode = self.clients[client].machine.rules.mode;
+                let mode = self.clients[client].machine.settings.mode;
                 let grant = (self.queue.is_empty() && self.has_room_for(mode)).then(|| self.grant(mode, 1));
                 self.handle(client, |machine, now| machine.extra_ended(id, grant, now));
             }
@@ -302,8 +302,9 @@ impl World {
                 }
                 let Client { machine, request, .. } = &self.clients[client];
                 let has_extra = !machine.extras.is_empty();
-                let is_served =
-                    request.is_some() || has_extra || machine.leases.defers_request(&machine.rules, self.now).is_some();
+                let is_served = request.is_some()
+                    || has_extra
+                    || machine.leases.defers_request(&machine.settings, self.now).is_some();
                 assert!(is_served || machine.waiters.is_empty(), "tasks wait, but the store does not know it");
             }
             for task in 0..self.tasks.len() {
@@ -355,7 +356,7 @@ impl World {
             // `valid_until` does not change the hold, so this check does not hide a hold that would come back to life.
             if self.now < hold.valid_until() {
                 assert!(!hold.ended.is_set(), "a lost lock is valid again");
-                modes.push(self.clients[task.client].machine.rules.mode);
+                modes.push(self.clients[task.client].machine.settings.mode);
                 let is_in_store = |lease: &StoreLease| self.now < lease.expires && !lease.is_given_up;
                 assert!(self.leases.iter().any(is_in_store), "a task holds a lock whose lease is gone");
             }

@@ -1,8 +1,8 @@
-//! [`Fate`]: finds out which rows a statement for many rows has written. Its reply only counts them, so the client reads them again.
+//! [`WriteOutcome`]: finds out which rows a statement for many rows has written. Its reply only counts them, so the client reads them again.
 
 /// What a shared statement has done with one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum WriteOutcome {
     Written,
     Outdated,
     /// The statement has skipped a locked row, or has failed because of another row.
@@ -18,20 +18,20 @@ pub(crate) struct Versions {
     pub(crate) present: Option<i64>,
 }
 
-pub(crate) fn fates(rows: &[Versions], affected: u64) -> Vec<Fate> {
+pub(crate) fn write_outcomes(rows: &[Versions], affected: u64) -> Vec<WriteOutcome> {
     let has_found_all = rows.iter().filter(|row| row.present == Some(row.next)).count() as u64 == affected;
-    let fate = |row: &Versions| {
+    let outcome = |row: &Versions| {
         if row.present == Some(row.next) {
-            Fate::Written
+            WriteOutcome::Written
         } else if row.present == row.expected {
-            Fate::Skipped
+            WriteOutcome::Skipped
         } else if has_found_all {
-            Fate::Outdated
+            WriteOutcome::Outdated
         } else {
-            Fate::Unknown
+            WriteOutcome::Unknown
         }
     };
-    rows.iter().map(fate).collect()
+    rows.iter().map(outcome).collect()
 }
 
 #[cfg(test)]
@@ -41,7 +41,7 @@ mod tests {
     #[test]
     fn changed_row_is_a_plain_conflict_only_if_all_written_rows_are_found() {
         let rows = [2, 1, 3].map(|present| Versions { expected: Some(1), next: 2, present: Some(present) });
-        assert_eq!(fates(&rows, 1), [Fate::Written, Fate::Skipped, Fate::Outdated]);
-        assert_eq!(fates(&rows, 2), [Fate::Written, Fate::Skipped, Fate::Unknown]);
+        assert_eq!(write_outcomes(&rows, 1), [WriteOutcome::Written, WriteOutcome::Skipped, WriteOutcome::Outdated]);
+        assert_eq!(write_outcomes(&rows, 2), [WriteOutcome::Written, WriteOutcome::Skipped, WriteOutcome::Unknown]);
     }
 }
