@@ -65,10 +65,11 @@ async fn queue() {
 async fn list() {
     let postgres = PostgresServer::start();
     let locks = connect(&with_create(&postgres.url())).await;
-    postgres.sql(
+    postgres.sql(concat!(
         r#"INSERT INTO dlock_locks (key, version, record, holders, changed)
-           SELECT 'unused/' || n, n, '{"v":1,"last_token":7,"last_exclusive":7}', '', now() FROM generate_series(1, 1000000) n"#,
-    );
+           SELECT 'unused/' || n, n, '{"v":1,"last_token":7,"last_exclusive":7}', '', now() "#,
+        "FROM generate_series(1, 1000000) n",
+    ));
     let _guard = locks.lock("held").acquire().await.unwrap();
     let before = peak_memory();
     let listed: Vec<_> = locks.list("").try_collect().await.unwrap();

@@ -77,7 +77,10 @@ async fn expect_traffic(name: &str, patterns: &[&[&str]]) -> FencingToken {
 
 /// Record JSON 1: a holder, a waiter, an idle record, and the other modes.
 const RECORD: &[&str] = &[
-    r#""v":1,"last_token":…,"last_exclusive":…,"holders":[{"id":"…","mode":"exclusive","ttl_ms":30000,"label":"pin","since":…,"#,
+    concat!(
+        r#""v":1,"last_token":…,"last_exclusive":…,"holders":[{"id":"…","mode":"exclusive","#,
+        r#""ttl_ms":30000,"label":"pin","since":…,"#,
+    ),
     r#","token":…,"floor":…,"expires":…}]"#,
     r#""queue":[{"id":"…","mode":"exclusive","ttl_ms":30000,"label":"pin","since":…,"#,
     r#","alive_until":…}]}"#,
@@ -115,7 +118,9 @@ pinned! {
         " INTO dlock_locks (version, record, holders, expires, last_token, `key`, changed)",
         "COMMENT = 'dlock schema 2'",
     ];
-    dynamo: RECORD, &[r#""lock_key":{"S":"Pin/user:{42} 50%.ä"}"#, r#""record":{"S":"{"v":1,"#, r#""version":{"S":"…"}"#];
+    dynamo: RECORD, &[
+        r#""lock_key":{"S":"Pin/user:{42} 50%.ä"}"#, r#""record":{"S":"{"v":1,"#, r#""version":{"S":"…"}"#,
+    ];
     firestore: RECORD, &[
         r#"/documents/locks/Pin%2Fuser:{42}%2050%25.%C3%A4""#,
         r#""record":{"stringValue":"{"v":1,"#,

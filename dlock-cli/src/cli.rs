@@ -316,7 +316,13 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(crate) limit: WaitArgs,
     /// The exit status if another client holds the lock; if N is 0, `dlock` reports that, or a job that is done, only if it looks wrong
-    #[arg(short = 'E', long, alias = "conflict-exit-code", value_name = "N", default_value_t = crate::exit::HELD_BY_OTHERS)]
+    #[arg(
+        short = 'E',
+        long,
+        alias = "conflict-exit-code",
+        value_name = "N",
+        default_value_t = crate::exit::HELD_BY_OTHERS
+    )]
     pub(crate) skip_code: u8,
     /// How long the store keeps the lock if this machine stops responding [default: 30s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
@@ -410,7 +416,13 @@ pub(crate) struct JobArgs {
     #[arg(long, group = "recorded", conflicts_with_all = NOT_FOR_JOBS)]
     pub(crate) history: bool,
     /// The time zone of --once-per, for example Europe/Berlin [default: that of this machine]
-    #[arg(long, aliases = ["timezone", "tz"], requires = "once_per", conflicts_with_all = ["once_for", "history"], value_name = "NAME")]
+    #[arg(
+        long,
+        aliases = ["timezone", "tz"],
+        requires = "once_per",
+        conflicts_with_all = ["once_for", "history"],
+        value_name = "NAME"
+    )]
     #[arg(conflicts_with_all = NOT_FOR_JOBS)]
     pub(crate) time_zone: Option<String>,
     /// Start CMD at most N times per period or id, on all machines together; a run that crashed counts [default: no limit]

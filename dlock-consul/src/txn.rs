@@ -167,7 +167,10 @@ mod tests {
 
     #[test]
     fn reply_has_keys_or_refusals() {
-        let done = r#"{"Results":[{"KV":{"Key":"a","Value":"dg==","Flags":0,"CreateIndex":3,"ModifyIndex":4,"LockIndex":1,"Session":"s"}}],"Errors":null}"#;
+        let done = concat!(
+            r#"{"Results":[{"KV":{"Key":"a","Value":"dg==","Flags":0,"CreateIndex":3,"ModifyIndex":4,"#,
+            r#""LockIndex":1,"Session":"s"}}],"Errors":null}"#,
+        );
         let keys = serde_json::from_str::<TxnReply>(done).unwrap().into_result().unwrap();
         assert_eq!((keys[0].value(), keys[0].session.as_deref(), keys[0].modify_index), (b"v".to_vec(), Some("s"), 4));
         let refused = r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"key \"a\" exists"}]}"#;

@@ -154,8 +154,9 @@ impl Kubeconfig {
         let provider = &user["auth-provider"];
         let has_oidc = provider["name"] == "oidc" && provider["config"].is_object();
         if provider.is_object() && !has_oidc && login.header.is_none() {
-            let message = "the kubeconfig has an auth-provider that dlock does not support; use the provider's credential plugin, or \
-                           run `kubectl proxy`, and add endpoint=http://127.0.0.1:8001 to the URL";
+            let message = "the kubeconfig has an auth-provider that dlock does not support; use the provider's \
+                           credential plugin, or run `kubectl proxy`, and add \
+                           endpoint=http://127.0.0.1:8001 to the URL";
             return Err(Error::new(ErrorKind::Unsupported, message));
         }
         let has_expired = login.expires.is_some_and(|expires| expires.since(clock.now()) < OIDC_MARGIN);

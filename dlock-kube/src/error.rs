@@ -106,7 +106,8 @@ fn classify(status: u16, had_access: bool) -> (ErrorKind, Effect, &'static str) 
     let (kind, message) = match status {
         401 => (
             ErrorKind::Unauthorized,
-            "the API server refused the credentials; log in again, or check the token, and that the server has https://",
+            "the API server refused the credentials; log in again, or check the token, and that the \
+             server has https://",
         ),
         // After a restart, an API server denies access until it has loaded all roles.
         403 if had_access => (

@@ -158,8 +158,9 @@ impl Reload {
 }
 
 fn unusable(why: impl std::error::Error + Send + Sync + 'static) -> Error {
-    let message = "the client found neither a pod's service account nor a usable kubeconfig; check the file, for example with \
-                   `kubectl config view --minify`, or add endpoint=https://host:6443 to the URL";
+    let message = "the client found neither a pod's service account nor a usable kubeconfig; check the \
+                   file, for example with `kubectl config view --minify`, or add endpoint=https://host:6443 \
+                   to the URL";
     Error::invalid_config(message).with_source(why)
 }
 

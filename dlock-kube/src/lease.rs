@@ -227,8 +227,12 @@ mod tests {
     /// Returns a record with one holder, whose TTL is ten seconds.
     fn held(id: &str) -> Record {
         let record = format!(
-            r#"{{"v": 1, "last_token": 7, "last_exclusive": 7, "holders": [{{"id": "{id}", "mode": "exclusive", "ttl_ms": 10000,
-            "label": "api-1", "since": 1700000000000000, "token": 7, "floor": 7, "expires": 1700000010000000}}]}}"#
+            concat!(
+                r#"{{"v": 1, "last_token": 7, "last_exclusive": 7, "holders": [{{"id": "{id}", "#,
+                r#""mode": "exclusive", "ttl_ms": 10000,
+            "label": "api-1", "since": 1700000000000000, "token": 7, "floor": 7, "expires": 1700000010000000}}]}}"#,
+            ),
+            id = id,
         );
         Record::decode(record.as_bytes()).unwrap()
     }

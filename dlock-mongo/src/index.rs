@@ -142,7 +142,8 @@ async fn build(locks: &Collection) -> Result<()> {
         None => {
             tracing::warn!(
                 target: "dlock::init",
-                "building the index for listings, which waits for open transactions on {} and reads every document; locks work meanwhile",
+                "building the index for listings, which waits for open transactions on {} and reads every \
+                 document; locks work meanwhile",
                 locks.namespace()
             );
             build.await

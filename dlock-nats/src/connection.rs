@@ -272,8 +272,8 @@ impl Connection {
                 if was_denied {
                     return Err(denied(subject));
                 }
-                // Wait until the client has reconnected, so that the caller can retry the request immediately. If the user is
-                // not allowed to receive replies, `wait_until_connected` returns an error that says so.
+                // Wait until the client has reconnected, so that the caller can retry the request immediately. If the
+                // user is not allowed to receive replies, `wait_until_connected` returns an error that says so.
                 self.wait_until_connected(answer_by).await.map_err(|error| error.with_effect(Effect::Unknown))?;
                 return Err(no_answer());
             }

@@ -221,8 +221,8 @@ impl StoreInner {
         let answer_by = self.connection.clock.now() + self.settings.op_timeout;
         tokio::select! {
             Some(_) = grants.next() => Ok(grants),
-            // Send a test message to this client's own subject. Nobody replies to this request, but it fails if the user lacks a
-            // permission.
+            // Send a test message to this client's own subject. Nobody replies to this request, but it fails if the
+            // user lacks a permission.
             refused = self.connection.request(&subject, HeaderMap::new(), Vec::new(), answer_by) => {
                 Err(refused.err().unwrap_or_else(|| denied(&subject)))
             }

@@ -1,5 +1,5 @@
-//! [`Connector`]: sends the requests of `object_store`. It also records the service's time and error codes, because `object_store` does not
-//! return them.
+//! [`Connector`]: sends the requests of `object_store`. It also records the service's time and error codes, because
+//! `object_store` does not return them.
 
 use crate::config::{POLLING, Settings};
 use crate::credentials::CredentialOutage;

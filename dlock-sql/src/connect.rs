@@ -63,7 +63,10 @@ async fn init<DB: SqlDatabase>(url: StoreUrl, pool: Option<Pool<DB>>) -> Result<
 fn through_pool<DB: SqlDatabase>(url: &StoreUrl, pool: Option<Pool<DB>>) -> Result<Option<Arc<LockTable<DB>>>> {
     let Some(pool) = pool else { return Ok(None) };
     if !DB::URL_SCHEMES.contains(&url.scheme()) || !DB::endpoint(&pool.connect_options()).serves(url)? {
-        tracing::info!(%url, "opening separate connections, because the pool has another server, database, user or options");
+        tracing::info!(
+            %url,
+            "opening separate connections, because the pool has another server, database, user or options"
+        );
         return Ok(None);
     }
     Ok(Some(LockTable::new(pool, SqlOptions::of(url)?, None)))

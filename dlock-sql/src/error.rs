@@ -95,7 +95,8 @@ pub(crate) fn has_state(error: &sqlx::Error, states: &[&str]) -> bool {
 /// Whether the server or a gateway has closed the connection.
 pub(crate) fn is_disconnected(error: &sqlx::Error) -> bool {
     use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-    matches!(error, sqlx::Error::Io(error) if matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof))
+    matches!(error, sqlx::Error::Io(error)
+        if matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof))
         || has_state(error, &["57P01", "57P02", "57P05", "25P03", "25P04"])
         || matches!(mysql_number(error), Some(1927 | 4031))
 }

@@ -1,4 +1,5 @@
-//! [`Watches`]: tells one session when nodes are deleted, and keeps its watched paths below the driver's limit (rule Q6).
+//! [`Watches`]: tells one session when nodes are deleted, and keeps its watched paths below the driver's limit (rule
+//! Q6).
 //!
 //! After a reconnect, zookeeper-client 0.11 sends all watched paths again. Above 128 KiB, it sends several requests with the same id, takes
 //! the second reply for an error, and never connects again. So the nodes that don't fit share one recursive watch on dlock's folder. That

@@ -60,17 +60,20 @@ impl Login {
         let mut client = Client::new(url);
         let assertion = client.file("assertion", "signed-by-the-cluster");
         let user = json!({
-            "type": "authorized_user", "client_id": "a", "client_secret": "b", "refresh_token": "c", "quota_project_id": "billing",
+            "type": "authorized_user", "client_id": "a", "client_secret": "b", "refresh_token": "c",
+            "quota_project_id": "billing",
             "token_uri": format!("{service}/token"),
         });
         let federation = json!({
-            "type": "external_account", "audience": "//iam.googleapis.com/projects/1/locations/global/workloadIdentityPools/p/providers/q",
+            "type": "external_account",
+            "audience": "//iam.googleapis.com/projects/1/locations/global/workloadIdentityPools/p/providers/q",
             "subject_token_type": "urn:ietf:params:oauth:token-type:jwt", "token_url": format!("{service}/token"),
             "credential_source": { "file": assertion },
         });
         let impersonation = json!({
             "type": "impersonated_service_account", "source_credentials": user,
-            "service_account_impersonation_url": format!("{service}/v1/projects/-/serviceAccounts/jobs@shop:generateAccessToken"),
+            "service_account_impersonation_url":
+                format!("{service}/v1/projects/-/serviceAccounts/jobs@shop:generateAccessToken"),
         });
         let application = [("AZURE_AUTHORITY_HOST", service), ("AZURE_TENANT_ID", "shop"), ("AZURE_CLIENT_ID", "jobs")];
         let file = client.file("google.json", if self == Self::Federation { federation } else { impersonation });
@@ -166,10 +169,15 @@ fn answer(request: &HttpRequest, token: &str, lifetime: Duration, expiry: System
     } else if request.header("metadata").is_some() {
         let expires_on = expiry.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs().to_string();
         let expires_in = lifetime.as_secs().to_string();
-        json!({ "access_token": token, "expires_on": expires_on, "expires_in": expires_in, "resource": "r", "token_type": "Bearer" })
+        json!({
+            "access_token": token, "expires_on": expires_on, "expires_in": expires_in, "resource": "r",
+            "token_type": "Bearer",
+        })
     } else if request.first_line().contains("/token") {
         let kind = "urn:ietf:params:oauth:token-type:access_token";
-        json!({ "access_token": token, "expires_in": lifetime.as_secs(), "token_type": "Bearer", "issued_token_type": kind })
+        json!({
+            "access_token": token, "expires_in": lifetime.as_secs(), "token_type": "Bearer", "issued_token_type": kind,
+        })
     } else {
         json!({ "Code": "Success", "AccessKeyId": token, "SecretAccessKey": "s", "Token": "t", "Expiration": time })
     };

@@ -13,7 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// What `az account get-access-token` prints.
-pub(crate) const AZ_ANSWER: &str = r#"echo '{"accessToken":"FromTheCli","expiresOn":"2099-01-01 00:00:00.000000","expires_on":4070908800,"tokenType":"Bearer"}'"#;
+pub(crate) const AZ_ANSWER: &str = concat!(
+    r#"echo '{"accessToken":"FromTheCli","expiresOn":"2099-01-01 00:00:00.000000","#,
+    r#""expires_on":4070908800,"tokenType":"Bearer"}'"#,
+);
 
 #[test]
 fn each_identity_service_is_used_and_is_waited_for_while_it_starts() {
@@ -133,13 +136,19 @@ fn aws_stores_use_the_command_line_logins() {
             "accessKeyId": "FromTheCli", "secretAccessKey": "s", "sessionToken": "t", "accountId": "123456789012",
             "expiresAt": "2099-01-01T00:00:00Z",
         });
-        let session = json!({ "accessToken": token, "tokenType": "aws_sigv4", "refreshToken": "r", "clientId": "c", "dpopKey": "k", "idToken": "i" });
+        let session = json!({
+            "accessToken": token, "tokenType": "aws_sigv4", "refreshToken": "r", "clientId": "c", "dpopKey": "k",
+            "idToken": "i",
+        });
         client.file(".aws/login/cache/286187707741fc2ccb93cf9e56dbd0ee0a16208feed5fbc8ae1baa86d44c283f.json", session);
         assert_eq!(client.lock_and_release(), Ok(()), "{cloud:?}");
 
         // `aws sso login` names its file after the SHA-1 hash of the start URL.
         let portal = dlock_fixtures::HttpProxy::start(0);
-        let role = json!({ "accessKeyId": "FromTheCli", "secretAccessKey": "s", "sessionToken": "t", "expiration": 4_070_908_800_000_u64 });
+        let role = json!({
+            "accessKeyId": "FromTheCli", "secretAccessKey": "s", "sessionToken": "t",
+            "expiration": 4_070_908_800_000_u64,
+        });
         portal.refuse(move |request| {
             request.contains("sso-token").then(|| (200, json!({ "roleCredentials": role }).to_string()))
         });
@@ -284,7 +293,8 @@ fn google_stores_sign_with_a_key_file_as_people_save_it() {
     let arguments = ["genpkey", "-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048"];
     let key = std::process::Command::new("openssl").args(arguments).output().unwrap().stdout;
     let key = json!({
-        "type": "service_account", "client_email": "a@shop", "private_key_id": "7", "private_key": String::from_utf8(key).unwrap(),
+        "type": "service_account", "client_email": "a@shop", "private_key_id": "7",
+        "private_key": String::from_utf8(key).unwrap(),
     });
     side_by_side([Cloud::Gcs, Cloud::Firestore], |cloud| {
         let store = Store::start(cloud);

@@ -20,8 +20,11 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const LIMIT: Duration = Duration::from_secs(180);
 const IDLE: &str = r#"{"v":1,"last_token":7,"last_exclusive":7}"#;
 const AHEAD: &str = r#"{"v":1,"last_token":9000000000000000,"last_exclusive":7}"#;
-const CRASHED: &str = r#"{"v":1,"last_token":7,"last_exclusive":7,"holders":[
-    {"id":"0123456789abcdef0123456789abcdef","mode":"exclusive","ttl_ms":1,"label":"x","since":1,"token":7,"floor":0,"expires":1000}]}"#;
+const CRASHED: &str = concat!(
+    r#"{"v":1,"last_token":7,"last_exclusive":7,"holders":[
+    {"id":"0123456789abcdef0123456789abcdef","mode":"exclusive","ttl_ms":1,"label":"x","#,
+    r#""since":1,"token":7,"floor":0,"expires":1000}]}"#,
+);
 
 fn key(text: &str) -> LockKey {
     LockKey::new(text).unwrap()

@@ -24,7 +24,12 @@ impl Held {
 
     pub(crate) fn first_loss(&self) -> impl Future<Output = &'static str> + Send + use<> {
         let losses: Vec<_> = self.each().map(|held| Box::pin(held.lost())).collect();
-        async move { if losses.is_empty() { std::future::pending().await } else { select_all(losses).await.0.as_str() } }
+        async move {
+            if losses.is_empty() {
+                return std::future::pending().await;
+            }
+            select_all(losses).await.0.as_str()
+        }
     }
 
     fn wait_unless_lost(&self, event: impl Future<Output = ()> + Send + 'static, limit: Option<Duration>) -> Call {

@@ -1,4 +1,5 @@
-//! [`Runs`]: passes the runs of a spawned job, or the terms of a leader, to the Python thread or task that does the work.
+//! [`Runs`]: passes the runs of a spawned job, or the terms of a leader, to the Python thread or task that does the
+//! work.
 
 use crate::call::{Call, within};
 use crate::error::{Raises, without_panic};

@@ -123,7 +123,9 @@ async fn dropped_wait_for_the_third_lock_leaves_nothing(context: CaseContext) {
             .await;
     };
     tokio::select! {
-        acquired = locks.all(["a", "b", "c"].map(|key| context.name(key))).acquire() => panic!("the wait has ended: {acquired:?}"),
+        acquired = locks.all(["a", "b", "c"].map(|key| context.name(key))).acquire() => {
+            panic!("the wait has ended: {acquired:?}")
+        }
         () = holds_two => {}
     }
     context.queued(&other, "c", 0).await;

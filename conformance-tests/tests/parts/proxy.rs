@@ -236,7 +236,12 @@ async fn pings_of_zookeeper_are_not_requests() {
     let port = free_port();
     let data = folder.path().display();
     let settings = format!(
-        "tickTime=200\ndataDir={data}\nclientPort={port}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\nminSessionTimeout=400\nmaxSessionTimeout=60000\n4lw.commands.whitelist=srvr\n"
+        concat!(
+            "tickTime=200\ndataDir={data}\nclientPort={port}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n",
+            "minSessionTimeout=400\nmaxSessionTimeout=60000\n4lw.commands.whitelist=srvr\n",
+        ),
+        data = data,
+        port = port,
     );
     let file = folder.path().join("zoo.cfg");
     std::fs::write(&file, settings).unwrap();

@@ -42,7 +42,9 @@ pub(crate) async fn doctor(store: &StoreArgs, json: bool) -> Result<ExitCode, Fa
     };
     let Diagnosis { version, findings, .. } = &examination.diagnosis;
     if json {
-        let report = serde_json::json!({ "store": url.to_string(), "verdict": verdict, "version": version, "findings": findings });
+        let report = serde_json::json!({
+            "store": url.to_string(), "verdict": verdict, "version": version, "findings": findings,
+        });
         text::print(&format!("{report:#}\n"))?;
         return Ok(code.into());
     }

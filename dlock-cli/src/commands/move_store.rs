@@ -234,7 +234,9 @@ async fn hold(guard: LockGuard) -> Result<(), Failure> {
         "for clients of release 3, these stores keep the switch only while this command runs; stop it with Ctrl-C when no such client has the move URL",
     );
     tokio::select! {
-        cause = guard.lost() => Err(Failure::new(LOST, format!("the switch was lost, because {cause}; run this command again at once"))),
+        cause = guard.lost() => {
+            Err(Failure::new(LOST, format!("the switch was lost, because {cause}; run this command again at once")))
+        }
         stopped = super::stop_signal() => Ok(stopped.and(Ok(guard.release().await))??),
     }
 }

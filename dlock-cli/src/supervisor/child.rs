@@ -172,10 +172,11 @@ impl Supervisor {
                     Some(Instruction::Start) => {}
                     Some(Instruction::Deadline(at)) => self.deadline = self.deadline.max(Moment::from_nanos(at)),
                     Some(Instruction::Signal(signal)) => self.forward(signal),
-                    // No signal to the caller's group reaches this process. So the sender has chosen its targets by their program, as
-                    // `kill $(pidof dlock)` does, and has hit the witness too.
+                    // No signal to the caller's group reaches this process. So the sender has chosen its targets by
+                    // their program, as `kill $(pidof dlock)` does, and has hit the witness too.
                     Some(Instruction::GroupSignal(signal))
-                        if own_signal.is_some_and(|(own, at)| own == signal.as_raw() && self.clock.now() < at + SAME_SIGNAL) =>
+                        if own_signal
+                            .is_some_and(|(own, at)| own == signal.as_raw() && self.clock.now() < at + SAME_SIGNAL) =>
                     {
                         self.forward(signal);
                     }

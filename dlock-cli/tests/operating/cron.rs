@@ -28,7 +28,10 @@ fn command_gets_its_text_and_variables_as_in_cron() {
         "A = \" b $c # d \"\nEMPTY=\nTZ=Asia/Tokyo\n{}SHELL=/bin/bash\nLATER=1\n{}",
         named(
             "a",
-            r#"cat; echo "a [$A] [${EMPTY-unset}] [$LATER] $REPLICA $0 $SHELL $(date +\%Z) 5% $PWD $DLOCK_KEY" >>$J # hunter2"#
+            concat!(
+                r#"cat; echo "a [$A] [${EMPTY-unset}] [$LATER] $REPLICA $0 $SHELL "#,
+                r#"$(date +\%Z) 5% $PWD $DLOCK_KEY" >>$J # hunter2"#,
+            )
         ),
         named("b", "echo b $0 $LATER >>$J; printf 'to out'; echo 'put and error' >&2"),
     );

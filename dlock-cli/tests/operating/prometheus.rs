@@ -92,7 +92,10 @@ fn alerts_fire_and_every_query_of_the_dashboard_has_data() {
     let status = || query(port, &status["expr"].as_str().unwrap().replace("$instance", ".*"))[0]["value"][1].clone();
     store.kill_server();
     fires("DlockStoreDown");
-    let of_locks = r#"ALERTS{alertname=~"DlockHeldTooLong|DlockAwaitedTooLong|DlockJobOverdue",alertstate="firing",key!="yearly"}"#;
+    let of_locks = concat!(
+        r#"ALERTS{alertname=~"DlockHeldTooLong|DlockAwaitedTooLong|DlockJobOverdue","#,
+        r#"alertstate="firing",key!="yearly"}"#,
+    );
     assert_eq!(query(port, of_locks).len(), 3, "the outage has resolved an alert");
     store.server.as_mut().unwrap().restart_process();
     wait_until("the dashboard is green", PATIENCE, || status() == "1");

@@ -108,7 +108,10 @@ fn break_ends_work_in_other_process_groups() {
 }
 
 /// A program that logs each SIGTERM, and then stops only when the test lets it.
-const SLOW_TO_STOP: &str = r#"exec 2>&-; trap 'echo TERM >>$J' TERM; echo ready >>$J; until [ -e $J.go ]; do sleep 0.02; done; echo stopped >>$J"#;
+const SLOW_TO_STOP: &str = concat!(
+    "exec 2>&-; trap 'echo TERM >>$J' TERM; echo ready >>$J; ",
+    "until [ -e $J.go ]; do sleep 0.02; done; echo stopped >>$J",
+);
 
 #[test]
 fn graceful_stop_gets_one_sigterm_and_all_the_time_it_needs() {
@@ -127,7 +130,10 @@ fn graceful_stop_gets_one_sigterm_and_all_the_time_it_needs() {
 
 #[test]
 fn workers_survive_signals_that_are_meant_for_their_service() {
-    let service = r#"for s in HUP USR1 USR2 TERM; do trap "echo service $s >>$J" $s; done; bash -c "$0" & until wait $!; do :; done"#;
+    let service = concat!(
+        r#"for s in HUP USR1 USR2 TERM; do trap "echo service $s >>$J" $s; done; "#,
+        r#"bash -c "$0" & until wait $!; do :; done"#,
+    );
     let worker = r#"exec 2>&-; for s in HUP USR1 USR2 TERM; do trap "echo worker $s >>$J" $s; done; echo ready >>$J
         until [ -e $J.go ]; do sleep 0.02; done; exit 0"#;
     for (options, workers_signals) in [(&[][..], 0), (&["--signal-all"], 4)] {
@@ -213,8 +219,11 @@ fn in_namespaces(store: &TestStore, namespaces: &[&str], script: &str) -> std::p
 fn first_process_of_a_container_reaps_all_orphans() {
     let store = TestStore::local();
     // The orphan does not descend from the command, like a process that a health check leaves behind.
-    let script = r#"sh -c 'until [ -e go ]; do sleep 0.02; done' & export ORPHAN=$!
-        exec "$0" run --max-hold 30s k -- sh -c 'touch go; while [ -e /proc/$ORPHAN ]; do sleep 0.02; done; echo reaped'"#;
+    let script = concat!(
+        r#"sh -c 'until [ -e go ]; do sleep 0.02; done' & export ORPHAN=$!
+        exec "$0" run --max-hold 30s k -- sh -c 'touch go; "#,
+        "while [ -e /proc/$ORPHAN ]; do sleep 0.02; done; echo reaped'",
+    );
     let output = in_namespaces(&store, &["--pid", "--fork", "--mount-proc"], script);
     assert_eq!(String::from_utf8_lossy(&output.stdout), "reaped\n", "{}", stderr(&output));
 }

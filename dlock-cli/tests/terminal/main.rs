@@ -16,7 +16,10 @@ use pty::Terminal;
 #[test]
 fn command_reads_the_terminal_and_the_shell_gets_it_back() {
     let store = TestStore::local();
-    let script = r#"$DLOCK run k -- bash -c 'echo ready; read line; echo "read <$line>"; exit 5'; echo "status $?"; read more; echo "shell read <$more>""#;
+    let script = concat!(
+        r#"$DLOCK run k -- bash -c 'echo ready; read line; echo "read <$line>"; exit 5'; "#,
+        r#"echo "status $?"; read more; echo "shell read <$more>""#,
+    );
     let mut terminal = Terminal::run(&store, script);
     terminal.wait_for("ready");
     terminal.press("hello\n");
@@ -30,7 +33,10 @@ fn command_reads_the_terminal_and_the_shell_gets_it_back() {
 #[test]
 fn ctrl_c_reaches_the_command_once() {
     let store = TestStore::local();
-    let script = r#"trap : INT; $DLOCK run k -- bash -c 'trap "echo got INT; exit 9" INT; echo ready; while :; do sleep 0.05; done'; echo "status $?""#;
+    let script = concat!(
+        r#"trap : INT; $DLOCK run k -- bash -c 'trap "echo got INT; exit 9" INT; echo ready; "#,
+        r#"while :; do sleep 0.05; done'; echo "status $?""#,
+    );
     let mut terminal = Terminal::run(&store, script);
     terminal.wait_for("ready");
     terminal.press("\u{3}");
@@ -42,7 +48,10 @@ fn ctrl_c_reaches_the_command_once() {
 #[test]
 fn ctrl_z_does_not_stop_the_command() {
     let store = TestStore::local();
-    let script = r#"$DLOCK run k -- bash -c 'echo ready; for n in 1 2 3 4 5 6 7 8; do sleep 0.1; done; echo went on'; echo "status $?""#;
+    let script = concat!(
+        "$DLOCK run k -- bash -c 'echo ready; for n in 1 2 3 4 5 6 7 8; do sleep 0.1; done; ",
+        r#"echo went on'; echo "status $?""#,
+    );
     let mut terminal = Terminal::run(&store, script);
     terminal.wait_for("ready");
     terminal.press("\u{1a}");

@@ -160,7 +160,10 @@ fn habits_from_other_tools_get_the_right_hint() {
 fn command_that_cannot_start_gets_its_cause() {
     let store = TestStore::local();
     // A shell writes the scripts. Otherwise, a process that another test forks could keep them open for writing.
-    let write = r"printf '#!/bin/sh\r\ntrue\r\n' >crlf; echo '#!/no/python -u' >foreign; chmod +x crlf foreign; echo true >plain";
+    let write = concat!(
+        r"printf '#!/bin/sh\r\ntrue\r\n' >crlf; echo '#!/no/python -u' >foreign; ",
+        "chmod +x crlf foreign; echo true >plain",
+    );
     assert!(store.command("sh").args(["-c", write]).current_dir(store.folder.path()).status().unwrap().success());
     for (command, code, cause) in [
         ("./crlf", 127, "CRLF"),
@@ -217,7 +220,10 @@ fn at_least_without_try_warns() {
 #[test]
 fn job_can_name_its_own_lock_under_a_prefix() {
     let store = TestStore::local();
-    let script = r#""$0" show -q "$DLOCK_KEY"; echo $? $DLOCK_KEY $DLOCK_PREFIX; "$0" run --try k 2>/dev/null -- sh -c 'echo inner ${DLOCK_PREFIX-none}'"#;
+    let script = concat!(
+        r#""$0" show -q "$DLOCK_KEY"; echo $? $DLOCK_KEY $DLOCK_PREFIX; "#,
+        r#""$0" run --try k 2>/dev/null -- sh -c 'echo inner ${DLOCK_PREFIX-none}'"#,
+    );
     let arguments = ["run", "--prefix", "p", "k", "--", "sh", "-c", script, env!("CARGO_BIN_EXE_dlock")];
     assert_eq!(printed(&store, &arguments), (Some(0), "0 k p\ninner none\n".to_owned()));
 }

@@ -258,7 +258,8 @@ impl SessionStore for ConsulStore {
         // With the default `Checks`, the session would also end when its node fails a health check. With the default `LockDelay`, the
         // session's keys would stay blocked for 15 s after it ends.
         let order = serde_json::json!({
-            "Name": "dlock", "Node": NODE, "TTL": format!("{}s", ttl.as_secs()), "LockDelay": "0s", "Behavior": "delete",
+            "Name": "dlock", "Node": NODE, "TTL": format!("{}s", ttl.as_secs()), "LockDelay": "0s",
+            "Behavior": "delete",
             "Checks": [],
         });
         // By default, the session would belong to the node of the agent that creates it. Consul removes a node and its sessions when

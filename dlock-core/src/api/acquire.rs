@@ -162,7 +162,10 @@ async fn wait_in_queue(lock: &CheckedLock, limit: Option<Duration>) -> Result<Lo
         match claim.start(asked, terms) {
             Ok(()) => return Ok(LockGuard::new(claim)),
             Err(LostCause::Released) if queue.store.check_open().is_ok() => {
-                tracing::warn!(key = %queue.settings.key, "the lock was released, because its acquire future was not polled for a second");
+                tracing::warn!(
+                    key = %queue.settings.key,
+                    "the lock was released, because its acquire future was not polled for a second"
+                );
             }
             Err(LostCause::Expired) if !retry.count_early_loss() => return Err(expired_too_often()),
             Err(_) => {}

@@ -10,7 +10,9 @@ use std::time::Duration;
 /// Returns the backend's own futures. Most calls go through an `Arc`, and `async_trait` would allocate a second future for each.
 macro_rules! forward {
     ($($method:ident($($argument:ident: &$life:lifetime $type:ty),*) -> $output:ty;)*) => {
-        $(fn $method<'this, $($life,)* 'future>(&'this self, $($argument: &$life $type),*) -> BoxFuture<'future, Result<$output>>
+        $(fn $method<'this, $($life,)* 'future>(
+            &'this self, $($argument: &$life $type),*
+        ) -> BoxFuture<'future, Result<$output>>
         where
             'this: 'future,
             $($life: 'future,)*

@@ -103,7 +103,11 @@ impl<F: Fn(Progress) + Sync> Acquisition<'_, F> {
                 retry = retry.in_outage_until(queued_by);
             }
             last_error = (!was_waiting && error.may_pass()).then(|| error.clone());
-            tracing::debug!(key = %request.key(), error = %error.chain(), "could not wait for the lock in the store; trying again");
+            tracing::debug!(
+                key = %request.key(),
+                error = %error.chain(),
+                "could not wait for the lock in the store; trying again"
+            );
             (self.report)(match retry.judge(error) {
                 Verdict::Again(error) => Progress::Failing(error),
                 Verdict::TooLate(error) if was_waiting => Progress::Outage(error),

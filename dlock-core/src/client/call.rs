@@ -140,7 +140,10 @@ macro_rules! public_call {
         impl Future for $name {
             type Output = crate::Result<$output>;
 
-            fn poll(mut self: std::pin::Pin<&mut Self>, context: &mut std::task::Context<'_>) -> std::task::Poll<Self::Output> {
+            fn poll(
+                mut self: std::pin::Pin<&mut Self>,
+                context: &mut std::task::Context<'_>,
+            ) -> std::task::Poll<Self::Output> {
                 std::pin::Pin::new(&mut self.0).poll(context)
             }
         }

@@ -21,7 +21,9 @@ macro_rules! update {
         #[cfg(feature = "metrics")]
         match $this.group {
             None => metrics::$kind!($name, "backend" => $this.backend $(, $label => $value)?).$update($by),
-            Some(group) => metrics::$kind!($name, "backend" => $this.backend, "group" => group $(, $label => $value)?).$update($by),
+            Some(group) => {
+                metrics::$kind!($name, "backend" => $this.backend, "group" => group $(, $label => $value)?).$update($by)
+            }
         }
         #[cfg(not(feature = "metrics"))]
         let _ = &$this;

@@ -1,4 +1,5 @@
-//! [`Scopes`]: what the scopes of one client share, so that their searches for deadlocks stay cheap in a crowd (rule S2).
+//! [`Scopes`]: what the scopes of one client share, so that their searches for deadlocks stay cheap in a crowd (rule
+//! S2).
 
 use super::store::Store;
 use crate::flow::limiter::Class;

@@ -320,7 +320,11 @@ impl OpenRun {
                 recorded = store.retry(Stake::Background, Moment::MAX).resume(error, || self.record()).await;
             }
             if recorded.is_ok() {
-                tracing::info!(key = %self.notes.name, token = %self.run.token, "the success of the job is now recorded");
+                tracing::info!(
+                    key = %self.notes.name,
+                    token = %self.run.token,
+                    "the success of the job is now recorded"
+                );
             }
             unrecorded.settle(&recorded);
         }
@@ -348,7 +352,10 @@ impl OpenRun {
         let Some(lock) = self.lock.take() else { return };
         let seemed_valid = lock.is_valid();
         if lock.release().await.is_err_and(|error| error.lost_cause() == Some(LostCause::Revoked)) && seemed_valid {
-            tracing::warn!(key = %self.notes.name, "the lock was broken during the job, so another holder may have worked beside it");
+            tracing::warn!(
+                key = %self.notes.name,
+                "the lock was broken during the job, so another holder may have worked beside it"
+            );
         }
     }
 }
@@ -369,7 +376,12 @@ impl Unrecorded {
     fn go_on_with(&mut self, success: &Run) {
         let key = self.held.key();
         let error = self.why.as_ref().map(Error::chain);
-        tracing::warn!(%key, token = %success.token, error, "the outcome of the job was not recorded yet, so it may run again; still trying");
+        tracing::warn!(
+            %key,
+            token = %success.token,
+            error,
+            "the outcome of the job was not recorded yet, so it may run again; still trying"
+        );
         self.held.store().jobs().remember(key, success);
         self.success = Some(success.clone());
     }
@@ -383,7 +395,12 @@ impl Drop for Unrecorded {
         if let Some(error) = &self.why {
             let key = self.held.key();
             let token = self.held.token();
-            tracing::warn!(%key, %token, error = %error.chain(), "the outcome of the job was not recorded, so it may run again");
+            tracing::warn!(
+                %key,
+                %token,
+                error = %error.chain(),
+                "the outcome of the job was not recorded, so it may run again"
+            );
         }
     }
 }

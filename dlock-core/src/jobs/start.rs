@@ -105,7 +105,10 @@ impl Job {
     ) -> Result<Try> {
         let begun = while_polled(&call.notes.store, self.clone().take(call.clone(), ledger, time_up)).await;
         if begun.is_none() {
-            tracing::warn!(key = %call.notes.name, "the lock was released, because the job's future was not polled for a second");
+            tracing::warn!(
+                key = %call.notes.name,
+                "the lock was released, because the job's future was not polled for a second"
+            );
         }
         begun.unwrap_or(Ok(Try::Again))
     }

@@ -1,4 +1,5 @@
-//! [`Task`]: the task of a background leader or of a spawned job. It waits for a lock, works under it, and starts again.
+//! [`Task`]: the task of a background leader or of a spawned job. It waits for a lock, works under it, and starts
+//! again.
 
 use crate::api::body::until_lost;
 use crate::{BoxFuture, Error, ErrorKind, Held, Locks, Moment, Result};

@@ -136,7 +136,11 @@ impl Election {
                 match retry.judge(error) {
                     Verdict::Again(error) => {
                         if lock.0.client.store.count_failure("campaign", &error) {
-                            tracing::warn!(key = lock.0.key, error = %error.chain(), "could not campaign; trying again");
+                            tracing::warn!(
+                                key = lock.0.key,
+                                error = %error.chain(),
+                                "could not campaign; trying again"
+                            );
                         }
                     }
                     Verdict::TooLate(error) | Verdict::Final(error) => return Err(error),

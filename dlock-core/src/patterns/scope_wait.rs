@@ -152,7 +152,11 @@ impl<F: Fn() -> bool + Sync> Wait<'_, F> {
                 Ok(None) => {}
                 Err(error) => {
                     if self.locks.0.store.count_failure("deadlock search", &error) {
-                        tracing::warn!(key = self.lock.0.key, error = %error.chain(), "could not look for a deadlock; trying again");
+                        tracing::warn!(
+                            key = self.lock.0.key,
+                            error = %error.chain(),
+                            "could not look for a deadlock; trying again"
+                        );
                     }
                 }
             }

@@ -242,8 +242,10 @@ impl<S: RecordStore> RecordBackend<S> {
             let is_woken = tokio::select! {
                 biased;
                 () = subscription.notified() => true,
-                () = updater.clock.sleep(woken_within.unwrap_or(pause)), if reads_early || woken_within.is_some() => false,
-                _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most), if woken_within.is_none() => false,
+                () = updater.clock.sleep(woken_within.unwrap_or(pause)),
+                    if reads_early || woken_within.is_some() => false,
+                _ = updater.store.wait_for_change(key, &id, snapshot.version.as_ref(), at_most),
+                    if woken_within.is_none() => false,
             };
             let slot = Box::pin(admit(request, subscription, is_woken)).await;
             snapshot = in_slot(slot, updater.read(key, updater.clock.now() + request.op_timeout())).await?;

@@ -165,7 +165,11 @@ impl Purger {
                         ErrorKind::Unauthorized => "purge_after needs the permissions to list and to delete them",
                         _ => "trying again later",
                     };
-                    tracing::warn!(store = store.name(), error = %error.chain(), "the records of unused locks stay; {advice}");
+                    tracing::warn!(
+                        store = store.name(),
+                        error = %error.chain(),
+                        "the records of unused locks stay; {advice}"
+                    );
                     if error.is_retryable() {
                         pause = pause.min(Self::MIN_UNUSED / 4);
                     }

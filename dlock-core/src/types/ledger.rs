@@ -499,9 +499,12 @@ mod tests {
 
     #[test]
     fn first_format_stays_readable() {
-        let text = r#"{"v":1,"write":"9f","erased":[7],"runs":[
+        let text = concat!(
+            r#"{"v":1,"write":"9f","erased":[7],"runs":[
             {"n":3001,"a":8,"s":"failed","t":3000,"f":12,"o":"schema-42","d":5,"l":"b","e":"exit status 3"},
-            {"n":1500,"a":7,"s":"succeeded","t":1500,"f":11,"o":{"start":1000,"end":2000,"next_end":3000},"d":20,"l":"a"}]}"#;
+            {"n":1500,"a":7,"s":"succeeded","t":1500,"f":11,"o":{"start":1000,"end":2000,"next_end":3000},"#,
+            r#""d":20,"l":"a"}]}"#,
+        );
         let history = decode::<Ledger>(text).unwrap().history(LockKey::new("job").unwrap(), false, time_at(4000));
         assert_eq!((history.runs[0].id.as_deref(), history.runs[0].state), (Some("schema-42"), RunState::Failed));
         assert_eq!(

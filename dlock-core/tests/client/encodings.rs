@@ -85,7 +85,8 @@ proptest! {
 
     #[test]
     fn a_url_is_parsed_into_its_parts((scheme, login, hosts, path) in url()) {
-        let userinfo = login.as_ref().map_or(String::new(), |(user, password)| format!("{user}:{}@", escaped(password)));
+        let userinfo =
+            login.as_ref().map_or(String::new(), |(user, password)| format!("{user}:{}@", escaped(password)));
         let port = |port: &Option<u16>| port.map_or(String::new(), |port| format!(":{port}"));
         let authority: Vec<_> = hosts.iter().map(|(name, number)| format!("{name}{}", port(number))).collect();
         let text = format!("{scheme}://{userinfo}{}/{}?x=1", authority.join(","), escaped(&path));
@@ -96,8 +97,8 @@ proptest! {
         let read: Vec<_> = url.hosts().iter().map(|host| (host.name.clone(), host.port)).collect();
         prop_assert_eq!(&read, &hosts);
         prop_assert_eq!(url.path(), format!("/{path}"));
-        // In the displayed URL, the password is hidden and the path is unescaped. Without a registry, the store is unknown, and the
-        // path may be a password too.
+        // In the displayed URL, the password is hidden and the path is unescaped. Without a registry, the store is
+        // unknown, and the path may be a password too.
         let may_be_password = login.is_none()
             && path.trim_matches('/').len() > 2
             && path.contains(|c: char| c.is_ascii_digit() || c.is_ascii_uppercase());
@@ -106,8 +107,8 @@ proptest! {
         prop_assert_eq!(url.to_string(), format!("{scheme}://{login}{}/{rest}", authority.join(",")));
     }
 
-    /// The interval that a client computes always contains the store's time. The client never mistakes clock drift for a clock
-    /// jump.
+    /// The interval that a client computes always contains the store's time. The client never mistakes clock drift for
+    /// a clock jump.
     #[test]
     fn the_clock_estimate_contains_the_stores_time(
         start in 1_000_000..1_000_000_000_u64,

@@ -215,7 +215,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     ];
     let event = prop_oneof![
         8 => (client.clone(), operation).prop_map(|(client, operation)| Event::Send(client, operation)),
-        8 => (client.clone(), prop::bool::weighted(0.8)).prop_map(|(client, has_reply)| Event::Arrive(client, has_reply)),
+        8 => (client.clone(), prop::bool::weighted(0.8))
+            .prop_map(|(client, has_reply)| Event::Arrive(client, has_reply)),
         3 => (1..50_000_u64).prop_map(|micros| Event::Wait(Duration::from_micros(micros))),
         1 => Just(Event::Wait(TTL * 3)),
         1 => client.prop_map(Event::Crash),

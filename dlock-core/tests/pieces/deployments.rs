@@ -198,7 +198,12 @@ async fn notes_keep_their_format() {
     let name = LockKey::new("a/dlock-orders").unwrap();
     let note = fleet.memory.store().read_note(&name).await.unwrap().unwrap();
     assert!(note.text.starts_with(r#"{"v":1,"#) && note.text.contains(r#""runs":[]"#), "{}", note.text);
-    let text = r#"{"v":1,"write":"9f","erased":[],"runs":[],"orders":{"job":"a","pause":{"changed":5,"since":5,"until":null,"reason":"move","by":"ann","earlier":[[1,2]]},"retries":{"":{"at":3,"after":2}},"plan":{"since":1,"after":0,"times":"0 0 3 * * *|UTC","first":9,"dropped":null}}}"#;
+    let text = concat!(
+        r#"{"v":1,"write":"9f","erased":[],"runs":[],"orders":{"job":"a","#,
+        r#""pause":{"changed":5,"since":5,"until":null,"reason":"move","by":"ann","earlier":[[1,2]]},"#,
+        r#""retries":{"":{"at":3,"after":2}},"plan":{"since":1,"after":0,"#,
+        r#""times":"0 0 3 * * *|UTC","first":9,"dropped":null}}}"#,
+    );
     assert!(fleet.memory.store().swap_note(&name, Some(&note), text).await.unwrap());
     assert_eq!(fleet.history().await.pause.unwrap().reason.as_deref(), Some("move"));
 }

@@ -14,18 +14,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Makes certificates for the users `ann` and `bob`, a token for the service account `bot`, and a plugin that prints a file.
-const MAKE: &str = r#"
+const MAKE: &str = concat!(
+    "
     mkdir users && cd users
     echo extendedKeyUsage=clientAuth >extensions
     for name in ann bob; do
-        openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=$name -keyout $name.key -out $name.csr
+        openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=$name ",
+    r#"-keyout $name.key -out $name.csr
         openssl x509 -req -in $name.csr -CA ../authority.pem -CAkey ../authority.key -extfile extensions -out $name.pem
     done
     kubectl create serviceaccount bot
     kubectl create token bot >bot
-    printf '#!/bin/sh\necho please log in >&2\ncd "${0%%/*}"\n[ ! -e fail ] || { rm fail; exit 1; }\nsleep $1\ncat credential\n' >plugin
+    printf '#!/bin/sh\necho please log in >&2\ncd "${0%%/*}"\n[ ! -e fail ] || { rm fail; exit 1; }\n"#,
+    r"sleep $1\ncat credential\n' >plugin
     chmod +x plugin
-"#;
+",
+);
 const BOT: &str = "system:serviceaccount:default:bot";
 
 /// The files in `KUBECONFIG`. The cluster is in the first one, and the user in the second, which is in another folder.
@@ -61,7 +65,11 @@ impl Files {
         let version = "client.authentication.k8s.io/v1";
         let credential = json!({ "apiVersion": version, "kind": "ExecCredential", "status": status });
         std::fs::write(self.path("credential"), credential.to_string()).unwrap();
-        json!({ "exec": { "apiVersion": version, "command": "./plugin", "args": [seconds.to_string()], "interactiveMode": "Never" } })
+        json!({
+            "exec": {
+                "apiVersion": version, "command": "./plugin", "args": [seconds.to_string()], "interactiveMode": "Never",
+            },
+        })
     }
 
     /// Checks that both dlock and `kubectl` log in as this user.
@@ -130,7 +138,9 @@ async fn each_kind_of_user_works(files: &Files) {
         (json!({ "tokenFile": "bot" }), BOT),
         (json!({ "token": files.read("bot").trim(), "exec": plugin["exec"] }), BOT),
         (
-            json!({ "token": "secret", "as": "Zoë", "as-groups": ["a", "b"], "as-user-extra": { "example.org/why": ["x"] } }),
+            json!({
+                "token": "secret", "as": "Zoë", "as-groups": ["a", "b"], "as-user-extra": { "example.org/why": ["x"] },
+            }),
             "Zoë",
         ),
         (plugin.clone(), "ann"),
@@ -147,7 +157,9 @@ async fn each_kind_of_user_works(files: &Files) {
     let unused = TcpListener::bind("127.0.0.1:0").unwrap();
     let issuer = HttpProxy::start(unused.local_addr().unwrap().port());
     let address = format!("http://{}", issuer.address());
-    let reply = json!({ "token_endpoint": format!("{address}/token"), "access_token": "x", "id_token": files.read("bot").trim() });
+    let reply = json!({
+        "token_endpoint": format!("{address}/token"), "access_token": "x", "id_token": files.read("bot").trim(),
+    });
     issuer.act(move |_| HttpAction::dated_reply(200, "application/json", reply.to_string()));
     let expired = format!("e30.{}.e30", BASE64_URL_SAFE_NO_PAD.encode(r#"{"exp": 1}"#));
     let config = json!({ "idp-issuer-url": address, "client-id": "c", "id-token": expired, "refresh-token": "r" });

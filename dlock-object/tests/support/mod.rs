@@ -34,7 +34,11 @@ pub(crate) fn raw(url: &StoreUrl) -> Box<dyn ObjectStore> {
             // A test server needs no credentials.
             let account = endpoint.map(|endpoint| {
                 format!(
-                    r#"{{"gcs_base_url":"{endpoint}","disable_oauth":true,"client_email":"","private_key":"","private_key_id":""}}"#
+                    concat!(
+                        r#"{{"gcs_base_url":"{endpoint}","disable_oauth":true,"#,
+                        r#""client_email":"","private_key":"","private_key_id":""}}"#,
+                    ),
+                    endpoint = endpoint,
                 )
             });
             set("google_service_account_key", account.as_deref());

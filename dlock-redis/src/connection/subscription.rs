@@ -34,7 +34,11 @@ pub(crate) fn repeat_after(
     if is_broken || !(error.is_retryable() || context.has_connected.load(Ordering::Relaxed)) {
         return Err(error);
     }
-    tracing::warn!(target: "dlock_redis::subscription", error = %error.chain(), "the Redis server refuses SUBSCRIBE; waiters poll until it accepts it");
+    tracing::warn!(
+        target: "dlock_redis::subscription",
+        error = %error.chain(),
+        "the Redis server refuses SUBSCRIBE; waiters poll until it accepts it"
+    );
     let unsubscribed = context.unsubscribed.0.clone();
     let context = context.clone();
     Ok(AbortOnDropHandle::new(tokio::spawn(async move {

@@ -1,4 +1,5 @@
-//! [`Scan`]: finds the names of locks and notes among the keys of a database, and leaves the eviction order of other keys alone.
+//! [`Scan`]: finds the names of locks and notes among the keys of a database, and leaves the eviction order of other
+//! keys alone.
 
 use super::snapshot::{is_lock, server_time};
 use crate::connection::Connection;
@@ -239,7 +240,11 @@ fn advise_prefix(link: &Link) {
     if !link.context.has_advised_prefix.swap(true, Ordering::Relaxed) {
         let advice = "without CLIENT NO-TOUCH (Redis 7.2), a listing delays the eviction of those that could be locks; \
                       give the locks a prefix, as in ?prefix=locks, but note that clients without it then use other locks";
-        tracing::warn!(target: "dlock_redis::scan", error = advice, "the Redis server has other programs' keys among the locks");
+        tracing::warn!(
+            target: "dlock_redis::scan",
+            error = advice,
+            "the Redis server has other programs' keys among the locks"
+        );
     }
 }
 

@@ -67,7 +67,10 @@ async fn key_names_values_and_messages_are_those_of_format_2() {
             let channel = entry["channel"].as_str().unwrap().to_owned();
             let [since, expiry] = ["since", "expiry"].map(|field| entry[field].as_u64().unwrap());
             assert!(channel.starts_with("dlock:") && since >= before / 1_000 && expiry >= since + 15_000, "{entry}");
-            let expected = json!({"channel": channel, "since": since, "expiry": expiry, "mode": "shared", "ttl": 600_000, "tokens": "1", "label": "a|b"});
+            let expected = json!({
+                "channel": channel, "since": since, "expiry": expiry, "mode": "shared", "ttl": 600_000, "tokens": "1",
+                "label": "a|b",
+            });
             assert_eq!(entry, expected);
             listener.psubscribe("*").unwrap();
             holder.release(backend.clock().now() + PATIENCE).await.unwrap();
@@ -97,7 +100,8 @@ async fn a_lock_that_a_released_client_has_stored_is_read_and_handed_over() {
     let mut raw = raw(&server);
     let expiry = now_in_micros(&mut raw) / 1_000 + 600_000;
     let entry = format!(
-        r#"{{"expiry":{expiry},"mode":"exclusive","ttl":30000,"tokens":"1","since":1700000000000,"channel":"dlock:0123456789abcdef","label":"next"}}"#
+        "{{\"expiry\":{expiry},\"mode\":\"exclusive\",\"ttl\":30000,\"tokens\":\"1\",\
+         \"since\":1700000000000,\"channel\":\"dlock:0123456789abcdef\",\"label\":\"next\"}}"
     );
     let () = raw.pset_ex("k", "aa|1700000000000000|1700000000000015|first", 600_000).unwrap();
     let () = raw.pset_ex("{k}\tfence", "1700000000000015|", 600_000).unwrap();

@@ -1,4 +1,5 @@
-//! [`WriteOutcome`]: finds out which rows a statement for many rows has written. Its reply only counts them, so the client reads them again.
+//! [`WriteOutcome`]: finds out which rows a statement for many rows has written. Its reply only counts them, so the
+//! client reads them again.
 
 /// What a shared statement has done with one write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

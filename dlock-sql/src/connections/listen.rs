@@ -204,7 +204,10 @@ impl ListenTask {
             match received {
                 Some(Ok(Some(notification))) => self.table.notifier.notify(&waiter_in(notification.payload())),
                 Some(Ok(None) | Err(_)) => {
-                    return tracing::debug!(target: "dlock_sql::listen", "the connection that receives notifications was lost");
+                    return tracing::debug!(
+                        target: "dlock_sql::listen",
+                        "the connection that receives notifications was lost"
+                    );
                 }
                 None if !self.is_needed() => return,
                 None => look_at = self.clock.now() + SPARE,
@@ -253,7 +256,8 @@ mod tests {
     fn a_waiter_without_a_channel_gets_both_forms_of_a_notification() {
         let holder = |(id, origin): (&str, Option<&str>)| {
             let entry = serde_json::json!({
-                "id": id, "mode": "shared", "ttl_ms": 1, "label": "", "since": 1, "origin": origin, "token": 1, "floor": 0, "expires": 1
+                "id": id, "mode": "shared", "ttl_ms": 1, "label": "", "since": 1, "origin": origin, "token": 1,
+                "floor": 0, "expires": 1,
             });
             serde_json::from_value::<Holder>(entry).unwrap()
         };

@@ -1,4 +1,5 @@
-//! [`Login`]: keeps a pool's password and certificates up to date, because other programs replace these files before they expire.
+//! [`Login`]: keeps a pool's password and certificates up to date, because other programs replace these files before
+//! they expire.
 
 use crate::dialect::Dialect;
 use crate::error::is_untrusted;

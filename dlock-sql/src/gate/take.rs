@@ -1,4 +1,5 @@
-//! [`TakeArgs`]: the arguments of a statement that takes a lock, and the statements that do so without passing a gate (rule G5).
+//! [`TakeArgs`]: the arguments of a statement that takes a lock, and the statements that do so without passing a gate
+//! (rule G5).
 
 use crate::batch::note_refusal;
 use crate::dialect::Dialect;

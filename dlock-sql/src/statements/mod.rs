@@ -1,4 +1,5 @@
-//! [`Statements`]: the SQL for one lock table, and its arguments. In both dialects, `$1` to `$9` stand for the arguments.
+//! [`Statements`]: the SQL for one lock table, and its arguments. In both dialects, `$1` to `$9` stand for the
+//! arguments.
 
 pub(crate) mod columns;
 pub(crate) mod reply;

@@ -220,9 +220,10 @@ async fn election_outlasts_a_database_that_accepts_no_connections() {
     while changes.next().await.unwrap().is_ok() {}
     tokio::time::sleep(Duration::from_secs(2)).await;
     server.sql("ALTER DATABASE app ALLOW_CONNECTIONS true");
-    while !matches!(changes.next().await.expect("the observer goes on"), Ok(Some(leader)) if leader.token > Some(first.token()))
-    {
-    }
+    while !matches!(
+        changes.next().await.expect("the observer goes on"),
+        Ok(Some(leader)) if leader.token > Some(first.token())
+    ) {}
     assert!(candidates.try_join_next().is_none(), "a candidate has given up");
 }
 

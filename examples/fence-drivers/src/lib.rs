@@ -1,5 +1,5 @@
-//! Fenced transactions with drivers that dlock does not use. Each function begins a transaction that only the latest exclusive holder
-//! can enter. Commit it, even if you only read.
+//! Fenced transactions with drivers that dlock does not use. Each function begins a transaction that only the latest
+//! exclusive holder can enter. Commit it, even if you only read.
 
 use dlocks::Held;
 use dlocks::fence::SqlFence;

@@ -65,8 +65,8 @@ impl Folder {
         Ok(Self { purger, ..self })
     }
 
-    /// Returns the path of a key's file. The name contains the key's bytes in hexadecimal. Long names are split across nested
-    /// folders, because file systems limit the length of file names.
+    /// Returns the path of a key's file. The name contains the key's bytes in hexadecimal. Long names are split across
+    /// nested folders, because file systems limit the length of file names.
     pub(crate) fn path(&self, kind: &str, key: &LockKey) -> PathBuf {
         let digits: String = key.as_str().bytes().map(|byte| format!("{byte:02x}")).collect();
         let parts = digits.as_bytes().chunks(200).map(|part| String::from_utf8_lossy(part).into_owned());

@@ -1,5 +1,5 @@
-//! An example of a backend in a crate outside this project. The backend keeps one JSON file per lock in a folder. This code only
-//! reads and replaces records, and `RecordBackend` does everything else.
+//! An example of a backend in a crate outside this project. The backend keeps one JSON file per lock in a folder. This
+//! code only reads and replaces records, and `RecordBackend` does everything else.
 
 mod driver;
 mod folder;

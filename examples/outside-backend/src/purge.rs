@@ -35,7 +35,8 @@ impl Purge for Folder {
         let path = self.path(LOCKS, key);
         let version = *version;
         self.blocking(move |this| {
-            // The file lock makes the comparison and the removal one step. Its empty file stays, because a writer may have opened it.
+            // The file lock makes the comparison and the removal one step. Its empty file stays, because a writer may
+            // have opened it.
             let _lock = this.lock(&path, Clock::system().now() + LocksBuilder::OP_TIMEOUT)?;
             if read(&path)?.is_none_or(|row| row.version != version) {
                 return Ok(false);

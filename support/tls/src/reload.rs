@@ -1,4 +1,5 @@
-//! [`Reloading`]: reads the files again for each handshake, because tools such as cert-manager replace them while a program runs.
+//! [`Reloading`]: reads the files again for each handshake, because tools such as cert-manager replace them while a
+//! program runs.
 
 use crate::verifier::Verifier;
 use crate::{Authorities, Identity, Invalid};

@@ -1,4 +1,5 @@
-//! Fuzzes lock records. A record must survive an encode/decode round trip unchanged. Its numeric values must never cause a panic.
+//! Fuzzes lock records. A record must survive an encode/decode round trip unchanged. Its numeric values must never
+//! cause a panic.
 #![no_main]
 
 use dlock_core::record::{

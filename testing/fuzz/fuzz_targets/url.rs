@@ -11,8 +11,8 @@ static RUNTIME: LazyLock<tokio::runtime::Runtime> =
 fuzz_target!(|text: &str| {
     let Ok(url) = text.parse::<StoreUrl>() else { return };
     let shown = format!("{url} {url:?}");
-    // The printed URL must not contain the password. Skip this check for short passwords, because the same characters can also
-    // occur in another part of the URL.
+    // The printed URL must not contain the password. Skip this check for short passwords, because the same characters
+    // can also occur in another part of the URL.
     if let Some(password) = url.password().filter(|password| password.len() > 12) {
         let params: Vec<_> =
             url.param_names().map(|name| format!("{name}={}", url.param(name).unwrap_or_default())).collect();

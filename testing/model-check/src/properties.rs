@@ -42,7 +42,8 @@ impl World {
     /// Whether a waiter got the lock, but missed the reply to its last request (rule E6).
     pub(crate) fn granted_with_lost_refresh(&self) -> bool {
         self.clients.iter().any(|client| {
-            let lost_refresh = matches!(client.stage, Stage::Acquiring { kind: AcquireKind::Refresh, refreshed, sent, in_doubt: true }
+            let lost_refresh = matches!(client.stage,
+                Stage::Acquiring { kind: AcquireKind::Refresh, refreshed, sent, in_doubt: true }
                 if refreshed > Moment::MIN && refreshed < sent);
             lost_refresh && client.pending.is_none() && self.record.holder(&client.id()).is_some()
         })

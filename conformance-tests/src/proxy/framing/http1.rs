@@ -81,7 +81,8 @@ mod tests {
         let mut parser = Http1::default();
         let post = b"POST / HTTP/1.1\r\nContent-Length: 5\r\n\r\n{key}GET / HTTP/1.1\r\nHost: a\r\n\r\n";
         assert_eq!(client_units(&mut parser, post).iter().map(|unit| unit.1).collect::<Vec<_>>(), [Some(1), Some(2)]);
-        let replies = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3;x=y\r\nabc\r\n0\r\n\r\nHTTP/1.1 204 None\r\n\r\n";
+        let replies = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n\
+                        3;x=y\r\nabc\r\n0\r\n\r\nHTTP/1.1 204 None\r\n\r\n";
         let what: Vec<_> = server_units(&mut parser, replies).iter().map(|unit| unit.1).collect();
         let part = ServerUnit::ReplyPart(1);
         let end = ServerUnit::ReplyEnd(1);

@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn reply_has_the_subject_that_its_request_names() {
-        let sent = b"CONNECT {}\r\nSUB inbox.* 1\r\nPUB news 2\r\n\r\n\r\nPUB a inbox.1 3\r\nx\r\n\r\nHPUB b inbox.2 2 4\r\n\r\nyz\r\nPING\r\n";
+        let sent = b"CONNECT {}\r\nSUB inbox.* 1\r\nPUB news 2\r\n\r\n\r\nPUB a inbox.1 3\r\nx\r\n\r\n\
+                     HPUB b inbox.2 2 4\r\n\r\nyz\r\nPING\r\n";
         let requests: Vec<_> = client_units(&mut Nats, sent).iter().map(|unit| unit.1).collect();
         let first = number("inbox.1");
         let second = number("inbox.2");

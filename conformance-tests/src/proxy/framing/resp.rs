@@ -77,7 +77,8 @@ mod tests {
         let sent =
             client_units(&mut parser, b"*2\r\n$3\r\nGET\r\n$1\r\na\r\n*2\r\n$9\r\nsubscribe\r\n$1\r\nc\r\nPING\r\n");
         assert_eq!(sent.iter().map(|unit| unit.1).collect::<Vec<_>>(), [Some(1), None, Some(2)]);
-        let replies = b">3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n*3\r\n$-1\r\n*-1\r\n%1\r\n+a\r\n$2\r\n\r\n\r\n>1\r\n_\r\n-ERR no\r\n#t\r\n";
+        let replies = b">3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n*3\r\n$-1\r\n*-1\r\n%1\r\n+a\r\n$2\r\n\r\n\r\n\
+                        >1\r\n_\r\n-ERR no\r\n#t\r\n";
         let got = server_units(&mut parser, replies);
         let what: Vec<_> = got.iter().map(|unit| unit.1).collect();
         assert_eq!(

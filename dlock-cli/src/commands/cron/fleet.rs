@@ -94,10 +94,16 @@ impl Member {
     async fn keep_looking(&mut self) -> std::convert::Infallible {
         loop {
             if let Err(error) = self.join().await {
-                tracing::warn!(error = %error.chain(), "could not tell the other replicas which jobs this one has; trying again");
+                tracing::warn!(
+                    error = %error.chain(),
+                    "could not tell the other replicas which jobs this one has; trying again"
+                );
             }
             if let Err(error) = self.look().await {
-                tracing::warn!(error = %error.chain(), "could not check which jobs have left the crontab; trying again");
+                tracing::warn!(
+                    error = %error.chain(),
+                    "could not check which jobs have left the crontab; trying again"
+                );
             }
             tokio::time::sleep(if self.others == Others::Differ { LOOK_IN_ROLLOUT } else { LOOK_EVERY }).await;
         }

@@ -48,7 +48,9 @@ pub(crate) async fn cron(store: &StoreArgs, args: &CronArgs, signals: &mut Signa
                 is_asked = false;
                 match read.and_then(|crontab| replica.load(crontab)) {
                     Ok(jobs) => messages::queue(&format!("reloaded {}, which has {jobs}", file.name())),
-                    Err(failure) => messages::queue(&format!("{}\nthe earlier crontab stays in force", failure.message)),
+                    Err(failure) => {
+                        messages::queue(&format!("{}\nthe earlier crontab stays in force", failure.message))
+                    }
                 }
             }
         }

@@ -77,7 +77,9 @@ impl Hold<'_> {
         let leases = taken.leases();
         let deadline = tokio::select! {
             biased;
-            deadline = leases.first_deadline(taken.settings) => deadline.map_err(|cause| lost(taken.first_to_end(), cause))?,
+            deadline = leases.first_deadline(taken.settings) => {
+                deadline.map_err(|cause| lost(taken.first_to_end(), cause))?
+            }
             number = signals.terminated() => {
                 let status = exit::of_signal(number);
                 return Ok(Outcome { status, has_started: false, was_told_to_end: true, has_ended_leftovers: false });
@@ -133,7 +135,9 @@ impl Hold<'_> {
         loop {
             tokio::select! {
                 biased;
-                () = clock.sleep_until(held_back.first().map_or(Moment::MAX, |first| first.until)) => return held_back.remove(0),
+                () = clock.sleep_until(held_back.first().map_or(Moment::MAX, |first| first.until)) => {
+                    return held_back.remove(0)
+                }
                 number = signals.next() => match held_back.iter_mut().find(|earlier| earlier.number == number) {
                     Some(earlier) => earlier.count += 1,
                     None => held_back.push(HeldBack { number, count: 1, until: clock.now() + SIGNAL_DELAY }),

@@ -132,8 +132,10 @@ fn etcd() {
     let user = user_with_certificates();
     let peer = format!("http://127.0.0.1:{}", free_port());
     let command = format!(
-        "etcd --data-dir {{home}}/data --listen-client-urls https://127.0.0.1:{{port}} --advertise-client-urls https://127.0.0.1:{{port}} \
-         --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --initial-cluster default={peer} --client-cert-auth \
+        "etcd --data-dir {{home}}/data --listen-client-urls https://127.0.0.1:{{port}} \
+         --advertise-client-urls https://127.0.0.1:{{port}} \
+         --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} --initial-cluster default={peer} \
+         --client-cert-auth \
          --trusted-ca-file {{home}}/ca.pem --cert-file {{home}}/server.pem --key-file {{home}}/server.key"
     );
     let (_server, port) = start(&user, &command);

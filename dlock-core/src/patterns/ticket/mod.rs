@@ -204,7 +204,11 @@ impl Locks {
     pub async fn renew_ticket(&self, ticket: &Ticket, time: Duration) -> Result<()> {
         let granted = self.renew_ticket_beside_steps(ticket, time).await?;
         if granted != time {
-            tracing::warn!(key = %ticket.key, ?granted, "the ticket stays longer than requested; renew it for at least 30 s");
+            tracing::warn!(
+                key = %ticket.key,
+                ?granted,
+                "the ticket stays longer than requested; renew it for at least 30 s"
+            );
         }
         Ok(())
     }

@@ -102,7 +102,10 @@ async fn clean_up<S: SessionStore>(session: &OpenSession<S>, when_empty: WhenEmp
                 Ok(()) if when_empty == WhenEmpty::End && session.close_if_empty() => return,
                 Ok(()) => break,
                 Err(error) if clock.now() >= last => {
-                    tracing::warn!(error = %error.chain(), "ending a session, because its unneeded entries can't be deleted");
+                    tracing::warn!(
+                        error = %error.chain(),
+                        "ending a session, because its unneeded entries can't be deleted"
+                    );
                     return;
                 }
                 Err(_) => clock.sleep(pause).await,

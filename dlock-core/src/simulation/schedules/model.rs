@@ -1,4 +1,5 @@
-//! [`Model`]: the rules of the reference, applied to each event as it happens. It reads no note, and calls nothing in `jobs/`.
+//! [`Model`]: the rules of the reference, applied to each event as it happens. It reads no note, and calls nothing in
+//! `jobs/`.
 
 use super::times::Times;
 use crate::types::ledger::Millis;

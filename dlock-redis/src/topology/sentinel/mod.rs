@@ -209,7 +209,12 @@ impl Shared {
                     self.change(|reports| reports.answered(address, asked, report));
                 }
                 Err(error) => {
-                    tracing::debug!(target: "dlock_redis::sentinel", error = %error.chain(), %address, "a Sentinel does not name the primary");
+                    tracing::debug!(
+                        target: "dlock_redis::sentinel",
+                        error = %error.chain(),
+                        %address,
+                        "a Sentinel does not name the primary"
+                    );
                     self.change(|reports| reports.failed(address, error));
                 }
             }

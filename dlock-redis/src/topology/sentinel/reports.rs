@@ -127,7 +127,8 @@ impl Reports {
                 tracing::warn!(
                     target: "dlock_redis::sentinel::reports",
                     silent,
-                    "the Sentinels that answer don't know the URL's silent ones, and may be of another deployment; check the URL's hosts"
+                    "the Sentinels that answer don't know the URL's silent ones, and may be of another \
+                     deployment; check the URL's hosts"
                 );
             }
         }
@@ -156,7 +157,10 @@ impl Reports {
             && let Some((successor, count)) = self.most_named()
             && 2 * count > self.named
         {
-            tracing::warn!(target: "dlock_redis::sentinel::reports", "all Sentinels and the primary were replaced, so the locks are now in another Redis");
+            tracing::warn!(
+                target: "dlock_redis::sentinel::reports",
+                "all Sentinels and the primary were replaced, so the locks are now in another Redis"
+            );
             self.own = Some(successor);
         }
         self.decide();
@@ -317,7 +321,11 @@ impl Reports {
 }
 
 fn warn_of_stranger(Sentinel { address, .. }: &Sentinel) {
-    tracing::warn!(target: "dlock_redis::sentinel::reports", %address, "a Sentinel belongs to another deployment, so the client ignores it; check the URL's hosts");
+    tracing::warn!(
+        target: "dlock_redis::sentinel::reports",
+        %address,
+        "a Sentinel belongs to another deployment, so the client ignores it; check the URL's hosts"
+    );
 }
 
 #[cfg(test)]

@@ -23,7 +23,8 @@ pub(crate) struct Network {
     /// The number of runs for each lock
     #[arg(long, default_value_t = 1)]
     rounds: usize,
-    /// What the relay adds to a round trip, in milliseconds. The relay wakes up a little late, so each run measures the result
+    /// What the relay adds to a round trip, in milliseconds. The relay wakes up a little late, so each run measures the
+    /// result
     #[arg(long, default_value_t = 1.25)]
     delay: f64,
     /// How long Java warms up, in seconds
@@ -109,7 +110,8 @@ impl Network {
             Part::Compaction => Vec::new(),
         };
         if load.keys == Keys::Mixed {
-            // The programs in other languages have no mix, and etcd's Lock RPC does not keep the tasks of a client apart.
+            // The programs in other languages have no mix, and etcd's Lock RPC does not keep the tasks of a client
+            // apart.
             others.retain(|lock| lock.is_rust() && self.target.store != "etcd");
         }
         [DLOCK].into_iter().chain(others).collect()
@@ -153,7 +155,8 @@ impl Network {
         Ok(runner.warm_up(&self.target, time).await.map_err(|error| format!("{}: {error:?}", lock.name))?)
     }
 
-    /// These runs only count requests, so they need neither rounds nor a warm Java. The runs of one lock share the time.
+    /// These runs only count requests, so they need neither rounds nor a warm Java. The runs of one lock share the
+    /// time.
     async fn standbys(&self, rivals: &Rivals) -> Vec<Option<Row>> {
         let loads = self.loads(Part::Standbys);
         let Some(first) = loads.first() else { return Vec::new() };

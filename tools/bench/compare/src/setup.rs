@@ -51,8 +51,8 @@ impl Setup {
         }
     }
 
-    /// If the store is Redis, deletes all data, so that each workload starts with an empty database. Does nothing for other
-    /// stores.
+    /// If the store is Redis, deletes all data, so that each workload starts with an empty database. Does nothing for
+    /// other stores.
     pub(crate) async fn clear(&self) {
         #[cfg(feature = "redis")]
         if self.store == "redis" {

@@ -40,7 +40,11 @@ const AWS_VARIABLES: [(&str, &str); 3] =
     [("AWS_EC2_METADATA_DISABLED", "true"), ("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "secret")];
 
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("on_loopback").multiple(true).conflicts_with_all(["kind", "selection", "line", "program"]))]
+#[command(
+    group = clap::ArgGroup::new("on_loopback")
+        .multiple(true)
+        .conflicts_with_all(["kind", "selection", "line", "program"])
+)]
 #[command(group = clap::ArgGroup::new("selection").multiple(true).conflicts_with("kind"))]
 #[command(group = clap::ArgGroup::new("line").multiple(true).conflicts_with_all(["overload", "bursts"]))]
 pub(crate) struct Bench {

@@ -1,4 +1,5 @@
-//! [`Syntax`]: turns the types in rustdoc's JSON into Rust code. Each method returns `None` if outside code can't write the type.
+//! [`Syntax`]: turns the types in rustdoc's JSON into Rust code. Each method returns `None` if outside code can't write
+//! the type.
 
 use serde_json::Value;
 use std::collections::HashMap;

@@ -1,4 +1,5 @@
-//! The program of a scratch service that uses rustls with its default provider, and installs none. This file is not a module of xtask.
+//! The program of a scratch service that uses rustls with its default provider, and installs none. This file is not a
+//! module of xtask.
 //!
 //! Each argument is the URL of a store in which the service takes a lock, or `own` for a TLS connection of its own.
 

@@ -92,7 +92,8 @@ impl Bill {
     }
 }
 
-/// The size of an item in bytes. A number takes about one byte for every two digits. The JSON of other types is an upper limit.
+/// The size of an item in bytes. A number takes about one byte for every two digits. The JSON of other types is an
+/// upper limit.
 fn size(item: &Value) -> usize {
     let of_value = |value: &Value| match (value["S"].as_str(), value["N"].as_str()) {
         (Some(text), _) => text.len(),

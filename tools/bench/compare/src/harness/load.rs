@@ -57,7 +57,8 @@ impl Load {
         Self { name, clients, tasks: 1, keys: Keys::One, hold, warm_up, turns: 3, ..Self::new_keys() }
     }
 
-    /// One client holds the lock throughout. The measured time is the default TTL, a multiple of the intervals of renewals and polls.
+    /// One client holds the lock throughout. The measured time is the default TTL, a multiple of the intervals of
+    /// renewals and polls.
     pub(crate) fn standbys(clients: u32) -> Self {
         Self {
             name: format!("one holder, {} standbys", clients - 1),

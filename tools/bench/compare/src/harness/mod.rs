@@ -1,4 +1,5 @@
-//! Measures one lock under one [`Load`], while a relay delays all traffic. Locks in all languages share the schedule and the arithmetic.
+//! Measures one lock under one [`Load`], while a relay delays all traffic. Locks in all languages share the schedule
+//! and the arithmetic.
 
 mod capacity;
 mod load;
@@ -70,7 +71,8 @@ pub(crate) fn new_key() -> String {
 /// Tasks that acquire, hold and release locks in a loop.
 #[async_trait(?Send)]
 trait Loops {
-    /// Connects the clients, and starts their tasks. Each client first locks a key of its own, because some connect only then.
+    /// Connects the clients, and starts their tasks. Each client first locks a key of its own, because some connect
+    /// only then.
     async fn start(&mut self, url: &str, key: &str, load: &Load) -> Result<()>;
     /// The number of grants since the start.
     async fn count(&mut self) -> Result<u64>;
@@ -117,7 +119,8 @@ impl Runner {
         Ok(samples)
     }
 
-    /// Runs at full speed, so that Java compiles the code of the client and the server. A few tasks leave CPU time for the compiler.
+    /// Runs at full speed, so that Java compiles the code of the client and the server. A few tasks leave CPU time for
+    /// the compiler.
     pub(crate) async fn warm_up(&mut self, target: &Target, time: Duration) -> Result<()> {
         let new_keys = Load { tasks: 4, hold: Duration::ZERO, ..Load::new_keys() };
         for (load, time) in [(Load::one_key(4, Duration::ZERO), time / 3), (new_keys, time * 2 / 3)] {

@@ -1,7 +1,8 @@
 //! [`Program`]: the [`Loops`] of a lock in another language.
 //!
-//! The program reads one JSON object per line, whose field `do` names a method of [`Loops`]. It replies with the method's result in one
-//! line of JSON. After an error, it prints the error and exits. Times are readings of `CLOCK_MONOTONIC` in nanoseconds.
+//! The program reads one JSON object per line, whose field `do` names a method of [`Loops`]. It replies with the
+//! method's result in one line of JSON. After an error, it prints the error and exits. Times are readings of
+//! `CLOCK_MONOTONIC` in nanoseconds.
 
 use super::{Keys, Load, Loops};
 use async_trait::async_trait;

@@ -1,6 +1,7 @@
 //! [`Relay`]: the delayed line between the clients and a server.
 //!
-//! The relay of the fixtures is a part of the conformance suite, whose optimized build takes minutes after each change to dlock.
+//! The relay of the fixtures is a part of the conformance suite, whose optimized build takes minutes after each change
+//! to dlock.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};

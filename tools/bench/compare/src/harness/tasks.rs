@@ -115,7 +115,8 @@ impl Run {
         Ok(samples)
     }
 
-    /// The timer of tokio rounds up to milliseconds. A thread sleeps exactly, but would cost many holders too much CPU time.
+    /// The timer of tokio rounds up to milliseconds. A thread sleeps exactly, but would cost many holders too much CPU
+    /// time.
     async fn hold(&self, load: &Load) -> Result<()> {
         if load.keys != Keys::One && !load.hold.is_zero() {
             tokio::time::sleep(load.hold.saturating_sub(Duration::from_micros(500))).await;

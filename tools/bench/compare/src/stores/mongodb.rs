@@ -1,4 +1,5 @@
-//! On MongoDB, the benchmark compares dlock with distributed-lock. Both wait until a majority has each write in its journal.
+//! On MongoDB, the benchmark compares dlock with distributed-lock. Both wait until a majority has each write in its
+//! journal.
 
 use crate::closures::subject;
 use crate::harness::{Rival, Rivals};
