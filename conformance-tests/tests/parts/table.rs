@@ -20,7 +20,7 @@ fn documentation_names_only_cases_that_exist() {
         "docs/internals/BACKENDS.md",
         "docs/internals/RULES.md",
         "docs/internals/ARCHITECTURE.md",
-        "docs/internals/CONTRIBUTING.md",
+        "docs/CONTRIBUTING.md",
     ] {
         // The published crate does not contain this file.
         let Ok(text) = std::fs::read_to_string(root.join(file)) else { continue };

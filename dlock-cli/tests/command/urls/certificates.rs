@@ -41,7 +41,7 @@ fn start(user: &User, command: &str) -> (Server, u16) {
     (
         Server::start(
             command.split_whitespace().map(String::from).collect(),
-            "see docs/internals/CONTRIBUTING.md",
+            "see docs/CONTRIBUTING.md",
             is_up,
         ),
         port,

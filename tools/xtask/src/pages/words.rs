@@ -10,7 +10,8 @@ const FIRST_READING: usize = 3_500;
 /// Whether a page, relative to the repository, is in the manual or is the README of the library, the command or a store.
 pub(super) fn is_for_users(page: &Path) -> bool {
     if page.starts_with("docs") {
-        return !page.starts_with("docs/internals") && !page.ends_with("CHANGELOG.md");
+        let is_elsewhere = ["CHANGELOG.md", "CONTRIBUTING.md"].iter().any(|name| page.ends_with(name));
+        return !page.starts_with("docs/internals") && !is_elsewhere;
     }
     let is_elsewhere =
         ["conformance-tests", "examples", "support", "testing", "tools"].iter().any(|top| page.starts_with(top));
