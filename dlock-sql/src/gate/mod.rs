@@ -16,7 +16,7 @@ use dlock_core::{Clock, Effect, LockKey, Moment, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use take::{self, TakeArgs};
+use take::TakeArgs;
 use tokio::sync::{Semaphore, watch};
 
 /// How long a write waits for the gate's connection, if another statement has borrowed it.
