@@ -22,10 +22,19 @@ pub struct JobHistory {
     #[serde(serialize_with = "as_rfc3339")]
     pub overdue_at: Option<SystemTime>,
     /// The next scheduled time, or the beginning of the next period. `None` if the store does not know it, or a pause has no end.
+    ///
+    /// The store does not know a job's limit of `attempts`, and assumes that they are used up. If some are left and the
+    /// schedule has changed, the job may run sooner. If nobody starts that run, it does not show as missed.
+    ///
+    /// A new schedule may miss a time before its first run, while the old one has missed none. This time then comes
+    /// from the old schedule, until a replica with the new one starts.
     #[serde(serialize_with = "as_rfc3339")]
     pub next_at: Option<SystemTime>,
     /// The first scheduled time since the last run for which no run has begun, from at most a minute after that time. Only a spawned
     /// job or one with a cron schedule can miss a time, and only while it is not paused.
+    ///
+    /// A new schedule that has had no run may come from a deployment that was rolled back. So the job has missed a time
+    /// only if both the new schedule and the schedule of the last run have missed one.
     #[serde(serialize_with = "as_rfc3339")]
     pub missed_at: Option<SystemTime>,
     /// The pause that is in force.
