@@ -2,6 +2,8 @@
 
 use crate::cli::StoreArgs;
 use crate::exit::print_message;
+#[cfg(unix)]
+use crate::supervisor::Purpose;
 use dlocks::{FencingToken, Held, HolderId, JobGuard};
 use std::fmt;
 
@@ -88,12 +90,25 @@ pub(crate) fn outer_locks() -> Vec<Holding> {
     {
         let mut holdings = inherited();
         let mut processes: std::collections::HashSet<_> = holdings.iter().map(|outer| outer.process).collect();
-        processes.retain(|process| crate::supervisor::is_in_job_of(*process));
+        processes.retain(|process| crate::supervisor::is_in_job_of(*process, Purpose::Know));
         holdings.retain(|outer| processes.contains(&outer.process));
         holdings
     }
     #[cfg(not(unix))]
     Vec::new()
+}
+
+/// Tells the jobs of the `used` holders that this process relies on their locks. If it has become a daemon since
+/// [`outer_locks`], this function removes that job's locks from `outer`.
+#[cfg(unix)]
+pub(crate) fn claim(outer: &mut Vec<Holding>, used: &[Option<HolderId>]) {
+    let is_used = |holding: &&Holding| used.iter().flatten().any(|holder| *holder == holding.holder);
+    let processes: std::collections::HashSet<_> = outer.iter().filter(is_used).map(|used| used.process).collect();
+    for process in processes {
+        if !crate::supervisor::is_in_job_of(process, Purpose::UseLock) {
+            outer.retain(|holding| holding.process != process);
+        }
+    }
 }
 
 /// Whether this process has its environment from the job of this holder.

@@ -83,8 +83,9 @@ More examples:
 const RUN: &str = "\
 Processes:
   The job is CMD and every process that it starts, except daemons that call
-  setsid. What su, runuser, sudo or script runs stays in the job. dlock keeps
-  the lock until the whole job has ended. If the lock is lost, the job gets
+  setsid. What su, runuser, sudo or script runs stays in the job, but what that
+  command leaves in their session when it returns is a daemon. dlock keeps the
+  lock until the whole job has ended. If the lock is lost, the job gets
   SIGTERM, and SIGKILL after --grace.
   A `dlock run` inside the job gets the locks of that job at once.
 

@@ -27,7 +27,7 @@ pub(crate) struct Wanted<'a> {
     /// Whether other holders are worth no message.
     pub(crate) is_quiet: bool,
     /// The locks of the jobs that this command is a part of.
-    pub(crate) outer: &'a [Holding],
+    pub(crate) outer: Vec<Holding>,
 }
 
 pub(crate) enum Acquired {
@@ -41,7 +41,10 @@ impl<'a> Wanted<'a> {
     pub(crate) async fn take_own(&mut self) -> Result<Vec<(&'a str, Holding)>, Failure> {
         let holders = self.outer_holders();
         let look = || try_join_all(self.parts.iter().map(|(_, lock)| lock.held_by_one_of(&holders)));
-        let mut found = store::retry(self.store, look).await?.into_iter();
+        let found = store::retry(self.store, look).await?;
+        #[cfg(unix)]
+        crate::environment::claim(&mut self.outer, &found);
+        let mut found = found.into_iter();
         let mut own = Vec::new();
         self.parts.retain(|(key, _)| {
             let holder = found.next().flatten();

@@ -54,7 +54,7 @@ async fn take(store: &StoreArgs, locks: &Locks, args: &AcquireArgs) -> Result<Lo
     // A store without tickets must be refused before the wait.
     locks.lock(&args.keys[0]).at_least(args.time).requested_ttl()?;
     let parts = args.keys.iter().map(|key| (key.as_str(), locks.lock(key))).collect();
-    let outer = &environment::outer_locks();
+    let outer = environment::outer_locks();
     let mut wanted = Wanted { store, locks, limit: &args.limit, parts, is_any: args.any, is_quiet: false, outer };
     let name = wanted.name();
     wanted.take_own().await?;

@@ -4,9 +4,10 @@ use super::Settings;
 use super::handoff::Handoff;
 use super::job::{Job, Member, is_terminating, names};
 use super::launcher::Launcher;
-use super::membership::{Question, Questions};
+use super::membership::{Purpose, Question, Questions};
 use super::message::{Instruction, Report};
-use super::process::Process;
+use super::process::{Process, first_exit};
+use super::sessions::Role;
 use crate::exit::{self, SIGNAL, SOFTWARE};
 use crate::signals::Signals;
 use crate::{messages, text};
@@ -143,13 +144,15 @@ impl Supervisor {
         start: impl Fn() -> io::Result<()>,
     ) -> io::Result<Report> {
         let mut children = signal(SignalKind::child())?;
-        let questions = Questions::listen();
+        let questions = Questions::listen(Purpose::Know);
+        let claims = Questions::listen(Purpose::UseLock);
         let mut is_connected = true;
         let mut own_signal = None;
         let mut has_reported_signal = false;
         loop {
             self.reap()?;
             if signals.was_told_to_end() && !std::mem::replace(&mut has_reported_signal, true) {
+                self.job.sessions.keep_all();
                 self.reports.push(Report::Signalled);
             }
             let last_report = self.check();
@@ -164,6 +167,7 @@ impl Supervisor {
                 biased;
                 number = signals.next() => own_signal = Some((number, self.clock.now())),
                 instruction = Instruction::read(instructions), if is_connected => match instruction {
+                    Some(Instruction::Witness(witness)) => self.job.witness = Some(witness),
                     Some(Instruction::Start) if self.terminated_at.is_none() => {
                         start()?;
                         self.started_at = self.clock.now();
@@ -189,7 +193,10 @@ impl Supervisor {
                 },
                 _ = children.recv() => {}
                 question = questions.next() => question.into_iter().for_each(|question| self.answer(question)),
+                claim = claims.next() => claim.into_iter().for_each(|claim| self.answer(claim)),
                 () = self.clock.sleep_until(self.next_check()) => {}
+                // A later look could not tell whether a command has returned before a signal, or because of it.
+                () = first_exit(self.job.sessions.keepers()) => self.next_look = self.clock.now(),
             }
         }
     }
@@ -209,9 +216,15 @@ impl Supervisor {
     }
 
     fn answer(&mut self, question: Question) {
-        if self.job.members().iter().filter_map(Member::process).any(|process| process.pid == question.from) {
-            question.confirm();
+        let members = self.job.members();
+        let Some(asker) = members.iter().filter_map(Member::process).find(|process| process.pid == question.from)
+        else {
+            return;
+        };
+        if question.purpose == Purpose::UseLock {
+            self.job.sessions.add_keeper(asker.session, asker, Role::Nested);
         }
+        question.confirm();
     }
 
     /// Lets the job remember the sessions of its wrappers before these exit. Most wrappers start with the command, so
@@ -390,6 +403,9 @@ impl Supervisor {
             // The user pressed Ctrl-Z. A suspended command would hold the lock without doing any work.
             let members = self.job.members();
             self.job.signal(&members, Signal::CONT);
+        }
+        if !status.stopped() {
+            self.job.sessions.reaped(pid, status);
         }
         let code = status.exit_status().or(status.terminating_signal().map(|number| i32::from(SIGNAL) + number));
         if pid == self.command

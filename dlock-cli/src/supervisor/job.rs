@@ -1,14 +1,17 @@
 //! [`Job`]: the processes that run under the lock, and the signals that they have received.
 
 use super::process::{Process, children};
-use super::wrapper::{Sessions, Wrapper};
+use super::sessions::{Role, Sessions};
+use super::witness::has_termination_signal;
+use super::wrapper::Wrapper;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process, test_kill_process_group};
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 /// The command and its descendants, in whichever process group they are. A process leaves the job by starting a
-/// session, as daemons do, unless a [`Wrapper`] opens that session for its command.
+/// session, as daemons do, unless a [`Wrapper`] opens that session for its command. [`Sessions`] says how long such a
+/// session stays.
 ///
 /// On Linux, the root adopts every orphan of the job, so all members are its descendants. Without `/proc`, the job is only the
 /// command's process group.
@@ -17,8 +20,10 @@ pub(super) struct Job {
     root: Pid,
     /// The session of `dlock`. `None` if `/proc` is not available.
     session: Option<i32>,
-    /// The job's further sessions. They stay in the job when their wrappers have exited.
+    /// The job's further sessions.
     pub(super) sessions: Sessions,
+    /// Shows a signal to the caller's group, which may end a wrapper before `dlock` reports that signal.
+    pub(super) witness: Option<Pid>,
     /// The command's process group, unless the command runs in the caller's group.
     own_group: Option<Pid>,
     /// Children of the root that the command did not start.
@@ -76,6 +81,7 @@ impl Job {
             root,
             session,
             sessions: Sessions::default(),
+            witness: None,
             own_group,
             outsiders,
             signalled: HashMap::new(),
@@ -93,7 +99,7 @@ impl Job {
             let group = self.own_group.filter(|group| test_kill_process_group(*group) != Err(Errno::SRCH));
             return group.map(|group| self.member(Target::Group(group), None)).into_iter().collect();
         }
-        self.sessions.begin_look();
+        self.sessions.begin_look(|| self.witness.is_some_and(has_termination_signal));
         let mut found: Vec<Descendant> = Vec::new();
         let top = children(self.root).into_iter().filter(|pid| !self.outsiders.contains(pid));
         let mut unvisited: Vec<(Pid, Option<usize>)> = top.map(|pid| (pid, None)).collect();
@@ -107,11 +113,8 @@ impl Job {
             let mut member = self.member(target, parent.map(|parent| &found[parent].member));
             let mut wrapper = None;
             if let Some(process) = member.process() {
-                if let Some(parent) = parent.map(|parent| &mut found[parent])
-                    && parent.wrapper.is_some_and(|wrapper| wrapper.opens_session_for(process))
-                {
-                    self.sessions.add(pid);
-                    parent.member.is_relay = test_kill_process(pid).is_ok();
+                if let Some(parent) = parent {
+                    self.note_child(&mut found[parent], process);
                 }
                 if self.has_session(process.session) {
                     wrapper = Wrapper::of(process);
@@ -134,6 +137,18 @@ impl Job {
             }
         }
         members
+    }
+
+    /// Remembers a wrapper's session, and the command in it.
+    fn note_child(&mut self, parent: &mut Descendant, child: &Process) {
+        let Some(wrapper) = parent.wrapper else { return };
+        let Some(process) = parent.member.process() else { return };
+        if wrapper.opens_session_for(child) {
+            self.sessions.add(process, child, wrapper.role_of_leader());
+            parent.member.is_relay = test_kill_process(child.pid).is_ok();
+        } else if self.sessions.is_monitor(process.pid) {
+            self.sessions.add_keeper(process.session, child, Role::Command);
+        }
     }
 
     fn has_session(&mut self, session: i32) -> bool {
@@ -227,6 +242,10 @@ impl Job {
     /// Handles a signal that was sent to the caller's process group, whose id is `callers_group`. A command in that group has received
     /// it already. A command in its own group gets it now.
     pub(super) fn mirror(&mut self, signal: Signal, callers_group: i32) {
+        if is_terminating(signal) {
+            // This comes before the look, because the signal may have ended a wrapper already.
+            self.sessions.keep_all();
+        }
         let members = self.members();
         self.signal_own_group(&members, signal);
         let group = self.own_group.map_or(callers_group, Pid::as_raw_pid);
@@ -248,6 +267,9 @@ impl Job {
             Target::Group(group) => kill_process_group(*group, signal),
             _ => kill_process(target.id().0, signal),
         };
+        if is_terminating(signal) || signal == Signal::KILL {
+            self.sessions.keep_all();
+        }
         // Errors other than `PERM` mean that the process has ended.
         let is_refused = send(signal) == Err(Errno::PERM);
         if is_refused && self.refused.insert(target.id()) {

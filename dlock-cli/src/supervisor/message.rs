@@ -10,6 +10,8 @@ pub(super) const LENGTH: usize = 9;
 /// A message from `dlock` to the supervisor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Instruction {
+    /// This process is the [witness](super::witness) of the caller's process group.
+    Witness(Pid),
     /// Let the launcher execute the command.
     Start,
     /// The lease's deadline, in nanoseconds since boot.
@@ -27,7 +29,7 @@ pub(super) enum Instruction {
 pub(super) enum Report {
     /// The process with this id will become the command.
     Starting(Pid),
-    /// The leaders of all sessions that wrappers have opened. `dlock` needs them if it must kill the job itself.
+    /// The leaders of the wrappers' sessions that are in the job. `dlock` needs them to kill the job itself.
     Sessions(Vec<Pid>),
     /// A message for the user.
     Notice(String),
@@ -49,6 +51,7 @@ impl Instruction {
     pub(super) fn encode(self) -> [u8; LENGTH] {
         let number = |signal: Signal| u64::from(signal.as_raw().unsigned_abs());
         let (kind, value) = match self {
+            Instruction::Witness(pid) => (b'W', u64::from(pid.as_raw_pid().unsigned_abs())),
             Instruction::Start => (b'R', 0),
             Instruction::Deadline(at) => (b'D', at),
             Instruction::Signal(signal) => (b'S', number(signal)),
@@ -68,6 +71,7 @@ impl Instruction {
         let value = u64::from_le_bytes(value);
         let signal = || Signal::from_named_raw(i32::try_from(value).ok()?);
         match kind {
+            b'W' => Pid::from_raw(i32::try_from(value).ok()?).map(Instruction::Witness),
             b'R' => Some(Instruction::Start),
             b'D' => Some(Instruction::Deadline(value)),
             b'S' => signal().map(Instruction::Signal),
@@ -129,6 +133,7 @@ mod tests {
     async fn messages_are_read_as_they_were_written() {
         let (mut here, mut there) = tokio::io::duplex(64);
         for instruction in [
+            Instruction::Witness(Pid::from_raw(42).unwrap()),
             Instruction::Start,
             Instruction::Deadline(u64::MAX),
             Instruction::Signal(Signal::TERM),

@@ -27,6 +27,7 @@ mod message;
 mod parent;
 mod process;
 mod reaper;
+mod sessions;
 mod start_error;
 mod terminal;
 mod witness;
@@ -34,7 +35,7 @@ mod wrapper;
 
 pub(crate) use leases::Leases;
 pub(crate) use leash::{Fate, Leash, Step};
-pub(crate) use membership::is_in_job_of;
+pub(crate) use membership::{Purpose, is_in_job_of};
 pub(crate) use parent::{Output, SupervisedCommand};
 pub(crate) use reaper::reap_orphans;
 pub(crate) use terminal::has_terminal;

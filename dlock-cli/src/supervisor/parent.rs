@@ -4,6 +4,7 @@ use super::handoff::Handoff;
 use super::job::Job;
 use super::message::{Instruction, Report};
 use super::process::{Process, children};
+use super::sessions::Sessions;
 use super::terminal::{self, Foreground};
 use super::witness::Witness;
 use super::{Settings, internal_subcommand, reaper};
@@ -183,7 +184,10 @@ impl SupervisedCommand {
     pub(super) async fn proceed(&mut self) -> io::Result<()> {
         if !self.is_unattended {
             self.witness = Witness::start()?;
-            self.outsiders.extend(self.witness.as_ref().map(Witness::pid));
+            if let Some(witness) = self.witness.as_ref().map(Witness::pid) {
+                self.outsiders.push(witness);
+                self.instruct(Instruction::Witness(witness)).await;
+            }
             self.foreground = self.own_group().and_then(Foreground::give_to);
         }
         self.instruct(Instruction::Start).await;
@@ -233,7 +237,7 @@ impl SupervisedCommand {
 
     fn kill_below(&mut self, root: Pid, outsiders: Vec<Pid>) -> Job {
         let mut job = Job::new(root, self.own_group(), outsiders);
-        job.sessions = self.sessions.iter().copied().collect();
+        job.sessions = Sessions::kept(&self.sessions);
         job.kill();
         self.sessions = job.sessions.leaders();
         job

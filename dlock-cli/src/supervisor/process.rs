@@ -56,6 +56,10 @@ impl Process {
         Self::read(Pid::from_raw(self.parent)?)
     }
 
+    pub(super) fn is_child_of(&self, parent: Pid) -> bool {
+        self.parent == parent.as_raw_pid()
+    }
+
     /// The command line, beginning with the program. Empty if the process is exiting.
     pub(super) fn arguments(&self) -> Vec<String> {
         let bytes = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
@@ -81,7 +85,7 @@ pub(super) fn children(parent: Pid) -> Vec<Pid> {
         return lists.split_whitespace().filter_map(parse).collect();
     }
     let all = entries("/proc").filter_map(|entry| Process::read(parse(entry.file_name().to_str()?)?));
-    all.filter(|process| process.parent == parent.as_raw_pid()).map(|process| process.pid).collect()
+    all.filter(|process| process.is_child_of(parent)).map(|process| process.pid).collect()
 }
 
 /// Whether `signal` was sent to the process, and still waits to be handled.
@@ -89,6 +93,37 @@ pub(super) fn is_pending(pid: Pid, signal: i32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("ShdPnd:")?.trim(), 16).ok());
     mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
+}
+
+/// Waits until one of these processes has exited. Needs Linux 5.3, and otherwise waits for ever. Cancel-safe.
+pub(super) async fn first_exit(processes: Vec<Pid>) {
+    if processes.is_empty() {
+        return std::future::pending().await;
+    }
+    futures_util::future::select_all(processes.into_iter().map(|pid| Box::pin(exit_of(pid)))).await;
+}
+
+#[cfg(target_os = "linux")]
+#[allow(deprecated, reason = "`AsyncFd` is sound with an owned descriptor, and its new constructor is unsafe")]
+async fn exit_of(pid: Pid) {
+    use rustix::process::{PidfdFlags, pidfd_open};
+    use tokio::io::{Interest, unix::AsyncFd};
+    let opened = pidfd_open(pid, PidfdFlags::empty());
+    if matches!(opened, Err(rustix::io::Errno::SRCH)) {
+        return;
+    }
+    if let Ok(descriptor) = opened
+        && let Ok(descriptor) = AsyncFd::with_interest(descriptor, Interest::READABLE)
+        && descriptor.readable().await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
+}
+
+#[cfg(not(target_os = "linux"))]
+async fn exit_of(_: Pid) {
+    std::future::pending().await
 }
 
 #[cfg(test)]

@@ -58,6 +58,15 @@ impl Drop for Witness {
     }
 }
 
+/// Whether the group of this witness has received a termination signal that `dlock` has not reported yet.
+pub(super) fn has_termination_signal(witness: Pid) -> bool {
+    use rustix::process::Signal;
+    let Some(process) = Process::read(witness) else { return false };
+    // A signal that `dlock` ignores, as under `nohup`, stays pending for ever.
+    let has_received = |signal: Signal| !process.ignores(signal) && is_pending(witness, signal.as_raw());
+    [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].into_iter().any(has_received)
+}
+
 /// The main function of the witness. Discards the signals that `dlock` names, until `dlock` has exited.
 pub(super) fn run() -> ExitCode {
     for number in io::stdin().lock().bytes().map_while(Result::ok) {

@@ -1,16 +1,11 @@
-//! [`Sessions`]: the sessions that `su`, `runuser`, `sudo` and `script` have opened for their commands.
+//! [`Wrapper`]: recognizes `su`, `runuser`, `sudo` and `script`, which open a session for their command.
 //!
 //! Such a *wrapper* calls `setsid` to keep its command away from the caller's terminal, and not to start a daemon. The
 //! kernel does not record who has started a session, so only a session whose wrapper is still its parent can be
 //! recognized. The supervisor therefore looks while the command runs, and remembers what it has seen.
 
 use super::process::Process;
-use rustix::process::Pid;
-use std::collections::BTreeMap;
-
-/// A session is forgotten when this many looks in a row have found no process in it, because its id may be reused. One
-/// look can miss a process whose parent is just exiting.
-const EMPTY_LOOKS: u8 = 20;
+use super::sessions::Role;
 
 /// A program that opens a session for its command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +40,13 @@ impl Wrapper {
             Self::Sudo => child.session == child.pid.as_raw_pid() && Self::of(child) == Some(Self::Sudo),
         }
     }
+
+    pub(super) fn role_of_leader(self) -> Role {
+        match self {
+            Self::Direct => Role::Command,
+            Self::Sudo => Role::Wrapper,
+        }
+    }
 }
 
 /// `su` and `runuser` open a session with `--command` or `--pty`. In `runuser -u USER setsid DAEMON`, they don't.
@@ -59,36 +61,6 @@ fn su_opens_session(arguments: &[String]) -> bool {
         (None, Some(letters)) => letters.chars().take_while(|c| !"gGsuw".contains(*c)).any(|c| "cP".contains(c)),
         (None, None) => false,
     })
-}
-
-/// Each session's id, and the number of looks since it was last seen.
-#[derive(Debug, Default)]
-pub(super) struct Sessions(BTreeMap<i32, u8>);
-
-impl Sessions {
-    pub(super) fn add(&mut self, leader: Pid) {
-        self.0.insert(leader.as_raw_pid(), 0);
-    }
-
-    /// Returns whether the session is a wrapper's, and notes that it still has a process.
-    pub(super) fn confirm(&mut self, session: i32) -> bool {
-        self.0.get_mut(&session).map(|looks| *looks = 0).is_some()
-    }
-
-    pub(super) fn begin_look(&mut self) {
-        self.0.values_mut().for_each(|looks| *looks += 1);
-        self.0.retain(|_, looks| *looks <= EMPTY_LOOKS);
-    }
-
-    pub(super) fn leaders(&self) -> Vec<Pid> {
-        self.0.keys().copied().filter_map(Pid::from_raw).collect()
-    }
-}
-
-impl FromIterator<Pid> for Sessions {
-    fn from_iter<I: IntoIterator<Item = Pid>>(leaders: I) -> Self {
-        Self(leaders.into_iter().map(|leader| (leader.as_raw_pid(), 0)).collect())
-    }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ mod cases;
 #[path = "../common/mod.rs"]
 mod common;
 mod job;
+mod leftovers;
 mod newcomer;
 mod pty;
 mod wrappers;

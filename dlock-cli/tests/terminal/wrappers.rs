@@ -1,17 +1,20 @@
-//! The session that `su`, `runuser`, `sudo` or `script` opens for its command belongs to the job.
+//! The session that `su`, `runuser`, `sudo` or `script` opens for its command belongs to the job, until that command
+//! returns by itself.
 
 use crate::common::{Replica, SOON, TestStore, stderr, wait_for_exit};
 use crate::pty::Terminal;
 use dlock_fixtures::{needed, wait_until, with_parameters};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use std::fmt::Debug;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, PoisonError};
 
 #[derive(Clone, Copy, Debug)]
-enum Wrapper {
+pub(crate) enum Wrapper {
     Su,
+    SuWithPty,
     Runuser,
     /// `sudo` opens a session only at a terminal, and with the setting `use_pty`, which Debian has.
     Sudo,
@@ -20,12 +23,13 @@ enum Wrapper {
 
 impl Wrapper {
     /// The shell's words that run `command`, which has no single quote.
-    fn around(self, command: &str) -> String {
+    pub(crate) fn around(self, command: &str) -> String {
         if !matches!(self, Self::Script) && !rustix::process::geteuid().is_root() {
             dlock_fixtures::lacks("root");
         }
         let (program, arguments) = match self {
             Self::Su => ("su", format!("-s /bin/sh nobody -c '{command}'")),
+            Self::SuWithPty => ("su", format!("-P -s /bin/sh nobody -c '{command}'")),
             Self::Runuser => ("runuser", format!("-s /bin/sh nobody -c '{command}'")),
             Self::Sudo => ("sudo", format!("-n -E -u nobody sh -c '{command}'")),
             Self::Script => ("script", format!("-qec '{command}' /dev/null")),
@@ -35,16 +39,16 @@ impl Wrapper {
 }
 
 /// Lets every user write in the store's folder.
-fn open_to_all(store: TestStore) -> TestStore {
+pub(crate) fn open_to_all(store: TestStore) -> TestStore {
     fs::set_permissions(store.folder.path(), PermissionsExt::from_mode(0o777)).unwrap();
     store
 }
 
-fn read(store: &TestStore, name: &str) -> String {
+pub(crate) fn read(store: &TestStore, name: &str) -> String {
     fs::read_to_string(store.path(name)).unwrap_or_default()
 }
 
-fn pid(store: &TestStore, name: &str) -> Pid {
+pub(crate) fn pid(store: &TestStore, name: &str) -> Pid {
     wait_until(name, SOON, || read(store, name).ends_with('\n'));
     Pid::from_raw(read(store, name).trim().parse().unwrap()).unwrap()
 }
@@ -57,7 +61,7 @@ work='echo $$ >>workers; exec sleep 100'
 sh -c "trap '' TERM; $work" &
 setsid sh -c 'echo $$ >daemon; exec sleep 100' >/dev/null 2>&1 </dev/null &
 echo $$ >>workers
-while [ -e work -a ! -e exit ]; do sleep 0.05; done
+while [ -e work ]; do sleep 0.05; done
 "#;
 
 const CHECK: &str = "for p in $(cat workers); do read _ _ state _ </proc/$p/stat && [ $state != Z ] && echo $p runs; \
@@ -70,8 +74,6 @@ fn wait_for_workers(store: &TestStore) -> Pid {
 
 #[derive(Clone, Copy, Debug)]
 enum End {
-    /// The wrapper's command exits, and leaves its workers behind.
-    Exit,
     ToDlock(Signal),
     SupervisorKilled,
     /// The wrapper is killed, so only the supervisor knows its session. Then the supervisor is killed.
@@ -92,9 +94,7 @@ fn no_worker_runs_beside_the_next_holder(wrapper: Wrapper, end: End, has_termina
     let (link, url) = store.link();
     let times = match end {
         End::MaxHold | End::SupervisorSuspended => "--ttl 1m --grace 1s --max-hold 8s",
-        End::Exit | End::ToDlock(Signal::TERM) | End::SupervisorKilled | End::WrapperAndSupervisorKilled => {
-            "--ttl 1m --grace 1s"
-        }
+        End::ToDlock(Signal::TERM) | End::SupervisorKilled | End::WrapperAndSupervisorKilled => "--ttl 1m --grace 1s",
         _ => "--ttl 6s",
     };
     let script = format!(
@@ -118,7 +118,6 @@ fn no_worker_runs_beside_the_next_holder(wrapper: Wrapper, end: End, has_termina
     let dlock = pid(store, "dlock");
     let supervisor = pid(store, "supervisor");
     match end {
-        End::Exit => fs::write(store.path("exit"), "").unwrap(),
         End::ToDlock(signal) => kill_process(dlock, signal).unwrap(),
         End::SupervisorKilled => kill_process(supervisor, Signal::KILL).unwrap(),
         End::WrapperAndSupervisorKilled => {
@@ -148,18 +147,35 @@ fn no_worker_runs_beside_the_next_holder(wrapper: Wrapper, end: End, has_termina
     terminal.finish();
 }
 
-/// A test with many cases at once starts dozens of processes. Several such tests would starve their servers.
-fn alone() -> MutexGuard<'static, ()> {
-    static CROWD: Mutex<()> = Mutex::new(());
-    CROWD.lock().unwrap_or_else(PoisonError::into_inner)
+/// Each case starts a dozen processes, and more cases at once would starve their servers. So tests take turns, too.
+pub(crate) fn four_at_once<C: Copy + Debug + Send>(cases: impl IntoIterator<Item = C>, check: impl Fn(C) + Sync) {
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    let cases = Mutex::new(Vec::from_iter(cases).into_iter());
+    let next = || cases.lock().unwrap().next();
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                while let Some(case) = next() {
+                    let thread = std::thread::Builder::new().name(format!("{case:?}"));
+                    let check = &check;
+                    thread.spawn_scoped(scope, move || check(case)).unwrap().join().unwrap();
+                }
+            });
+        }
+    });
+}
+
+/// A missing program or right must be reported by the test's own thread.
+pub(crate) fn require(wrappers: &[Wrapper]) {
+    for wrapper in wrappers {
+        wrapper.around("");
+    }
 }
 
 fn check_all_ends(wrapper: Wrapper) {
-    // A missing program or right must be reported by the test's own thread.
-    wrapper.around("");
-    let _alone = alone();
+    require(&[wrapper]);
     let ends = [
-        End::Exit,
         End::ToDlock(Signal::TERM),
         End::ToDlock(Signal::KILL),
         End::SupervisorKilled,
@@ -171,18 +187,15 @@ fn check_all_ends(wrapper: Wrapper) {
         End::MaxHold,
     ];
     // In the last five, the wrapper only gets the same signals for another reason.
-    let ends = if dlock_fixtures::is_full() || matches!(wrapper, Wrapper::Su) { &ends[..] } else { &ends[..5] };
+    let ends = if dlock_fixtures::is_full() || matches!(wrapper, Wrapper::Su) { &ends[..] } else { &ends[..4] };
     // One of the two is the usual way to meet this wrapper.
     let is_usual = |has_terminal: &bool| *has_terminal == matches!(wrapper, Wrapper::Sudo);
-    for has_terminal in [true, false].into_iter().filter(|one| is_usual(one) || dlock_fixtures::is_full()) {
-        std::thread::scope(|scope| {
-            for &end in ends {
-                let thread = std::thread::Builder::new().name(format!("{wrapper:?} {end:?}"));
-                let case = move || no_worker_runs_beside_the_next_holder(wrapper, end, has_terminal);
-                thread.spawn_scoped(scope, case).unwrap();
-            }
-        });
-    }
+    let terminals = [true, false].into_iter().filter(|one| is_usual(one) || dlock_fixtures::is_full());
+    // The slowest cases start first.
+    let cases = terminals.flat_map(|has_terminal| ends.iter().rev().map(move |end| (wrapper, *end, has_terminal)));
+    four_at_once(cases, |(wrapper, end, has_terminal)| {
+        no_worker_runs_beside_the_next_holder(wrapper, end, has_terminal)
+    });
 }
 
 #[test]
@@ -233,16 +246,9 @@ const WRAPPERS: [Wrapper; 4] = [Wrapper::Su, Wrapper::Runuser, Wrapper::Sudo, Wr
 #[test]
 #[cfg_attr(not(feature = "__all-tests"), ignore = "needs root; use `cargo xtask test`")]
 fn line_of_another_user_ends_with_its_replica_and_at_its_timeout() {
-    // A missing program or right must be reported by the test's own thread.
-    drop(WRAPPERS.map(|wrapper| wrapper.around("")));
-    let _alone = alone();
-    std::thread::scope(|scope| {
-        for wrapper in WRAPPERS {
-            for is_killed in [true, false] {
-                scope.spawn(move || line_ends_before_its_next_run(wrapper, is_killed));
-            }
-        }
-    });
+    require(&WRAPPERS);
+    let cases = [true, false].into_iter().flat_map(|is_killed| WRAPPERS.map(|wrapper| (wrapper, is_killed)));
+    four_at_once(cases, |(wrapper, is_killed)| line_ends_before_its_next_run(wrapper, is_killed));
 }
 
 /// `su` itself would kill its command two seconds after SIGTERM.
@@ -283,7 +289,7 @@ fn daemon_that_is_the_child_of_a_wrapper_or_its_parent_leaves_the_job() {
 }
 
 /// Returns the path of a copy of `dlock` that every user can run.
-fn public_dlock(store: &TestStore) -> String {
+pub(crate) fn public_dlock(store: &TestStore) -> String {
     // If this process wrote the program, the child of another test could inherit the open file.
     let copied = store.command("install").arg(env!("CARGO_BIN_EXE_dlock")).arg(store.path("dlock")).status();
     assert!(copied.unwrap().success());
@@ -301,9 +307,11 @@ fn nested_command_under_a_wrapper_gets_the_lock_of_its_job_and_a_daemon_does_not
     );
     fs::write(store.path("work"), work).unwrap();
     for wrapper in WRAPPERS {
-        fs::write(store.path("job"), format!("rm -f gone seen; {}; touch gone", wrapper.around("sh work"))).unwrap();
+        let step = wrapper.around("sh work");
+        let job = format!("rm -f gone seen; {step}; touch gone; until grep -q orphan seen; do sleep 0.05; done");
+        fs::write(store.path("job"), job).unwrap();
         let (_, shown) = Terminal::run(&store, "$DLOCK run --linger 1m k -- sh job").finish();
-        assert_eq!(read(&store, "seen"), "child 0\ndaemon 75\norphan 0\n", "{wrapper:?}: {shown}");
+        assert_eq!(read(&store, "seen"), "child 0\ndaemon 75\norphan 75\n", "{wrapper:?}: {shown}");
     }
 }
 

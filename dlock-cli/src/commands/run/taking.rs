@@ -55,7 +55,6 @@ async fn take_keys(
     let locks = store::connect(store, Some(plan.label.clone())).await?;
     let ttl = plan.lock(&locks, &keys.names[0]).requested_ttl()?;
     let settings = plan.settings(ttl, plan.max_hold)?;
-    let outer = environment::outer_locks();
     let mut wanted = Wanted {
         store,
         locks: &locks,
@@ -63,7 +62,7 @@ async fn take_keys(
         parts: keys.names.iter().map(|key| (key.as_str(), plan.lock(&locks, key))).collect(),
         is_any: keys.is_any,
         is_quiet: plan.is_quiet(),
-        outer: &outer,
+        outer: environment::outer_locks(),
     };
     let job = match &keys.recording {
         Some(recording) => Some((history::job(&wanted, plan, recording, due)?, recording)),
@@ -106,6 +105,7 @@ async fn take_keys(
     let max_hold = usual.into_iter().chain(plan.max_hold).min();
     let settings = if usual.is_some() { plan.settings(ttl, max_hold)? } else { settings };
     let named = in_order(&keys.names, &own, &guards);
+    let outer = wanted.outer;
     Ok(Continue(Taken { locks, guards, named, outer, job, settings, max_hold, started }))
 }
 
