@@ -1,5 +1,6 @@
 import asyncio
 import inspect
+import logging
 from types import SimpleNamespace
 
 import pytest
@@ -92,3 +93,50 @@ def test_each_tenant_has_a_job_of_its_own(memory):
 )
 def test_job_keeps_the_braces_that_name_no_parameter(memory, key, filled):
     assert memory.job(key)(lambda tenant="acme": held_keys(memory))() == [filled]
+
+
+def warnings_of(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_braces_that_no_parameter_fills_get_one_warning_and_stay(memory, caplog):
+    class Command:
+        @memory.job("invoices/{tenant}", once_per="year")
+        def handle(self, *args, **options):
+            return held_keys(memory)
+
+    assert [Command().handle(tenant=tenant) for tenant in "abc"] == [["invoices/{tenant}"], None, None]
+    (warning,) = warnings_of(caplog)
+    assert "Command.handle fills {tenant} in" in warning
+    assert "run or spawn" in warning
+    assert "hash tag of Redis" in warning
+
+
+@pytest.mark.parametrize(
+    ("key", "once_for", "braces"),
+    [
+        ("{billing}:{tenant}", None, "{billing}"),
+        ("k", "{release.major:02}", "{release.major:02}"),
+        ("{a}/{tenant}/{a}", "{b}", "{a}, {b}"),
+        ("{{tenant}}/{}/{tenant-id}", None, "{{tenant}}, {}, {tenant-id}"),
+    ],
+)
+def test_warning_names_all_unfilled_braces_once(memory, caplog, key, once_for, braces):
+    async def bill(tenant):
+        pass
+
+    for _ in range(2):
+        memory.job(key, once_for=once_for)(bill)
+    (warning,) = warnings_of(caplog)
+    assert f"fills {braces} in" in warning
+
+
+def test_filled_braces_and_hash_tags_get_no_warning(memory, caplog):
+    for body in [lambda: 1, lambda self: 1, lambda cls: 1]:
+        memory.job("{billing}:nightly")(body)
+    handle = memory.job("invoices/{options[tenant]}")(lambda self, *args, **options: held_keys(memory))
+    assert handle(None, tenant="a") == ["invoices/a"]
+    memory.job("{self.name}/{number:{width}}")(lambda self, number, width: 1)
+    memory.job("{billing}:run").run(lambda held: 1)
+    memory.job("{billing}:spawn", once_for="1").spawn(lambda held: 1).stop()
+    assert warnings_of(caplog) == []

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from support import PATIENCE, example, finish, states
+from support import PATIENCE, eventually, example, finish, states
 
 PATCH = "from gevent import monkey; monkey.patch_all()"
 CURE = "return from the function instead of calling sys.exit(0)"
@@ -89,6 +89,80 @@ def test_leader_whose_work_exits_with_0_is_done(locks, python):
         eventually(lambda: not any(thread.name.startswith("dlocks") for thread in threading.enumerate()))
     """)
     assert "because its work has returned" in errors_of(process)
+
+
+def batches(end, prefix=""):
+    """Work that does 3 of 20 batches, and then waits for the request to stop."""
+    stopping = "await held.stopping_async()" if prefix else "held.stopping()"
+    return f"""
+        {prefix}def work(held):
+            for batch in range(20):
+                if batch == 3:
+                    print("ready")
+                    {stopping}
+                    {end}
+        job = locks.job("k", once_for="1")
+    """
+
+
+STOP = """
+        spawned = job.spawn(work)
+        eventually(lambda: os.path.exists("stop"))
+        spawned.stop()
+"""
+STOP_ASYNC = """
+        async def main():
+            spawned = job.spawn(work)
+            while not os.path.exists("stop"):
+                await asyncio.sleep(0.01)
+            await spawned.stop_async()
+        asyncio.run(main())
+"""
+END_OF_PROGRAM = STOP.replace("spawned.stop()", "")
+
+
+@pytest.mark.parametrize(
+    ("program", "first"),
+    [
+        pytest.param(batches("sys.exit()") + STOP, "", id="stop"),
+        pytest.param(batches("sys.exit(1)") + STOP, "", id="status 1"),
+        pytest.param(batches("import click; click.command()(lambda: None)([])") + STOP, "", id="click"),
+        pytest.param(batches("sys.exit()") + END_OF_PROGRAM, "", id="end of the program"),
+        pytest.param(batches("sys.exit()") + STOP, PATCH, id="gevent"),
+        pytest.param(batches("sys.exit()", "async ") + STOP_ASYNC, "", id="asyncio"),
+    ],
+)
+def test_exit_after_a_request_to_stop_leaves_the_work_to_the_standby(locks, python, tmp_path, program, first):
+    process = python(program, first)
+    assert process.stdout.readline() == "ready\n"
+    job = locks.job("k", once_for="1")
+    done = []
+    standby = job.spawn(lambda held: done.extend(range(20)))
+    (tmp_path / "stop").touch()
+    # The Rust library logs the outcome of each interrupted run.
+    (warning,) = [line for line in errors_of(process).splitlines() if not line.startswith("the job was cancelled")]
+    assert "finished work must return, and unfinished work must raise" in warning
+    eventually(lambda: job.history().last_success)
+    standby.stop()
+    assert (len(done), states(job)) == (20, ["cancelled", "succeeded"])
+
+
+def test_work_that_returns_after_a_request_to_stop_is_done(locks, python, tmp_path):
+    process = python(batches("return") + STOP)
+    assert process.stdout.readline() == "ready\n"
+    (tmp_path / "stop").touch()
+    finish(process)
+    assert states(locks.job("k")) == ["succeeded"]
+
+
+def test_leader_may_exit_with_0_when_it_resigns(python):
+    process = python("""
+        leads = threading.Event()
+        candidate = locks.election("k").spawn("me", lambda held: (leads.set(), held.resigning(), sys.exit()))
+        leads.wait()
+        candidate.resign()
+    """)
+    finish(process)
 
 
 def test_script_whose_decorated_job_exits_learns_the_cure(locks, python):

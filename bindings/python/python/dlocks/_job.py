@@ -2,7 +2,7 @@
 
 import functools
 import os
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -67,16 +67,28 @@ def _as_current(held: Held, job: JobSettings) -> Iterator[None]:
     try:
         yield
     except SystemExit as error:
-        if looks_successful(error) and os.getpid() == process and not is_exiting():
-            logger.warning(
-                "the job %r has ended with SystemExit, which is no success because a signal handler may have raised "
-                "it, so the job may run again; return from the function instead of calling sys.exit(0), and call a "
-                "command of click with standalone_mode=False",
-                held.name,
-            )
+        if os.getpid() == process and not is_exiting():
+            _warn_about_exit(held, error)
         raise
     finally:
         _current.reset(previous)
+
+
+def _warn_about_exit(held: Held, error: SystemExit) -> None:
+    if _worker.is_job_stopping(held):
+        logger.warning(
+            "the job %r has ended with %r after a request to stop, so its run counts as interrupted and is repeated; "
+            "finished work must return, and unfinished work must raise an exception such as InterruptedError",
+            held.name,
+            error,
+        )
+    elif looks_successful(error):
+        logger.warning(
+            "the job %r has ended with SystemExit, which is no success because a signal handler may have raised "
+            "it, so the job may run again; return from the function instead of calling sys.exit(0), and call a "
+            "command of click with standalone_mode=False",
+            held.name,
+        )
 
 
 @dataclass
@@ -112,8 +124,8 @@ class SpawnedJob:
     def stop(self) -> None:
         """Waits until the present run has ended and is recorded. This process then starts no further run.
 
-        The work sees `held.is_stopping`. If it then raises an exception, the run counts as interrupted and not as
-        failed, and another replica takes over at once.
+        The work sees `held.is_stopping`. If it then raises an exception or calls `sys.exit`, the run counts as
+        interrupted and not as failed, and another replica takes over at once.
 
         Raises:
             Closed: The client was closed first.
@@ -176,7 +188,7 @@ class Job:
         With `schedule`, a new job waits for its first time. Otherwise, it runs at once if it has no success yet. An
         exception is logged, and the run is retried after a pause. Only `SystemExit` and `KeyboardInterrupt` in an async
         function end the program, as in any task. A plain function's own `sys.exit(0)` is a success, except under
-        gevent, where a signal handler may have raised it.
+        gevent, where a signal handler may have raised it. After a request to stop, `sys.exit` is an interruption.
 
         A thread can't be stopped. If its lock is lost, for example in a long outage, the run does not count even if it
         finishes, and is repeated. Call `held.check()` between steps. Five seconds after the loss, the job stops waiting
@@ -203,7 +215,8 @@ class Job:
         then logs a warning. The function finds its lock with `current_job`.
 
         Braces that name a parameter of the function are filled in the key and in `once_for`, so each tenant of
-        `"invoices/{tenant}"` has a job of its own. All other braces stay.
+        `"invoices/{tenant}"` has a job of its own. All other braces stay, and get one warning if the function has a
+        parameter besides `self` or `cls`. For a hash tag of Redis, use `run` or `spawn`, which never warn.
         """
         _body.check(body)
         job_for = self._template_for(body)
@@ -225,6 +238,7 @@ class Job:
         except ValueError:
             # Some built-in functions have no signature.
             return lambda *_: self
+        self._warn_about_braces(body, signature.parameters)
         if not any(_template.names_any(one, signature.parameters) for one in (self._key, self._once_for or "")):
             return lambda *_: self
 
@@ -237,6 +251,25 @@ class Job:
             return Job(self._connection, key, settings, once_for=once_for, may_wait_for_ever=may_wait_for_ever)
 
         return job_for
+
+    def _warn_about_braces(self, body: Callable[..., object], parameters: Collection[str]) -> None:
+        """Calls for different tenants would share one job, and all but the first would be skipped in silence."""
+        templates = (self._key, self._once_for or "")
+        braces = ", ".join(dict.fromkeys(one for each in templates for one in _template.unfilled(each, parameters)))
+        if not braces or not set(parameters) - {"self", "cls"}:
+            return
+        function = getattr(body, "__qualname__", type(body).__qualname__)
+        # A program may decorate its function again for each call.
+        if (function, braces) not in self._connection.reported_braces:
+            self._connection.reported_braces.add((function, braces))
+            logger.warning(
+                "no parameter of %s fills %s in the job %r, so these braces stay, and calls with different arguments "
+                "may count as one job; name a parameter, or build the name yourself and call the job's run or spawn, "
+                "which also keep a hash tag of Redis without this warning",
+                function,
+                braces,
+                self._key,
+            )
 
     def _value(self, outcome: JobOutcome[T]) -> T | None:
         if isinstance(outcome, Ran):

@@ -50,6 +50,12 @@ def names_any(template: str, parameters: Container[str]) -> bool:
     return any(name in parameters for name in _BRACES.findall(template))
 
 
+def unfilled(template: str, parameters: Container[str]) -> list[str]:
+    """The pairs of braces that `fill_named` leaves in the key."""
+    rest = _BRACES.sub(lambda field: "" if field[1] in parameters else field[0], template)
+    return re.findall(r"\{+[^{}]*\}+", rest)
+
+
 def fill_named(template: str, arguments: Mapping[str, object]) -> str:
     """Fills only the braces that name an argument. Others are part of the key, as in the hash tag of Redis."""
     return _BRACES.sub(lambda field: fill(field[0], arguments) if field[1] in arguments else field[0], template)

@@ -71,6 +71,11 @@ def check(work: Work) -> None:
         raise RuntimeError("work is an async function, but no event loop is running; call spawn from a coroutine")
 
 
+def is_job_stopping(held: Held) -> bool:
+    """Whether a spawned job was asked to stop. Its `SystemExit` is then an interruption."""
+    return held._job is not None and held._held.is_stopping()
+
+
 class Worker:
     """Calls `work` for each of `runs`, inside the context manager that `around` returns.
 
@@ -161,12 +166,15 @@ class Worker:
             _django.close_connections()
 
     def _call_work(self, held: Held) -> None:
-        """The work's own `sys.exit(0)` is a success. No signal handler runs on this thread, except under gevent."""
+        """The work's own `sys.exit(0)` is a success, unless a job quits that way after a request to stop.
+
+        No signal handler runs on this thread, except under gevent.
+        """
         try:
             _body.finished(self._work(held))
         except SystemExit as error:
             is_own = os.getpid() == self._process and not is_exiting() and not _threads.are_greenlets()
-            if not (is_own and looks_successful(error)):
+            if not (is_own and looks_successful(error)) or is_job_stopping(held):
                 raise
 
     async def _serve_async(self) -> None:
@@ -216,6 +224,9 @@ class Worker:
 
     def _log_failure(self, held: Held | None) -> None:
         """The Rust library logs the outcome, but has no traceback."""
+        if held and is_job_stopping(held) and isinstance(sys.exception(), SystemExit):
+            # The job has logged a warning of its own.
+            return
         has_quit = held and held._held.is_stopping() and isinstance(sys.exception(), InterruptedError)
         level = logging.INFO if has_quit else logging.WARNING
         logger.log(level, "the work under %r has raised an exception", self._run.key.name, exc_info=True)
