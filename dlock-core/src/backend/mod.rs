@@ -78,6 +78,9 @@ use std::time::Duration;
 /// **Calls that only read** must be cancel-safe, because `dlock-core` drops them after a timeout.
 ///
 /// **No call may block its thread**, even briefly. Run a blocking driver on another thread.
+///
+/// **`Debug` must not show a secret.** dlock's own types show only the backend's [`name`](LockBackend::name), but a
+/// program can print the backend itself.
 #[async_trait]
 pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// A short name for errors, metrics and the conformance suite, such as `redis`.
@@ -282,10 +285,22 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
 
 /// The result of an attempt to acquire a lock.
 #[must_use = "dropping a lease does not release the lock; the store keeps the lease until its TTL expires"]
-#[derive(Debug)]
 pub enum Attempt {
     /// The request acquired the lock.
     Acquired(Arc<dyn Lease>),
     /// Other clients hold the lock, or are ahead of this request in the queue.
     Held(LockInfo),
+}
+
+impl fmt::Debug for Attempt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Acquired(lease) => f
+                .debug_struct("Acquired")
+                .field("holder", &lease.holder())
+                .field("token", &lease.token())
+                .finish_non_exhaustive(),
+            Self::Held(info) => f.debug_tuple("Held").field(info).finish(),
+        }
+    }
 }

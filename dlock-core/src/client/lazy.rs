@@ -146,6 +146,7 @@ impl LockBackend for LazyBackend {
 
 impl fmt::Debug for LazyBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LazyBackend").field("name", &self.0.name).field("backend", &self.0.backend.get()).finish()
+        let is_connected = self.0.backend.get().is_some();
+        f.debug_struct("LazyBackend").field("store", &self.0.name).field("is_connected", &is_connected).finish()
     }
 }

@@ -267,7 +267,7 @@ impl Drop for Client {
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
-            .field("backend", &self.store.backend)
+            .field("store", &self.store.backend.name())
             .field("settings", &self.store.settings)
             .finish_non_exhaustive()
     }

@@ -6,14 +6,21 @@ use crate::flow::renewal::RenewalSchedule;
 use crate::{Cancel, ErrorKind, Lease, Lifetime, LockKey, Moment, Release, Request, Result, backoff};
 use futures_util::FutureExt;
 use futures_util::future::{join_all, select};
+use std::fmt;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Half {
     pub(super) side: Side,
     pub(super) lease: Arc<dyn Lease>,
+}
+
+impl fmt::Debug for Half {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Half").field("side", &self.side).field("token", &self.lease.token()).finish_non_exhaustive()
+    }
 }
 
 impl Half {

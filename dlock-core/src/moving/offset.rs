@@ -8,14 +8,20 @@ use crate::{
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The store keeps its own tokens, so clients with different offsets still exclude each other.
-#[derive(Debug)]
 pub(crate) struct OffsetBackend {
     inner: Arc<dyn LockBackend>,
     offset: Offset,
+}
+
+impl fmt::Debug for OffsetBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OffsetBackend").field("store", &self.inner.name()).field("offset", &self.offset).finish()
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -155,10 +161,15 @@ impl LockBackend for OffsetBackend {
     }
 }
 
-#[derive(Debug)]
 struct OffsetLease {
     inner: Arc<dyn Lease>,
     offset: Offset,
+}
+
+impl fmt::Debug for OffsetLease {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OffsetLease").field("token", &self.token()).finish_non_exhaustive()
+    }
 }
 
 #[async_trait]

@@ -5,6 +5,7 @@ use crate::flow::outage_log::OutageLog;
 use crate::types::note::MOVE_KEYS;
 use crate::{Clock, Effect, Error, HolderInfo, LockBackend, LockInfo, LockKey, Moment, Result};
 use futures_util::future::join;
+use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -52,11 +53,17 @@ impl SeenSwitch {
 }
 
 /// One store of a move. Its tokens include its offset.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct Side {
     pub(super) backend: Arc<dyn LockBackend>,
     role: &'static str,
     pub(super) outage_log: Arc<OutageLog>,
+}
+
+impl fmt::Debug for Side {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Side").field("store", &self.backend.name()).finish_non_exhaustive()
+    }
 }
 
 impl Side {

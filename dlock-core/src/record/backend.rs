@@ -14,12 +14,18 @@ use crate::{
 use async_trait::async_trait;
 use futures_core::stream::BoxStream;
 use futures_util::StreamExt;
+use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 /// A [`LockBackend`] for any [`RecordStore`], with exclusive locks, shared locks and permits. Clones share one cache of records.
-#[derive(Debug)]
 pub struct RecordBackend<S: RecordStore>(pub(super) Arc<RecordUpdater<S>>);
+
+impl<S: RecordStore> fmt::Debug for RecordBackend<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecordBackend").field("store", &self.0.store.name()).finish_non_exhaustive()
+    }
+}
 
 impl<S: RecordStore> Clone for RecordBackend<S> {
     fn clone(&self) -> Self {

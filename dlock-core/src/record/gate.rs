@@ -81,7 +81,6 @@ pub struct Visit {
 }
 
 /// The reply to [`Gates::enter`].
-#[derive(Debug)]
 #[non_exhaustive]
 pub struct Entered<V> {
     /// The gate, if this client has it now.
@@ -90,6 +89,16 @@ pub struct Entered<V> {
     pub is_closed: bool,
     /// The record after the request. It may be outdated, unless it shows the grant.
     pub snapshot: Snapshot<V>,
+}
+
+impl<V: fmt::Debug> fmt::Debug for Entered<V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Entered")
+            .field("has_gate", &self.gate.is_some())
+            .field("is_closed", &self.is_closed)
+            .field("snapshot", &self.snapshot)
+            .finish()
+    }
 }
 
 impl<V> Entered<V> {

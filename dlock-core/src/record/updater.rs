@@ -15,7 +15,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Changes lock records for one client. The client's backend and all its leases share this updater.
-#[derive(Debug)]
 pub(super) struct RecordUpdater<S: RecordStore> {
     pub(super) store: Arc<S>,
     pub(super) clock: Clock,

@@ -54,6 +54,8 @@ use std::time::Duration;
 pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// The handle of an open session, such as its id or its connection. Its `Debug` output should show the same id as the store's
     /// own tools.
+    ///
+    /// **Show nothing but the id**, because this output appears in the `Debug` of [`SessionBackend`] and in the log.
     type Session: fmt::Debug + Send + Sync + 'static;
 
     /// A short name for errors, metrics and the conformance suite, such as `etcd`.

@@ -9,13 +9,13 @@ use super::queue::Moved;
 use super::{EntryMetadata, QueueEntry, SessionStore};
 use crate::backend::Parked;
 use crate::{Effect, Error, ErrorKind, FencingToken, HolderId, LockKey, Mode, Moment, Request, Result, Ttl};
+use std::fmt;
 use std::time::UNIX_EPOCH;
 
 /// How many tokens at the end of a revision's range are kept for adoptions.
 pub(super) const ADOPTIONS: u64 = 256;
 
 /// The arguments of [`SessionStore::move_entry`].
-#[derive(Debug)]
 #[non_exhaustive]
 pub struct EntryMove<'a, T> {
     /// The key of the lock.
@@ -28,6 +28,12 @@ pub struct EntryMove<'a, T> {
     pub to: &'a T,
     /// The new value of the entry.
     pub value: Vec<u8>,
+}
+
+impl<T> fmt::Debug for EntryMove<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EntryMove").field("key", self.key).field("entry", self.entry).finish_non_exhaustive()
+    }
 }
 
 impl<T> EntryMove<'_, T> {

@@ -22,6 +22,7 @@ mod period_ends;
 mod prefixes;
 #[cfg(feature = "calendar")]
 mod schedules;
+mod secrets;
 mod service;
 mod spawned;
 #[cfg(feature = "calendar")]
