@@ -3,6 +3,7 @@
 
 mod cluster;
 mod connections;
+mod example;
 mod format;
 mod neighbours;
 mod notes;

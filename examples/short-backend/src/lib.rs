@@ -6,6 +6,12 @@
 //! | `lock:KEY` | the holder's id, token and label | with the lease |
 //! | `ended:ID` | nothing; it refuses late requests with this holder id | after a minute or more |
 //! | `token` | the last fencing token of all locks | never |
+//!
+//! It does not survive the loss of these keys:
+//!
+//! - **A restart without data** frees all locks while their holders still work, and the tokens begin again at 1.
+//! - **A failover**, or a restart without `appendfsync always`, can undo the last grants and repeat their tokens.
+//! - **Eviction** frees held locks when Redis is full, also with `volatile-lru`. Set `maxmemory-policy noeviction`.
 
 mod server;
 
@@ -37,10 +43,11 @@ const ACQUIRE: &str = "
         redis.call('HSET', KEYS[1], 'id', ARGV[1], 'token', redis.call('INCR', KEYS[3]), 'label', ARGV[3])
     end
     if redis.call('HGET', KEYS[1], 'id') == ARGV[1] then redis.call('PEXPIRE', KEYS[1], ARGV[2]) end";
-/// Returns the lock's holder, if it has one.
+/// Returns the lock's holder, if it has one. The reply for another program's hash does not fit [`Shown`].
 const SHOW: &str = "
+    if redis.call('EXISTS', KEYS[1]) == 0 then return false end
     local holder = redis.call('HMGET', KEYS[1], 'id', 'token', 'label')
-    return holder[1] and {holder[1], holder[2], holder[3], redis.call('PTTL', KEYS[1])}";
+    return {holder[1], holder[2], holder[3], redis.call('PTTL', KEYS[1])}";
 const RENEW: &str = "
     if redis.call('HGET', KEYS[1], 'id') ~= ARGV[1] then return 0 end
     return redis.call('PEXPIRE', KEYS[1], ARGV[2])";
@@ -86,7 +93,7 @@ impl ShortBackend {
     /// Connects to a URL such as `redis://127.0.0.1:6379`. `op_timeout` limits the calls without a limit of their own.
     ///
     /// # Errors
-    /// Fails if the URL is wrong, or if the server does not answer in time.
+    /// Fails if the URL or its password is wrong, or if the server does not answer in time.
     pub async fn connect(url: &str, op_timeout: Duration) -> Result<Self> {
         let backend = Self { server: Arc::new(Server::new(url)?), op_timeout };
         backend.server.send::<()>(&cmd("PING"), backend.answer_by()).await?;
@@ -245,7 +252,7 @@ impl Lease for ShortLease {
     async fn renew(&self, answer_by: Moment) -> Result<()> {
         let clock = Clock::system();
         let sent = clock.now();
-        let is_held: bool = self.server.send(&script(RENEW, &self.key, &self.id, self.ttl), answer_by).await?;
+        let is_held = self.server.send_for_holder(&script(RENEW, &self.key, &self.id, self.ttl), answer_by).await?;
         if is_held && self.deadline.extend(clock.now(), valid_until(sent, self.ttl)) {
             return Ok(());
         }
@@ -258,6 +265,6 @@ impl Lease for ShortLease {
 
     async fn release(&self, answer_by: Moment) -> Result<Release> {
         let remove = script(REMOVE, &self.key, &self.id, REMEMBER);
-        self.release.release(&self.deadline, &Clock::system(), self.server.send(&remove, answer_by)).await
+        self.release.release(&self.deadline, &Clock::system(), self.server.send_for_holder(&remove, answer_by)).await
     }
 }

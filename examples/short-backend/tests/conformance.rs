@@ -2,8 +2,8 @@
 
 use async_trait::async_trait;
 use dlock_conformance::{Fault, Harness, Proxy, run};
-use dlock_core::{LockBackend, LocksBuilder, Result};
-use dlock_fixtures::RedisServer;
+use dlock_core::{LockBackend, LockKey, LocksBuilder, Result};
+use dlock_fixtures::{RedisOptions, RedisServer};
 use short_backend::ShortBackend;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ impl Harness for Redis {
     }
 
     fn faults(&self) -> &'static [Fault] {
-        &[Fault::Proxy]
+        &[Fault::Proxy, Fault::Password, Fault::Garbage]
     }
 
     async fn proxy(&self) -> Result<Proxy> {
@@ -29,6 +29,25 @@ impl Harness for Redis {
 
     async fn proxied_client(&self, proxy: &Proxy, op_timeout: Duration) -> Result<Arc<dyn LockBackend>> {
         Ok(Arc::new(ShortBackend::connect(&format!("redis://{}", proxy.address()), op_timeout).await?))
+    }
+
+    async fn client_with_password(&self, password: &str, right: &str) -> Result<Arc<dyn LockBackend>> {
+        let server = RedisServer::start_with(&RedisOptions { password: Some(right.into()), ..Default::default() });
+        let url = format!("redis://:{password}@127.0.0.1:{}", server.port());
+        Ok(Arc::new(ShortBackend::connect(&url, LocksBuilder::OP_TIMEOUT).await?))
+    }
+
+    async fn put_garbage(&self, key: &LockKey) -> Result<()> {
+        self.0.expect_ok(&["SET", &format!("lock:{}", key.as_str()), "not a lock"]);
+        Ok(())
+    }
+
+    async fn raw(&self, key: &LockKey) -> Result<Vec<u8>> {
+        Ok(self.0.command(&["GET", &format!("lock:{}", key.as_str())]).into_bytes())
+    }
+
+    fn refusals(&self) -> &'static [&'static str] {
+        &["OOM"]
     }
 
     async fn refuse_writes(&self, _refusal: &str, is_on: bool) -> Result<()> {

@@ -1,0 +1,74 @@
+//! Checks what the conformance suite can't see in `examples/short-backend`, which authors of backends copy.
+
+use crate::{PASSWORD, PATIENCE, check_error, eventually, start, with_password};
+use dlock_conformance::Proxy;
+use dlock_conformance::proxy::{Action, Requests};
+use dlock_core::{Attempt, Clock, ErrorKind, Lease, LockBackend, LockKey, Release, Request, Ttl};
+use dlock_fixtures::RedisServer;
+use futures_util::future::join_all;
+use short_backend::ShortBackend;
+use std::sync::Arc;
+
+const MOST_CONNECTIONS: usize = 100;
+
+fn request(key: &str) -> Request {
+    Request::new(LockKey::new(key).unwrap()).with_ttl(Ttl::new(10 * PATIENCE).unwrap()).with_op_timeout(5 * PATIENCE)
+}
+
+async fn acquire(backend: &ShortBackend, key: String) -> Arc<dyn Lease> {
+    let Attempt::Acquired(lease) = backend.try_acquire(&request(&key)).await.unwrap() else { panic!("{key} is held") };
+    lease
+}
+
+#[tokio::test]
+async fn thousands_of_locks_share_few_connections() {
+    let server = start(&["--maxclients", &MOST_CONNECTIONS.to_string()]);
+    let backend = ShortBackend::connect(&server.url(), PATIENCE).await.unwrap();
+    let leases = join_all((0..5_000).map(|number| acquire(&backend, number.to_string()))).await;
+    let answer_by = Clock::system().now() + 5 * PATIENCE;
+    join_all(leases.iter().map(async |lease| lease.renew(answer_by).await.unwrap())).await;
+    let releases = join_all(leases.iter().map(async |lease| lease.release(answer_by).await.unwrap())).await;
+    assert!(releases.iter().all(|release| *release == Release::Released));
+}
+
+#[tokio::test]
+async fn renewal_and_release_overtake_requests_that_hang() {
+    let server = start(&[]);
+    let proxy = Proxy::any_protocol(format!("127.0.0.1:{}", server.port())).await.unwrap();
+    let backend = ShortBackend::connect(&format!("redis://{}", proxy.address()), PATIENCE).await.unwrap();
+    let lease = acquire(&backend, "held".to_owned()).await;
+    let keys: Vec<_> = (0..MOST_CONNECTIONS).map(|number| format!("hangs/{number}/")).collect();
+    let rules: Vec<_> = keys.iter().map(|key| proxy.on(Requests::with(key), 0, Action::Hold)).collect();
+    let holder = async {
+        eventually("a request hangs", async || rules.iter().any(|rule| rule.is_triggered())).await;
+        let answer_by = Clock::system().now() + PATIENCE;
+        lease.renew(answer_by).await.unwrap();
+        lease.release(answer_by).await.unwrap()
+    };
+    tokio::select! {
+        _ = join_all(keys.into_iter().map(|key| acquire(&backend, key))) => panic!("the requests did not hang"),
+        release = holder => assert_eq!(release, Release::Released),
+    }
+}
+
+#[tokio::test]
+async fn errors_have_their_kind_and_nothing_shows_the_password() {
+    let server = RedisServer::start_with(&with_password());
+    let connect = async |url: &str| ShortBackend::connect(url, PATIENCE).await;
+    let address = format!("127.0.0.1:{}", server.port());
+    for (url, kind, words) in [
+        (format!("redis://{address}"), ErrorKind::Unauthorized, "credentials"),
+        (format!("redis://:{PASSWORD}x@{address}"), ErrorKind::Unauthorized, "credentials"),
+        (format!("redis://{address}?protocol={PASSWORD}"), ErrorKind::InvalidConfig, "URL"),
+    ] {
+        check_error(&connect(&url).await.unwrap_err(), kind, words);
+    }
+    let backend = connect(&server.url()).await.unwrap();
+    let shown = format!("{backend:?} {:?}", acquire(&backend, "a".to_owned()).await);
+    assert!(!shown.contains(PASSWORD), "{shown}");
+    server.command(&["HSET", "lock:foreign", "name", "value"]);
+    server.command(&["HSET", "lock:damaged", "id", "a", "token", "no number", "label", "b"]);
+    for key in ["foreign", "damaged"] {
+        check_error(&backend.acquire(&request(key)).await.unwrap_err(), ErrorKind::Corrupt, "not a lock");
+    }
+}
