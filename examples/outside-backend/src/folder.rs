@@ -1,4 +1,6 @@
 //! [`Folder`]: keeps one JSON file per lock, and one per note.
+//!
+//! Writes are not flushed to the disk, so a power cut can undo them or leave a damaged file.
 
 use async_trait::async_trait;
 use dlock_core::backend::record::{Change, ClockReading, Purger, RecordBackend, RecordStore, Snapshot, SwapOutcome};
@@ -10,10 +12,15 @@ use serde::{Deserialize, Serialize};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tokio::sync::Semaphore;
 
 /// How often a waiter reads the record.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The most file operations in flight. Each takes a thread and up to two open files.
+const IN_FLIGHT: usize = 32;
 
 /// Locks and notes have separate subfolders, so that no key can reach a note.
 pub(crate) const LOCKS: &str = "keys";
@@ -23,9 +30,11 @@ const NOTES: &str = "notes";
 pub type FolderBackend = RecordBackend<Folder>;
 
 /// A record store that keeps its records in a folder.
+// This store has no secret. If yours has a URL or a driver's options, write `Debug` by hand.
 #[derive(Clone, Debug)]
 pub struct Folder {
     root: PathBuf,
+    slots: Arc<Semaphore>,
     /// Purging ends when this value is dropped.
     purger: Purger,
 }
@@ -55,7 +64,8 @@ impl Row {
 impl Folder {
     /// Creates a store that keeps its locks in a folder. The folder must exist, and must be on a local disk.
     pub fn open(folder: impl AsRef<Path>) -> Result<Self> {
-        Ok(Self { root: folder.as_ref().canonicalize().map_err(failed)?, purger: Purger::default() })
+        let root = folder.as_ref().canonicalize().map_err(failed)?;
+        Ok(Self { root, slots: Arc::new(Semaphore::new(IN_FLIGHT)), purger: Purger::default() })
     }
 
     /// Purges in the background if the URL has `purge_after`.
@@ -74,14 +84,29 @@ impl Folder {
         self.root.join(kind).join(path).with_extension("json")
     }
 
-    /// Runs `work` on a separate thread, because file operations block.
+    /// Like [`Self::blocking_until`], for the calls that get no time limit.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        self.blocking_until(Clock::system().now() + LocksBuilder::OP_TIMEOUT, work).await
+    }
+
+    /// Runs `work` on a separate thread, because file operations block. Fails if it can't begin before `answer_by`.
+    async fn blocking_until<T: Send + 'static>(
+        &self,
+        answer_by: Moment,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let Some(Ok(slot)) = Clock::system().timeout_at(answer_by, self.slots.clone().acquire_owned()).await else {
+            return Err(Error::new(ErrorKind::Unavailable, "earlier file operations have not ended; check the disk"));
+        };
         let this = self.clone();
-        let done = tokio::task::spawn_blocking(move || work(&this)).await;
-        done.map_err(|error| {
+        let done = tokio::task::spawn_blocking(move || {
+            let _slot = slot;
+            work(&this)
+        });
+        done.await.map_err(|error| {
             let error = Error::new(ErrorKind::Closed, "the runtime ended").with_source(error);
             error.with_effect(Effect::Unknown)
         })?
@@ -112,7 +137,8 @@ impl Folder {
         let prefix = prefix.to_owned();
         let rows = async move {
             let rows = this.blocking(move |this| {
-                let rows = files(this.root.join(kind)).into_iter().filter_map(|path| read(&path).transpose());
+                let rows =
+                    files(this.root.join(kind)).map_err(failed)?.into_iter().filter_map(|path| read(&path).transpose());
                 // A damaged file becomes an error entry in the list, so that the other files are still listed.
                 Ok(rows.filter(|row| row.as_ref().map_or(true, |row| row.key.starts_with(&prefix))).collect())
             });
@@ -149,12 +175,17 @@ fn write(path: &Path, row: &Row) -> Result<()> {
 }
 
 /// Returns the paths of all records in a folder and its subfolders.
-fn files(folder: PathBuf) -> Vec<PathBuf> {
+fn files(folder: PathBuf) -> io::Result<Vec<PathBuf>> {
     let mut folders = vec![folder];
     let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-            let path = entry.path();
+        let entries = match fs::read_dir(folder) {
+            // The first write creates the folder.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+        for entry in entries {
+            let path = entry?.path();
             if path.is_dir() {
                 folders.push(path);
             } else if path.extension().is_some_and(|extension| extension == "json") {
@@ -162,11 +193,14 @@ fn files(folder: PathBuf) -> Vec<PathBuf> {
             }
         }
     }
-    files
+    Ok(files)
 }
 
+/// dlock retries only `Unavailable`, and a retry does not help against a missing permission.
 pub(crate) fn failed(error: io::Error) -> Error {
-    Error::new(ErrorKind::Unavailable, "can't use the folder of locks").with_source(error)
+    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+    let kind = if is_denied { ErrorKind::Unauthorized } else { ErrorKind::Unavailable };
+    Error::new(kind, "can't use the folder of locks").with_source(error)
 }
 
 #[async_trait]
@@ -206,7 +240,7 @@ impl RecordStore for Folder {
     async fn swap(&self, change: &Change<u64>) -> Result<SwapOutcome<u64>> {
         let path = self.path(LOCKS, &change.key);
         let change = change.clone();
-        self.blocking(move |this| {
+        self.blocking_until(change.answer_by, move |this| {
             let _lock = this.lock(&path, change.answer_by)?;
             let present = read(&path)?;
             if present.as_ref().map(|row| row.version) != change.expected {
