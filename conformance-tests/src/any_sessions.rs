@@ -4,12 +4,12 @@ use async_trait::async_trait;
 use dlock_core::session::{Queue, QueueEntry, SessionStore};
 use dlock_core::{Clock, LockKey, Request, Result};
 use futures_util::future::BoxFuture;
-use std::fmt::Debug;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// A type-erased [`SessionStore`], for [`Harness::session_store`](crate::Harness::session_store).
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[non_exhaustive]
 pub struct AnySessionStore(pub(crate) Arc<dyn Sessions>);
 
@@ -20,8 +20,17 @@ impl AnySessionStore {
     }
 }
 
+/// A store's own `Debug` may show a password.
+impl fmt::Debug for AnySessionStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("AnySessionStore").field(&self.0.name()).finish()
+    }
+}
+
 #[async_trait]
-pub(crate) trait Sessions: Debug + Send + Sync {
+pub(crate) trait Sessions: Send + Sync {
+    fn name(&self) -> &'static str;
+
     fn has_hand_over(&self) -> bool;
 
     /// Opens a session, which stays alive until it is ended or dropped.
@@ -55,6 +64,10 @@ struct Open<S: SessionStore> {
 
 #[async_trait]
 impl<S: SessionStore> Sessions for S {
+    fn name(&self) -> &'static str {
+        S::NAME
+    }
+
     fn has_hand_over(&self) -> bool {
         self.can_watch_hand_over()
     }

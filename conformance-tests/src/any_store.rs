@@ -110,8 +110,14 @@ impl fmt::Debug for AnyVersion {
     }
 }
 
-#[derive(Debug)]
 struct Erased<S>(S);
+
+/// A store's own `Debug` may show a password.
+impl<S: RecordStore> fmt::Debug for Erased<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Erased").field(&self.0.name()).finish()
+    }
+}
 
 fn erase<V: Clone + PartialEq + fmt::Debug + Send + Sync + 'static>(snapshot: Snapshot<V>) -> Snapshot<AnyVersion> {
     let Snapshot { record, version, reading, dead, other_clock } = snapshot;

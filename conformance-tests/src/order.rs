@@ -55,6 +55,7 @@ const FURTHER: &[&str] = &[
     "record_store::each_call_agrees_with_a_model",
     "expiry",
     "sessions",
+    "exclusion::requests_of_one_client_hold_the_lock_one_at_a_time",
     "cancellation",
     "extremes",
     "parking::each_call_sets_the_time_of_its_request",
@@ -110,6 +111,20 @@ pub(crate) fn rank(case: &str) -> Rank {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn crowd_of_requests_comes_after_the_cases_that_name_its_usual_causes() {
+        let crowd = rank("exclusion::requests_of_one_client_hold_the_lock_one_at_a_time");
+        for cause in [
+            "waiting::many_waits_do_not_delay_other_calls",
+            "waiting::release_while_a_waiter_joins_is_noticed",
+            "record_store::waiter_is_woken_by_a_grant_at_any_time",
+            "sessions::watch_sees_a_deletion_since_the_read",
+            "hand_over::watch_returns_the_present_queue",
+        ] {
+            assert!(rank(cause) < crowd, "{cause}");
+        }
+    }
 
     #[test]
     fn lists_name_each_group_and_only_cases_that_exist() {

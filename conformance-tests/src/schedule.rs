@@ -17,7 +17,7 @@ const BUSY: &[&str] = &[
     "exclusion::keys_that_differ_in_any_byte_are_different_locks",
     "exclusion::one_client_holds_the_lock_at_a_time",
     "exclusion::one_task_of_a_client_holds_the_lock_at_a_time",
-    "exclusion::second_request_of_the_same_client_finds_the_lock_held",
+    "exclusion::requests_of_one_client_hold_the_lock_one_at_a_time",
     "extremes::hundreds_of_readers_keep_a_writer_out",
     "extremes::list_matches_any_prefix",
     "inspect::dropped_inspect_does_not_disturb_other_calls",

@@ -17,6 +17,9 @@ use tempfile::TempDir;
 /// How many cases run at the same time. They spend most of their time waiting.
 const AT_ONCE: usize = 32;
 
+/// A part of the `Debug` output of each wrong backend, lease and store. It stands for a password, so no report has it.
+const OWN_DEBUG: &str = "flaw: Some(";
+
 /// These cases test only dlock-core, so a bug in a backend can't make them fail.
 const ANSWERED_BY_CORE: [&str; 10] = [
     "modes::undeclared_shared_locks_are_refused",
@@ -80,7 +83,12 @@ fn missed(case: &Case, flaws: &[Flaw], folder: &Path) -> Vec<Miss> {
         let took = start.elapsed();
         // Some cases have nothing to check in the correct backend, which has no clock readings and no real restart.
         let is_sound = !matches!(sound, Outcome::Failed(_));
-        let why = if let Some(Outcome::Failed(why)) = flawed.last() { why.lines().next() } else { None };
+        let why = match flawed.last() {
+            Some(Outcome::Failed(why)) if flaw == Flaw::PasswordInDebug || !why.contains(OWN_DEBUG) => {
+                why.lines().next()
+            }
+            _ => None,
+        };
         if let Some(why) = why.filter(|why| is_sound && why.contains(words.unwrap_or_default())) {
             let Some(Outcome::Failed(text)) = flawed.last() else { unreachable!("the case has failed") };
             let step = text.lines().find(|line| line.starts_with("failed step: ")).unwrap_or("its own assertion");
@@ -118,6 +126,27 @@ fn false_passes(cases: &BTreeMap<&str, Case>) -> Vec<String> {
     harnesses.into_iter().filter_map(check).collect()
 }
 
+/// Checks that the wrappers of core and of the suite hide a store's own `Debug`. Returns the outputs that don't.
+fn shown_stores() -> Vec<String> {
+    let shown = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let records = Broken::new(Some(Flaw::PasswordInDebug), false, None);
+        let queues = Queues::new(Some(Flaw::PasswordInDebug));
+        let limit = dlock_core::LocksBuilder::OP_TIMEOUT;
+        assert!(format!("{:?}", records.client().await).contains(OWN_DEBUG));
+        let backend = queues.client().await.unwrap();
+        let request = dlock_core::Request::new(dlock_core::LockKey::new("a").unwrap());
+        let dlock_core::Attempt::Acquired(lease) = backend.try_acquire(&request).await.unwrap() else { panic!() };
+        assert!(format!("{backend:?}").contains("sessions: [Session { id: "), "{backend:?}");
+        [
+            format!("{:?}", records.record_store().await.unwrap()),
+            format!("{:?}", records.purging_store(None, limit).await.unwrap()),
+            format!("{:?}", queues.session_store(None, limit).await.unwrap()),
+            format!("{backend:?} {lease:?}"),
+        ]
+    });
+    shown.into_iter().filter(|text| text.contains(OWN_DEBUG)).collect()
+}
+
 /// If this variable is set, the program runs the whole suite on the harness that the value names: a [`Flaw`], `remote` for the correct
 /// store on a TCP server, `queues` for the correct `SessionStore`, or one of the [`misleading_runs`].
 const RUN: &str = "DLOCK_BROKEN_RUN";
@@ -132,6 +161,10 @@ impl Harness for CannotConnect {
     }
 }
 
+/// A basic case that must have no crowd, and the two cases that name why a crowd stalls.
+const AROUND_THE_CROWD: &str = "exclusion::second_request_of_the_same_client_finds_the_lock_held, \
+    sessions::watch_sees_a_deletion_since_the_read, waiting::many_waits_do_not_delay_other_calls";
+
 /// Checks that a whole run is red and names the cause, if the harness can't connect or the backend hangs. Returns the runs that don't.
 fn misleading_runs() -> Vec<String> {
     let runs = [
@@ -141,6 +174,8 @@ fn misleading_runs() -> Vec<String> {
         ("FailedTrySetsTheTtl", "Fix this first: basics::failed_try_leaves_the_lease_alone"),
         ("TokenConstant", "grow_after_an_expiry ... ignored (a more basic case has failed)"),
         ("AdoptionNeverInDoubt", "call under test: `adopt`, with LoseReply of request"),
+        ("WaiterKeepsOneOfTenConnections", "usual cause: Each wait occupies a connection"),
+        ("WatchesBeginLate", "Fix this first: sessions::watch_sees_a_deletion_since_the_read"),
     ];
     let is_clear = |(harness, cause): &(&str, &str)| {
         let (groups, limit) = match *harness {
@@ -148,6 +183,7 @@ fn misleading_runs() -> Vec<String> {
             "AdoptionNeverInDoubt" => ("parking::failed_call_ends_in_time_and_is_in_doubt", "200"),
             "FailedTrySetsTheTtl" => ("basics, lease", "200"),
             "TokenConstant" => ("tokens", "200"),
+            "WaiterKeepsOneOfTenConnections" | "WatchesBeginLate" => (AROUND_THE_CROWD, "200"),
             _ => ("", "9"),
         };
         let mut suite = std::process::Command::new(std::env::current_exe().unwrap());
@@ -165,10 +201,12 @@ fn misleading_runs() -> Vec<String> {
             .unwrap();
         !output.status.success() && squeezed(&output.stdout).contains(cause)
     };
-    runs.iter()
-        .filter(|run| !is_clear(run))
-        .map(|(harness, cause)| format!("the run {harness} does not fail with: {cause}"))
-        .collect()
+    // Some runs wait for half a minute, so they run at the same time.
+    let are_clear = std::thread::scope(|scope| {
+        runs.each_ref().map(|run| scope.spawn(move || is_clear(run))).map(|thread| thread.join().unwrap())
+    });
+    let unclear = runs.iter().zip(are_clear).filter(|(_, is_clear)| !is_clear);
+    unclear.map(|((harness, cause), _)| format!("the run {harness} does not fail with: {cause}")).collect()
 }
 
 /// libtest pads the names of tests with spaces.
@@ -224,7 +262,7 @@ fn main() -> ExitCode {
     let (misses, mut wrong): (Vec<Miss>, Vec<String>) = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(work)).collect();
         let runs = if is_named("whole-runs") {
-            [misleading_runs(), early_harness(), false_passes(&cases)].concat()
+            [misleading_runs(), early_harness(), false_passes(&cases), shown_stores()].concat()
         } else {
             Vec::new()
         };

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 declare! {
     waiting:
-    many_waits_do_not_delay_other_calls Alone [];
+    many_waits_do_not_delay_other_calls Alone [] => ShowWaiters, Call, Return;
     hundreds_of_waiters_get_the_lock Alone Slow [] => Call;
     cost_of_a_hand_over_does_not_grow_with_the_queue Alone [Event, Can(Requests)];
     cost_of_a_hand_over_does_not_grow_with_other_queues Alone Slow [Event, Can(Requests)];

@@ -23,6 +23,7 @@ declare! {
     lock_of_a_crashed_client_goes_to_one_waiter [Crash];
     one_task_of_a_client_holds_the_lock_at_a_time [];
     one_client_holds_the_lock_at_a_time [];
+    requests_of_one_client_hold_the_lock_one_at_a_time [];
     clients_with_different_prefixes_are_separate [];
 }
 
@@ -52,7 +53,11 @@ async fn second_request_of_the_same_client_finds_the_lock_held(context: CaseCont
     let lease = acquire_now(&client, &context.request("a")).await;
     expect_held(&client, &context.request("a")).await;
     release(&lease).await;
-    // dlock-core sends only one request per key at a time, but a backend must handle several.
+}
+
+/// dlock-core sends only one request per key at a time, but a backend must handle several.
+async fn requests_of_one_client_hold_the_lock_one_at_a_time(context: CaseContext) {
+    let client = context.client().await;
     let critical = Arc::new(CriticalSection::default());
     let mut tasks = JoinSet::new();
     for _ in 0..12 {

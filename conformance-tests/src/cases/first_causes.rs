@@ -111,11 +111,13 @@ async fn queue_keeps_its_order_when_a_number_gets_another_digit(context: CaseCon
     // A store may also count the entries of each lock, from 0 or from 1.
     let key = context.key("counted");
     let lease = acquire_now(&one, &context.request("counted")).await;
+    // Ten waiters in one client could use up its connections, which is the subject of a later case.
+    let clients: [_; 4] = context.clients().await;
     let mut calls = Vec::new();
     let mut order = Vec::new();
     for number in 1..=10 {
         let request = context.request("counted");
-        let waiting = wait_for(&two, &request);
+        let waiting = wait_for(&clients[number % clients.len()], &request);
         let has_arrived = async || waiting.is_finished() || waiters(&one, &key).await.len() == number;
         eventually(PATIENCE, "inspect shows a new waiter", has_arrived).await;
         assert!(!waiting.is_finished(), "waiter {number} overtook the holder; {SORTED_AS_TEXT}");

@@ -9,7 +9,7 @@ use crate::context::{
 };
 use crate::proxy::Action;
 use crate::unchecked::{does_not_apply, stop};
-use dlock_core::{Attempt, LockKey};
+use dlock_core::{Attempt, LockKey, Mode};
 use futures_util::future::join_all;
 
 declare! {
@@ -90,8 +90,8 @@ async fn dropped_watches_end_on_the_server(context: CaseContext) {
     let before = watches().await;
     let [holder, client] = context.clients().await;
     let lease = acquire_now(&holder, &context.request("a")).await;
-    let wait_and_give_up = async |time| {
-        let request = context.request("a");
+    let wait_and_give_up = async |mode, time| {
+        let request = context.request("a").with_mode(mode);
         let give_up = async {
             eventually(PATIENCE, "a waiter joins the queue", async || request.was_queued()).await;
             sleep(time).await;
@@ -105,11 +105,17 @@ async fn dropped_watches_end_on_the_server(context: CaseContext) {
         eventually(SOON, &what, async || watches().await <= before + KEPT).await;
     };
     for _ in 0..WAITS {
-        wait_and_give_up(NOTICED / 10).await;
+        wait_and_give_up(Mode::Exclusive, NOTICED / 10).await;
     }
     expect_ended("SessionStore::watch_hand_over, or else SessionStore::watch").await;
     // Only the first waiter of a queue uses `watch_hand_over`.
-    join_all((0..WAITS).map(|_| wait_and_give_up(NOTICED))).await;
+    join_all((0..WAITS).map(|_| wait_and_give_up(Mode::Exclusive, NOTICED))).await;
     expect_ended("SessionStore::watch").await;
+    // Those waiters have watched each other's entries, whose deletion may end a watch anyway. Shared waiters all watch
+    // the holder's entry, which stays.
+    if context.capabilities.shared {
+        join_all((0..WAITS).map(|_| wait_and_give_up(Mode::Shared, NOTICED))).await;
+        expect_ended("SessionStore::watch for a shared lock").await;
+    }
     release(&lease).await;
 }

@@ -1,5 +1,6 @@
 //! A lease with an injected bug.
 
+use super::backend::Connections;
 use super::{Flaw, Store};
 use async_trait::async_trait;
 use dlock_core::backend::Parked;
@@ -26,6 +27,7 @@ pub(super) struct Broken {
     pub(super) released: AtomicBool,
     /// Locked during a renewal, for [`Flaw::ReleaseWaitsForRenewals`].
     pub(super) renewing: tokio::sync::Mutex<()>,
+    pub(super) connections: Connections,
 }
 
 impl Broken {
@@ -95,6 +97,7 @@ impl Lease for Broken {
             self.extend();
             return Ok(());
         }
+        let _connection = self.connections.take(answer_by).await?;
         let _renewing = self.renewing.lock().await;
         let extra = Duration::from_secs(if self.has(Flaw::RenewalIgnoresItsLimit) { 5 } else { 0 });
         let renewed = self.inner.renew(answer_by + extra).await;
@@ -155,6 +158,7 @@ impl Lease for Broken {
         if self.has(Flaw::ReleaseWaitsForRenewals) {
             let _ = self.renewing.lock().await;
         }
+        let _connection = self.connections.take(answer_by).await?;
         let is_second = self.released.swap(true, Ordering::SeqCst);
         let released = match self.inner.release(answer_by).await {
             Err(_) if self.has(Flaw::LostReleaseForgotten) => Release::Released,

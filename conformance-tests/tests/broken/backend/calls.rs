@@ -60,10 +60,7 @@ impl LockBackend for Backend {
         {
             return Err(request.mode_conflict(other));
         }
-        let _connection = match self.flaw {
-            Some(Flaw::WaitsUseUpConnections) => self.connections.acquire().await.ok(),
-            _ => None,
-        };
+        let _connection = self.connections.take(self.clock().now() + request.op_timeout()).await?;
         let is_cut_off = self.has(Flaw::DeadAfterRestart) && self.was_restarted();
         let answer = match self.inner.try_acquire(&self.request(request)).await {
             Err(error) if self.has(Flaw::DoubtNotReported) => Err(error.with_effect(Effect::NotApplied)),

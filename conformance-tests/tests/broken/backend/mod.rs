@@ -1,8 +1,11 @@
 //! A backend with an injected bug.
 
 mod calls;
+mod connections;
 mod notes;
 mod waiting;
+
+pub(super) use connections::Connections;
 
 use super::lease::{self, Broken};
 use super::{Flaw, Store};
@@ -20,7 +23,7 @@ use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 
 /// Maps each key to its most recent fencing token and the lease that has this token.
 pub(crate) type Tokens = Arc<Mutex<HashMap<String, (u64, Arc<dyn Lease>)>>>;
@@ -50,8 +53,7 @@ pub(crate) struct Backend {
     /// For the bugs of a client that caches notes.
     cached_notes: Mutex<HashMap<LockKey, Option<Note>>>,
     connection_closed: Notify,
-    /// The client's connections, for [`Flaw::WaitsUseUpConnections`].
-    connections: Semaphore,
+    connections: Connections,
     proxy: Option<Proxy>,
     /// Notified when a message from the server has arrived.
     pushed: Arc<Notify>,
@@ -88,7 +90,7 @@ impl Backend {
             unread_note: Mutex::default(),
             cached_notes: Mutex::default(),
             connection_closed: Notify::new(),
-            connections: Semaphore::new(64),
+            connections: Connections::new(flaw),
             proxy: proxy.cloned(),
             pushed: Arc::default(),
             has_failed: AtomicBool::new(false),
@@ -249,6 +251,7 @@ impl Backend {
             },
             released: AtomicBool::new(false),
             renewing: tokio::sync::Mutex::default(),
+            connections: self.connections.clone(),
             inner,
         })
     }

@@ -97,8 +97,8 @@ impl Backend {
                     attempt = self.inner.acquire(&sent) => attempt,
                 }
             }
-            Some(Flaw::WaitsUseUpConnections) => {
-                let _connection = self.connections.acquire().await;
+            Some(Flaw::WaitsUseUpConnections | Flaw::WaiterKeepsOneOfTenConnections) => {
+                let _connection = self.connections.take(self.clock().now() + request.op_timeout()).await?;
                 self.inner.acquire(&sent).await
             }
             Some(Flaw::AcquireHidesOutages) => loop {

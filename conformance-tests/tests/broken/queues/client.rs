@@ -38,12 +38,16 @@ struct Watch {
     client: Client,
     id: i64,
     events: UnboundedReceiver<Event>,
+    outlives_its_future: bool,
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        if !self.client.has(Flaw::DroppedWatchStaysOpen) {
-            locked(&self.client.server).watches.remove(&self.id);
+        let mut server = locked(&self.client.server);
+        if self.outlives_its_future && self.events.is_empty() {
+            server.end_at_next_event.insert(self.id);
+        } else if !self.client.has(Flaw::DroppedWatchStaysOpen) {
+            server.watches.remove(&self.id);
         }
     }
 }
@@ -57,6 +61,7 @@ impl Watch {
             _ = broken => return None,
             event = self.events.recv() => event,
         };
+        self.outlives_its_future = false;
         self.client.send("", |_| ()).await.ok().and(event)
     }
 
@@ -132,9 +137,12 @@ impl Client {
     /// Returns a watch from now on, and the present queue.
     async fn begin_watch(&self, key: &LockKey, entries: &[&QueueEntry]) -> Result<(Watch, Queue)> {
         self.send(key.as_str(), |_| ()).await?;
+        if self.has(Flaw::WatchesBeginLate) {
+            Clock::system().sleep(Duration::from_millis(2)).await;
+        }
         let mut server = locked(&self.server);
         let (id, events) = server.watch(entries.iter().map(|entry| entry.name.clone()).collect());
-        Ok((Watch { client: self.clone(), id, events }, server.queue(key)))
+        Ok((Watch { client: self.clone(), id, events, outlives_its_future: false }, server.queue(key)))
     }
 }
 
@@ -229,8 +237,10 @@ impl SessionStore for Client {
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
         let (mut watch, latest) = self.begin_watch(key, &entries.iter().collect::<Vec<_>>()).await?;
+        watch.outlives_its_future = self.has(Flaw::DroppedWatchStaysUntilItsEvent);
         let changed = async move { drop(watch.next().await) }.boxed();
-        Ok((changed, (!self.has(Flaw::WatchStartsAtThePresent)).then_some(latest)))
+        let misses_changes = self.has(Flaw::WatchStartsAtThePresent) || self.has(Flaw::WatchesBeginLate);
+        Ok((changed, (!misses_changes).then_some(latest)))
     }
 
     fn can_watch_hand_over(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use dlock_core::session::{Queue, QueueEntry};
 use dlock_core::{Clock, LockKey, Moment};
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
@@ -18,6 +18,8 @@ pub(super) struct Server {
     /// The server refuses a request for one of these entries if it was sent before that revision (rule R3).
     removed: HashMap<String, i64>,
     pub(super) watches: HashMap<i64, (Vec<String>, UnboundedSender<Event>)>,
+    /// The watches that a client has dropped without telling the server.
+    pub(super) end_at_next_event: HashSet<i64>,
 }
 
 #[derive(Debug)]
@@ -109,13 +111,15 @@ impl Server {
         Some(from)
     }
 
-    fn publish(&self, event: &Event) {
-        for (names, watcher) in self.watches.values() {
+    fn publish(&mut self, event: &Event) {
+        self.watches.retain(|id, (names, watcher)| {
             let watched: Event = event.iter().filter(|(name, _)| names.contains(name)).cloned().collect();
-            if !watched.is_empty() {
-                let _ = watcher.send(watched);
+            if watched.is_empty() {
+                return true;
             }
-        }
+            let _ = watcher.send(watched);
+            !self.end_at_next_event.remove(id)
+        });
     }
 
     pub(super) fn watch(&mut self, names: Vec<String>) -> (i64, UnboundedReceiver<Event>) {
