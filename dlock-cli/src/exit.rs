@@ -36,11 +36,18 @@ pub(crate) struct Failure {
     pub(crate) is_not_set_up: bool,
     /// Whether a request may have taken a lock although its reply has not come.
     pub(crate) is_in_doubt: bool,
+    /// Whether the store may serve requests later, although the exit code blames its URL.
+    pub(crate) is_passing: bool,
 }
 
 impl Failure {
     pub(crate) fn new(code: u8, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), is_not_set_up: false, is_in_doubt: false }
+        Self { code, message: message.into(), is_not_set_up: false, is_in_doubt: false, is_passing: false }
+    }
+
+    /// Whether a command that runs until it is stopped starts anyway.
+    pub(crate) fn is_outage(&self) -> bool {
+        self.code == UNAVAILABLE || self.is_passing
     }
 
     /// An error whose cause is on the command line.
@@ -69,7 +76,8 @@ impl From<Error> for Failure {
         };
         let hint = if error.kind() == ErrorKind::OutOfAttempts { ", with --force" } else { "" };
         let is_in_doubt = error.effect() == Effect::Unknown;
-        Self { code, message: error.chain() + hint, is_not_set_up: error.is_not_set_up(), is_in_doubt }
+        let is_passing = error.is_passing();
+        Self { code, message: error.chain() + hint, is_not_set_up: error.is_not_set_up(), is_in_doubt, is_passing }
     }
 }
 

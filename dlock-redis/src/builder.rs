@@ -170,6 +170,7 @@ impl RedisBackend {
     /// - [`Unauthorized`](dlock_core::ErrorKind::Unauthorized): the server rejects the credentials, or the user may not subscribe,
     ///   publish or run scripts.
     /// - [`InvalidConfig`](dlock_core::ErrorKind::InvalidConfig): the URL is wrong, or leads to a replica or another wrong kind of server.
+    ///   The error for a replica is [passing](dlock_core::Error::is_passing), because a failover may be its cause.
     /// - [`Unsupported`](dlock_core::ErrorKind::Unsupported): the server lacks RESP3 or scripts.
     pub async fn connect(url: &StoreUrl) -> Result<Self> {
         RedisBuilder::from_url(url)?.connect().await

@@ -62,7 +62,7 @@ pub(crate) async fn connect_to_watch(store: &StoreArgs) -> Result<Locks, Failure
     let is_unused = given_url(store)?.is_none() && lacks_its_file(store)?;
     let mut config = config(url.read_only(), store);
     match connect_with(store, &config, messages::queue).await {
-        Err(failure) if failure.code == crate::exit::UNAVAILABLE || is_unused || awaits_first_lock(&url, &failure) => {
+        Err(failure) if failure.is_outage() || is_unused || awaits_first_lock(&url, &failure) => {
             config.lazy = Some(true);
             Ok(store.context.registry.connect_with(&config).await?)
         }

@@ -1,7 +1,7 @@
 //! If the store is down, `dlock` must never report that another client holds the lock.
 
 use crate::common::{Replica, SOON, TestStore, stderr, wait_for_exit};
-use dlock_fixtures::{Disturbance, RedisServer, Relay, wait_until, with_parameters};
+use dlock_fixtures::{Disturbance, RedisOptions, RedisServer, Relay, wait_until, with_parameters};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -120,6 +120,38 @@ fn wait_outlasts_a_failure_that_begins_before_the_first_grant() {
     server.expect_ok(&["CONFIG", "SET", "maxmemory", "0"]);
     let (code, text) = wait_for_exit(waiter, SOON);
     assert_eq!(code, Some(0), "{text}");
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn commands_that_outlast_an_outage_at_their_start_outlast_a_planned_failover() {
+    let [former, next] = [(); 2].map(|()| RedisServer::start_for_replication(&RedisOptions::default(), &[]));
+    next.expect_ok(&["REPLICAOF", "127.0.0.1", &former.port().to_string()]);
+    wait_until("the replica follows", SOON, || former.is_replicating(1));
+    former.expect_ok(&["FAILOVER"]);
+    wait_until("the failover", SOON, || next.command(&["ROLE"]).starts_with("master") && next.is_replicating(1));
+    let address = Relay::to(former.port());
+    let store = TestStore { url: address.url(&former.url()), ..TestStore::local() };
+
+    let mut nightly = store.dlock(&["run", "--once-per", "day", "--wait", "1h", "nightly", "-c", "echo nightly >>$J"]);
+    let nightly = nightly.stderr(std::fs::File::create(store.path("log")).unwrap()).spawn().unwrap();
+    let log = || std::fs::read_to_string(store.path("log")).unwrap();
+    wait_until("the command says what it waits for", SOON, || log().contains("the end of a failover"));
+    let cron = Replica::start(&store, "r", "* * * * * * * echo cron runs >>$J");
+    for (limit, notices) in [(&[][..], 0), (&["--try"], 0), (&["--wait", "2s"], 1)] {
+        let output = store.output(&[&["run"], limit, &["k", "--", "true"]].concat());
+        let text = stderr(&output);
+        assert!(output.status.code() == Some(78) && text.contains("is a replica"), "{limit:?}: {text}");
+        assert!(text.matches("trying again").count() <= notices, "{limit:?}: {text}");
+    }
+    assert_eq!(store.journal(), "");
+
+    address.lead_to(next.port());
+    store.wait_for("nightly", SOON);
+    assert!(nightly.wait_with_output().unwrap().status.success(), "{}", log());
+    assert_eq!(log().matches("trying again").count(), 1, "{}", log());
+    store.wait_for("cron runs", SOON);
+    cron.stop();
 }
 
 /// The cells of the table in `docs/reference/outages.md`, as the shell sees them.

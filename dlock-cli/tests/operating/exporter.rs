@@ -2,7 +2,7 @@
 
 use crate::common::{SOON, TestStore, on_every};
 use crate::{dlock, fails, succeeds};
-use dlock_fixtures::{free_port, http, wait_until};
+use dlock_fixtures::{RedisServer, free_port, http, wait_until};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
@@ -90,6 +90,17 @@ fn exporter_starts_during_an_outage_and_reports_it() {
     rustix::process::kill_process(rustix::process::Pid::from_child(&exporter.child), rustix::process::Signal::TERM)
         .unwrap();
     assert!(exporter.child.wait().unwrap().success());
+}
+
+#[test]
+#[cfg_attr(not(feature = "__all-tests"), ignore = "needs a server; use `cargo xtask test`")]
+fn exporter_starts_while_its_address_leads_to_a_replica() {
+    let server = RedisServer::start();
+    server.expect_ok(&["REPLICAOF", "127.0.0.1", &free_port().to_string()]);
+    let exporter = Exporter::start(&server.url(), &["--interval", "0"]);
+    exporter.wait_for("dlock_store_up 0");
+    server.expect_ok(&["REPLICAOF", "NO", "ONE"]);
+    exporter.wait_for("dlock_store_up 1");
 }
 
 #[test]

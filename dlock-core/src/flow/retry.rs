@@ -4,6 +4,7 @@
 //! errors:
 //!
 //! - An **outage** is `Unavailable` or `Unexpected`. Gateways report their own outages with codes that no backend knows.
+//!   A backend can also mark an error of another kind as [passing](Error::passing).
 //! - A **refusal** is an answer that looks final, such as a missing right. Stores also give such answers by mistake, or during
 //!   maintenance, and no list of their codes is complete.
 //! - A **loss** says that the lease is gone, or that a newer run has begun.
@@ -103,22 +104,21 @@ impl ErrorKind {
             Self::TimedOut | Self::Deadlock | Self::OutOfAttempts | Self::Paused => Category::Other,
         }
     }
-
-    /// Whether this is an outage.
-    pub(crate) fn may_pass(self) -> bool {
-        self.category() == Category::Outage
-    }
 }
 
 impl Error {
+    fn category(&self) -> Category {
+        if self.is_passing() { Category::Outage } else { self.kind().category() }
+    }
+
     /// Whether this is an outage.
     pub(crate) fn may_pass(&self) -> bool {
-        self.kind().may_pass()
+        self.category() == Category::Outage
     }
 
     /// Whether this is an outage or a refusal.
     pub(crate) fn may_pass_for_a_holder(&self) -> bool {
-        matches!(self.kind().category(), Category::Outage | Category::Refusal)
+        matches!(self.category(), Category::Outage | Category::Refusal)
     }
 }
 
@@ -203,7 +203,7 @@ impl<'a> Retry<'a> {
 
     /// Whether such an error deserves another try, if there is time for one.
     pub(crate) fn outlasts(&self, error: &Error) -> bool {
-        match (error.kind().category(), self.stake) {
+        match (error.category(), self.stake) {
             (Category::Closed, _) => false,
             (_, Stake::Duty) => true,
             (_, Stake::Connection { .. }) => error.is_retryable(),
@@ -229,7 +229,7 @@ impl<'a> Retry<'a> {
     /// Decides whether the call tries again, and chooses the pause.
     pub fn judge(&mut self, error: Error) -> Verdict {
         let now = self.clock.now();
-        let category = error.kind().category();
+        let category = error.category();
         if self.has_waited_in_queue(now) {
             self.answered();
         }

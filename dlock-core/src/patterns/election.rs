@@ -201,14 +201,15 @@ impl Election {
     ///
     /// An outage yields one error for each kind, and the leader again when it is over. The stream ends after
     /// [`Closed`](ErrorKind::Closed). Until the store has answered once, it also ends after any other error than
-    /// [`Unavailable`](ErrorKind::Unavailable) and [`Unexpected`](ErrorKind::Unexpected).
+    /// [`Unavailable`](ErrorKind::Unavailable), [`Unexpected`](ErrorKind::Unexpected) and a
+    /// [passing](Error::is_passing) one.
     pub fn changes(&self) -> BoxStream<'static, Result<Option<Leader>>> {
-        // The last result, without the details of an error.
-        type Seen = Option<Result<Option<Leader>, ErrorKind>>;
+        // The last result. Of an error, it has only the kind, and whether the error may pass.
+        type Seen = Option<Result<Option<Leader>, (ErrorKind, bool)>>;
         let next = |(this, last, has_answered): (Self, Seen, bool)| async move {
             match last {
-                Some(Err(ErrorKind::Closed)) => return None,
-                Some(Err(kind)) if !kind.may_pass() && !has_answered => return None,
+                Some(Err((ErrorKind::Closed, _))) => return None,
+                Some(Err((_, may_pass))) if !may_pass && !has_answered => return None,
                 _ => {}
             }
             loop {
@@ -216,7 +217,7 @@ impl Election {
                     this.locks.clock().sleep(this.poll).await;
                 }
                 let leader = this.leader().await;
-                let seen = Some(leader.clone().map_err(|error| error.kind()));
+                let seen = Some(leader.clone().map_err(|error| (error.kind(), error.may_pass())));
                 if seen != last {
                     let has_answered = has_answered || leader.is_ok();
                     return Some((leader, (this, seen, has_answered)));

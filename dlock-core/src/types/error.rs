@@ -74,6 +74,7 @@ struct Inner {
     info: Option<LockInfo>,
     lost: Option<LostCause>,
     is_not_set_up: bool,
+    is_passing: bool,
     has_lasted: bool,
     /// Whether the request may have been sent, although it has no effect.
     is_of_read: bool,
@@ -96,6 +97,7 @@ impl Error {
             info: None,
             lost: None,
             is_not_set_up: false,
+            is_passing: false,
             has_lasted: false,
             is_of_read: false,
         }))
@@ -203,6 +205,20 @@ impl Error {
         self.0.is_not_set_up
     }
 
+    /// Records that this error may pass, although its kind looks final. A call that outlasts an outage then outlasts
+    /// this error too.
+    #[must_use]
+    pub fn passing(mut self) -> Self {
+        self.0.is_passing = true;
+        self
+    }
+
+    /// Whether the backend has marked this error as [`passing`](Self::passing). For example, an address that leads to a
+    /// Redis replica is either wrong, or in the middle of a failover.
+    pub fn is_passing(&self) -> bool {
+        self.0.is_passing
+    }
+
     /// The cause, without the backend, the operation and the key.
     pub fn message(&self) -> &str {
         &self.0.message
@@ -234,7 +250,8 @@ impl Error {
         self.0.effect
     }
 
-    /// Whether a retry may succeed. This is only the case for [`ErrorKind::Unavailable`].
+    /// Whether the kind is [`ErrorKind::Unavailable`], so that a retry may succeed. Also see
+    /// [`is_passing`](Self::is_passing).
     pub fn is_retryable(&self) -> bool {
         self.0.kind == ErrorKind::Unavailable
     }

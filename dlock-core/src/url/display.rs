@@ -95,7 +95,8 @@ impl StoreUrl {
             ErrorKind::Unauthorized => "the store refused the credentials",
             _ => "the store can't be used",
         };
-        Error::new(error.kind(), format!("{happened}; {}", doubt.advice())).with_effect(error.effect())
+        let plain = Error::new(error.kind(), format!("{happened}; {}", doubt.advice())).with_effect(error.effect());
+        if error.is_passing() { plain.passing() } else { plain }
     }
 
     /// Whether a message may show the name of the parameter at this position. A name without a value may be a token. A name after a

@@ -131,7 +131,8 @@ async fn check_role(server: &Hello, mut connection: MultiplexedConnection, unuse
         return Ok(());
     }
     // A replica that accepts writes would grant locks that the primary grants too.
-    let error = Error::invalid_config("the server is a replica; use the address of the primary");
+    let message = "the server is a replica; use the address of the primary, or wait for the end of a failover";
+    let error = Error::invalid_config(message).passing();
     // The server's own refusal tells whether it is loading data or has lost its primary.
     for command in [&["EVALSHA", "none", "1"][..], &["EXISTS"], &["DEL"]] {
         if let Err(refusal) = redis::Cmd::new().arg(command).arg(unused_key).exec_async(&mut connection).await

@@ -1,9 +1,10 @@
-//! `wait_replicas`: a grant or a renewal counts only when the replicas have it.
+//! Replicas: an address that leads to one, and `wait_replicas`, with which a grant counts only when they have it.
 
 use crate::*;
 use dlock_core::{Attempt, Effect, LockBackend, LockKey, Release, Request};
 use dlock_fixtures::Relay;
 use dlock_redis::RedisBackend;
+use futures_util::StreamExt;
 
 /// A primary and its replica. The replication goes through a relay, so that a test can hold it back.
 struct Pair {
@@ -118,4 +119,40 @@ async fn a_note_counts_only_when_the_replica_has_it() {
     assert_eq!(error.effect(), Effect::Unknown);
     check_error(&error, ErrorKind::Unavailable, "wait_replicas");
     check_error(&notes.read_note(&second).await.unwrap_err(), ErrorKind::Unavailable, "wait_replicas");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_of_a_lazy_client_that_outlast_an_outage_outlast_a_replica() {
+    let pair = Pair::start().await;
+    let address = Relay::to(pair.replica.port());
+    let url = address.url(&pair.replica.url()) + "?lazy=true";
+    let error = connect(&url).await.lock("k").try_acquire().await.unwrap_err();
+    check_error(&error, ErrorKind::InvalidConfig, "the server is a replica");
+    assert!(error.is_passing() && !error.is_retryable());
+    let error = connect(&url).await.lock("k").wait_at_most(PATIENCE).acquire().await.unwrap_err();
+    check_error(&error, ErrorKind::InvalidConfig, "the server is a replica");
+
+    let locks = connect(&format!("{url}&wait_through_outages=true")).await;
+    let mut leaders = locks.election("watched").changes();
+    assert!(leaders.next().await.unwrap().unwrap_err().is_passing());
+    let lock = |key| locks.lock(key).wait_at_most(PATIENCE);
+    let job = locks.job("job").once_for("1").wait_at_most(PATIENCE);
+    let calls = async {
+        tokio::join!(
+            lock("one").acquire(),
+            locks.all([lock("a"), lock("b")]).acquire(),
+            locks.any([lock("c"), lock("d")]).acquire(),
+            locks.election("leader").campaign("here"),
+            job.run(async |_| Ok::<_, Error>(())),
+        )
+    };
+    let failover = async {
+        let before = address.connections();
+        eventually("the client has tried again", async || address.connections() > before + 5).await;
+        address.lead_to(pair.primary.port());
+    };
+    let ((one, all, any, leader, job), ()) = tokio::join!(calls, failover);
+    let errors = [one.err(), all.err(), any.err(), leader.err(), job.err()];
+    assert!(errors.iter().all(Option::is_none), "{errors:?}");
+    assert!(leaders.next().await.unwrap().unwrap().is_none());
 }

@@ -89,7 +89,7 @@ async fn start(store: &StoreArgs, args: &CronArgs) -> Result<(File, Replica), Fa
 /// A wrong URL or password fails at once. If the store is down, the jobs wait for it, and the lines for every replica run.
 async fn connect(store: &StoreArgs, mut config: Config) -> Result<Locks, Failure> {
     match store::connect_with(store, &config, messages::queue).await {
-        Err(failure) if failure.code == exit::UNAVAILABLE => {
+        Err(failure) if failure.is_outage() => {
             messages::queue(&format!("{}; trying again", failure.message));
             config.lazy = Some(true);
             Ok(store::open(store, &config).await?)
