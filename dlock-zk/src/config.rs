@@ -1,8 +1,9 @@
 //! [`Settings`]: the settings that a URL contains.
 
 use crate::error::from_zk;
+use crate::probe::{self, probe};
 use crate::refusal;
-use dlock_core::{Config, Error, Host, Result, StoreUrl};
+use dlock_core::{Clock, Config, Error, Host, Result, StoreUrl};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -104,7 +105,36 @@ impl Settings {
     }
 
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Client, zookeeper_client::Error> {
-        self.connect_to(&self.hosts, timeout).await
+        if !self.hosts.contains(',') {
+            return self.connect_to(&self.hosts, timeout).await;
+        }
+        tokio::select! {
+            biased;
+            connected = Box::pin(self.connect_to(&self.hosts, timeout)) => connected,
+            Some(client) = Box::pin(self.connect_past_silent_servers(timeout)) => Ok(client),
+        }
+    }
+
+    /// The driver tries the servers in a random order, and its patience with one of them fits only once into
+    /// `op_timeout`. So if it is slow, the client also tries without the servers that are silent. Servers on slow disks
+    /// answer the probe, and keep the driver's whole patience.
+    ///
+    /// The session never learns of the other servers, so it needs a majority. One of these then belongs to each later
+    /// majority.
+    async fn connect_past_silent_servers(&self, timeout: Duration) -> Option<Client> {
+        loop {
+            Clock::system().sleep((self.op_timeout / 10).min(probe::LIMIT)).await;
+            let states = self.hosts.split(',').zip(probe(&self.servers).await);
+            let answering: Vec<_> = states.filter(|(_, state)| state.is_some()).map(|(host, _)| host).collect();
+            if answering.len() == self.servers.len() {
+                return None;
+            }
+            if answering.len() > self.servers.len() / 2
+                && let Ok(client) = self.connect_to(&answering.join(","), timeout).await
+            {
+                return Some(client);
+            }
+        }
     }
 
     /// Like [`connect`](Self::connect), for a session that must come back soon after a restart of its server.

@@ -10,6 +10,7 @@ mod folders;
 mod hand_over;
 mod names;
 mod notes;
+mod probe;
 mod refusal;
 mod session;
 mod store;

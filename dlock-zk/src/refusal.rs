@@ -1,14 +1,7 @@
 //! Finds out why the servers give the client no connection. The driver reports each cause like a wrong address.
 
-use crate::config::PORT;
-use dlock_core::{Clock, Error, ErrorKind, Host};
-use futures_util::future::join_all;
-use std::io::{Read, Write};
-use std::net::{TcpStream, ToSocketAddrs};
-use std::time::Duration;
-
-/// The longest time that a server may take to report its state.
-const LIMIT: Duration = Duration::from_millis(500);
+use crate::probe::probe;
+use dlock_core::{Error, ErrorKind, Host};
 
 /// The source of the errors that pass when the servers have elected a leader.
 #[derive(Debug)]
@@ -28,15 +21,7 @@ pub(crate) fn is_no_leader(error: &Error) -> bool {
 
 /// Asks the servers for their state. Returns `None` if none answers in time, as on a port with TLS.
 pub(crate) async fn ask_why(hosts: &[Host]) -> Option<Error> {
-    let clock = Clock::system();
-    let answer_by = clock.now() + LIMIT;
-    let ask = |host: &Host| {
-        let host = host.clone();
-        // The driver needs no I/O from the caller's runtime, so this function must not either.
-        clock.timeout_at(answer_by, tokio::task::spawn_blocking(move || state(&host)))
-    };
-    let answers = join_all(hosts.iter().map(ask)).await;
-    let states: Vec<_> = answers.into_iter().filter_map(|answer| answer?.ok()?).collect();
+    let states: Vec<_> = probe(hosts).await.into_iter().flatten().collect();
     let says = |words: &str| states.iter().any(|state| state.contains(words));
     let unavailable = |message: &'static str| Error::new(ErrorKind::Unavailable, message);
     if says("Mode: read-only") {
@@ -53,15 +38,4 @@ pub(crate) async fn ask_why(hosts: &[Host]) -> Option<Error> {
     } else {
         None
     }
-}
-
-/// `srvr` is the only four-letter command that servers allow by default.
-fn state(host: &Host) -> Option<String> {
-    let mut addresses = (host.name.as_str(), host.port.unwrap_or(PORT)).to_socket_addrs().ok()?;
-    let mut stream = addresses.find_map(|address| TcpStream::connect_timeout(&address, LIMIT).ok())?;
-    stream.set_read_timeout(Some(LIMIT)).ok()?;
-    stream.write_all(b"srvr").ok()?;
-    let mut state = String::new();
-    stream.take(4_096).read_to_string(&mut state).ok()?;
-    Some(state)
 }

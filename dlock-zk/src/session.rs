@@ -12,7 +12,7 @@ use futures_core::future::BoxFuture;
 use futures_util::FutureExt;
 use futures_util::future::{ready, select, try_join_all};
 use std::fmt;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use zookeeper_client::{Client, CreateMode, Error as Zk, SessionState, StateWatcher};
@@ -27,6 +27,8 @@ pub struct ZkSession {
     last_zxid: AtomicI64,
     /// Fires when the servers have lost their data, and with it the session.
     forgotten: Cancel,
+    /// Whether the servers have served a new session while this one has no connection.
+    is_shut_out: AtomicBool,
     pub(crate) watches: Watches,
 }
 
@@ -37,6 +39,9 @@ const DISCONNECTED: Duration = Duration::from_secs(1);
 /// node instead. That is not the rule, because each change of the parent wakes all who watch it.
 const MOST_WATCHES: usize = 16;
 
+const SHUT_OUT: &str = "the servers accept new sessions, but have not taken this client's session back, as after a \
+    restore from a backup; try again, because the client opens a new session within its TTL";
+
 impl ZkSession {
     pub(crate) fn new(client: Client, watches: Watches) -> Self {
         Self {
@@ -45,6 +50,7 @@ impl ZkSession {
             client: Mutex::new(Some(Arc::new(client))),
             last_zxid: AtomicI64::new(0),
             forgotten: Cancel::new(),
+            is_shut_out: AtomicBool::new(false),
             watches,
         }
     }
@@ -113,8 +119,14 @@ impl ZkSession {
     /// Waits while the driver reconnects. The driver would hold a request back, which would then seem to be unanswered (rule K7).
     pub(crate) async fn connected_within(&self, op_timeout: Duration, settings: &Settings) -> Result<()> {
         let clock = Clock::system();
-        if clock.timeout_at(clock.now() + op_timeout / 10 * 9, self.reconnected()).await.is_some() {
-            return Ok(());
+        tokio::select! {
+            biased;
+            () = self.reconnected() => return Ok(()),
+            () = self.forgotten.fired() => {}
+            () = clock.sleep(op_timeout / 10 * 9) => {}
+        }
+        if self.is_shut_out.load(Ordering::Relaxed) {
+            return Err(Error::new(ErrorKind::Unavailable, SHUT_OUT));
         }
         let cause = clock.timeout_at(clock.now() + op_timeout / 20, Box::pin(settings.ask_why())).await.flatten();
         let unknown = || Error::new(ErrorKind::Unavailable, "no server accepts the connection; check the servers");
@@ -164,9 +176,10 @@ impl ZkSession {
             self.disconnected().await;
             Clock::system().sleep(DISCONNECTED).await;
             let seen = self.last_zxid.load(Ordering::Relaxed);
-            if self.states.peek_state() == SessionState::Disconnected
-                && present_zxid(settings).await.is_ok_and(|present| present <= seen)
-            {
+            let is_disconnected = || self.states.peek_state() == SessionState::Disconnected;
+            let present = if is_disconnected() { present_zxid(settings).await.ok() } else { None };
+            self.is_shut_out.store(present.is_some() && is_disconnected(), Ordering::Relaxed);
+            if present.is_some_and(|present| present <= seen) {
                 return;
             }
         }

@@ -47,16 +47,18 @@ async fn only_the_default_ttl_is_cut_to_the_longest_session() {
     assert_eq!(stderr(&store.output(&["run", "a", "--", "true"])), "");
 }
 
-/// Returns three servers, and a store whose URL names them all.
-fn ensemble(disk: Option<&SlowDisk>) -> (Vec<ZooKeeperServer>, TestStore) {
-    let peers = [(); 3].map(|()| ZooKeeperPeer { quorum: Peer::free(), election: Peer::free() });
+/// Returns the servers, and a store whose URL names them all.
+fn ensemble(size: usize, disk: Option<&SlowDisk>) -> (Vec<ZooKeeperServer>, TestStore) {
+    let peers: Vec<_> = (0..size).map(|_| ZooKeeperPeer { quorum: Peer::free(), election: Peer::free() }).collect();
     let servers = with_stock_settings(|| ZooKeeperServer::start_ensemble_on(&peers, disk));
     let hosts: Vec<_> = servers.iter().map(ZooKeeperServer::address).collect();
     (servers, TestStore { url: format!("zk://{}", hosts.join(",")), ..TestStore::local() })
 }
 
-fn pause_follower(servers: &[ZooKeeperServer]) {
-    servers.iter().find(|server| server.four_letter_command("srvr").contains("Mode: follower")).unwrap().pause();
+/// Pauses the largest minority.
+fn pause_followers(servers: &[ZooKeeperServer]) {
+    let followers = servers.iter().filter(|server| server.four_letter_command("srvr").contains("Mode: follower"));
+    assert_eq!(followers.take(servers.len() / 2).inspect(|server| server.pause()).count(), servers.len() / 2);
 }
 
 /// Starts commands that hold a lock each until their input is closed.
@@ -95,7 +97,7 @@ fn run_commands_for_a_ttl(store: &TestStore, options: &[&str]) {
 #[ignore = "full: waits for more than a TTL"]
 fn slow_disks_cost_no_command_and_no_lock() {
     let disk = SlowDisk::new();
-    let (_servers, store) = ensemble(Some(&disk));
+    let (_servers, store) = ensemble(3, Some(&disk));
     let holders = holders(&store, "held", 3);
     disk.set(Duration::from_millis(1_500));
     run_commands_for_a_ttl(&store, &[]);
@@ -105,10 +107,10 @@ fn slow_disks_cost_no_command_and_no_lock() {
 #[test]
 #[ignore = "full: waits for more than a TTL"]
 fn hung_follower_costs_no_command_and_no_lock() {
-    let (servers, store) = ensemble(None);
+    let (servers, store) = ensemble(3, None);
     let staying = holders(&store, "stays", 12);
     let leaving = holders(&store, "leaves", 12);
-    pause_follower(&servers);
+    pause_followers(&servers);
     let begun = Instant::now();
     expect_clean_end(leaving);
     println!("the last holder had released its lock after {:.1?}", begun.elapsed());
@@ -116,18 +118,33 @@ fn hung_follower_costs_no_command_and_no_lock() {
     expect_clean_end(staying);
 }
 
+#[test]
+#[ignore = "full: starts five servers"]
+fn new_commands_run_while_two_of_five_servers_are_silent() {
+    let (servers, store) = ensemble(5, None);
+    pause_followers(&servers);
+    for group in 0..4 {
+        let start = |number| {
+            let options = ["--try", "--history"][number % 2];
+            let mut command = store.dlock(&["run", options, &format!("free-{group}-{number}"), "--", "true"]);
+            command.stderr(Stdio::piped()).spawn().unwrap()
+        };
+        expect_clean_end((0..10).map(start).collect());
+    }
+}
+
 /// A ninth of the clients use the follower, and then try it once more, which takes longer than `op_timeout`.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full: starts an ensemble, and waits for a follower twice"]
 async fn call_that_waits_outlasts_a_hung_follower() {
-    let (servers, store) = ensemble(None);
+    let (servers, store) = ensemble(3, None);
     let mut clients = Vec::new();
     for _ in 0..36 {
         let locks = dlocks::connect(&store.url).await.unwrap();
         locks.lock("first").run(async |_| {}).await.unwrap();
         clients.push(locks);
     }
-    pause_follower(&servers);
+    pause_followers(&servers);
     let begun = Instant::now();
     let acquire = async |(number, locks): (usize, &dlocks::Locks)| {
         let guard = locks.lock(format!("k{number}")).acquire().await.unwrap_or_else(|error| panic!("{error}"));

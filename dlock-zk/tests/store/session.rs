@@ -108,6 +108,73 @@ async fn jobs_run_again_soon_after_the_server_has_lost_its_data() {
     locks.close().await.unwrap();
 }
 
+/// By default, the log that a backup copies has 64 MB.
+const SMALL_LOG: &str = "-Dzookeeper.preAllocSize=64";
+
+/// Moves the server on by this many transactions.
+async fn write(server: &ZooKeeperServer, count: usize) {
+    let raw = raw(server).await;
+    try_join_all((0..count).map(|_| raw.set_data("/dlock", b"", None))).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_notices_a_restore_whether_or_not_the_server_takes_its_session_back() {
+    // The server takes a session back once it has caught up with the transactions that the session has seen.
+    for (writes, cause) in [(0, LostCause::SessionEnded), (400, LostCause::Revoked)] {
+        let mut server = ZooKeeperServer::start_with(SMALL_LOG);
+        let relay = Relay::to(server.port());
+        let locks = connect(&format!("{}?ttl=40s&{PATIENT}", relay.url(&server.url()))).await;
+        let _kept = locks.lock("kept").acquire().await.unwrap();
+        server.back_up();
+        write(&server, 200).await;
+        let guard = locks.lock("k").acquire().await.unwrap();
+        relay.lead_to(free_port());
+        tokio::task::block_in_place(|| server.restore_backup());
+        write(&server, writes).await;
+        let second = client(&server).await.lock("k").try_acquire().await.unwrap().expect("the backup lacks the lock");
+        relay.lead_to(server.port());
+        assert_eq!(tokio::time::timeout(2 * LIMIT, guard.lost()).await, Ok(cause), "[delay] {writes} writes");
+        second.release().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn error_of_a_session_that_a_restored_server_refuses_names_the_restore() {
+    let mut server = ZooKeeperServer::start_with(SMALL_LOG);
+    let locks = connect(&format!("{}?ttl=40s&op_timeout=3s", server.url())).await;
+    let _guard = locks.lock("before").wait_at_most(LIMIT).acquire().await.unwrap();
+    server.back_up();
+    write(&server, 500).await;
+    locks.inspect("before").await.unwrap();
+    tokio::task::block_in_place(|| server.restore_backup());
+    // On a busy machine, the first calls fail before the client has reached the server.
+    eventually("the error names the restore", async || {
+        let error = locks.lock("k").try_acquire().await.expect_err("[delay] the session is refused");
+        println!("{error}");
+        error.is_retryable() && error.to_string().contains("restore") && !error.to_string().contains("op_timeout")
+    })
+    .await;
+}
+
+/// A listener that accepts no connection is as silent as a machine that is gone. In a tenth of the connections to five
+/// hosts, the driver tries both silent ones first.
+#[tokio::test(flavor = "multi_thread")]
+async fn new_clients_get_their_locks_while_a_minority_of_the_hosts_is_silent() {
+    let server = ZooKeeperServer::start();
+    let silent = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let silent = silent.each_ref().map(|listener| listener.local_addr().unwrap().to_string());
+    let lock_once = async |number: usize, minority: usize| {
+        let hosts = [&silent[..minority], &vec![server.address(); minority + 1]].concat().join(",");
+        let locks = dlock_core::Registry::new().with(dlock_zk::driver()).connect(&format!("zk://{hosts}")).await?;
+        let job = locks.job(format!("k{number}")).once_for("1");
+        let _ran = job.run(async |_| Ok::<_, dlock_core::Error>(())).await?;
+        assert!(locks.lock(format!("l{number}")).try_acquire().await?.is_some());
+        locks.close().await
+    };
+    let clients = (0..40).map(|number| lock_once(number, if number < 30 { 2 } else { 1 }));
+    try_join_all(clients).await.expect("[delay] each client gets its locks");
+}
+
 #[tokio::test]
 async fn holder_notices_at_once_that_its_node_was_deleted() {
     let server = ZooKeeperServer::start();
