@@ -56,6 +56,11 @@ pub(crate) fn is_too_many_operations(error: &EtcdError) -> bool {
     says(error, "too many operations")
 }
 
+/// Whether the server has refused a request before running it, because the request breaks one of etcd's rules.
+pub(crate) fn is_invalid(error: &EtcdError) -> bool {
+    matches!(error, EtcdError::GRpcStatus(status) if i32::from(status.code()) == code::INVALID_ARGUMENT)
+}
+
 /// Whether another member might have answered the request.
 pub(crate) fn may_be_of_one_member(error: &EtcdError) -> bool {
     classify(error).0 == ErrorKind::Unavailable && !is_lease_gone(error) && !is_token_refused(error) && !is_full(error)

@@ -31,6 +31,16 @@
 //!
 //! `Client` and `Txn` come from `etcd-client` 0.21. The lock itself may be in another store, such as Redis.
 //!
+//! # Limits
+//!
+//! - **A transaction has at most 124 conditions, and as many operations in each branch.** The fence needs four of the
+//!   128 that the server's `--max-txn-ops` allows by default.
+//! - **The fence does not log in again.** If the server needs a password, give your client
+//!   `ConnectOptions::with_auto_token_refresh`.
+//! - **After a restore of the etcd that has the locks**, tokens fall with its revisions. A fence in another store or
+//!   cluster then refuses new holders too, and acquiring again does not help. Restore with `--bump-revision` and
+//!   `--mark-compacted`, or give all clients a `token_offset` that is larger than every stored token.
+//!
 //! # Compared with Go's `IsOwner`
 //!
 //! `IsOwner` tests whether the holder's key still exists. That is not enough here, because the tasks of one client pass
@@ -52,7 +62,7 @@
 //!
 //! Keep the fence's keys for as long as you keep the data. Without them, the fence admits every token.
 
-use crate::error::{classify, is_full};
+use crate::error::{classify, is_full, is_invalid, is_lease_gone, is_token_refused, is_too_many_operations};
 use dlock_core::fence::StaleToken;
 use dlock_core::{Effect, Error, ErrorKind, FencingToken, Held, Result};
 use etcd_client::{Client, Compare, CompareOp, KeyValue, KvClient, Txn, TxnOp, TxnOpResponse, TxnResponse};
@@ -79,8 +89,10 @@ impl Fence {
     /// `key` is a key of the fence's own, outside the ranges that you read or delete. Use it with only one lock. The
     /// user needs the permission to read and write the keys that begin with it.
     ///
-    /// The response is that of `txn`, so `succeeded` refers to its own conditions. Holders of
-    /// a shared lock or a permit are refused only after a later exclusive holder.
+    /// The response is that of `txn`, so `succeeded` refers to its own conditions. Its header has the transaction's
+    /// revision, so a watch from the next revision sees exactly the later changes.
+    ///
+    /// Holders of a shared lock or a permit are refused only after a later exclusive holder.
     ///
     /// # Cancel safety
     /// If the future is dropped, the server may still run the transaction, but never after a later holder's.
@@ -89,6 +101,10 @@ impl Fence {
     /// - [`LeaseLost`](ErrorKind::LeaseLost): `held` is no longer valid, or a later holder has used the fence. In the
     ///   second case, the source is a [`StaleToken`]. Nothing was changed.
     /// - [`Corrupt`](ErrorKind::Corrupt): `key` contains something else than a token. Nothing was changed.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig): `txn` is [too long](self#limits), or invalid in another way, or
+    ///   it names an etcd lease that has ended. Nothing was changed.
+    /// - [`Unauthorized`](ErrorKind::Unauthorized): the user lacks a permission, or the client's login has expired.
+    ///   Nothing was changed.
     /// - After any other error, [`Error::effect`] tells whether the transaction may have run. The call never repeats
     ///   it.
     pub async fn run(&self, key: &str, held: &Held, txn: Txn) -> Result<TxnResponse> {
@@ -170,10 +186,15 @@ impl Claim {
 
     /// Finds the response to the caller's transaction in the response to [`guard`](Self::guard).
     fn outcome(self, key: &str, mut response: TxnResponse) -> Result<TxnResponse> {
+        // etcd fills only the outermost header.
+        let header = response.0.header.take();
         loop {
             let mut parts = response.op_responses();
             match (parts.pop(), parts.is_empty()) {
-                (Some(TxnOpResponse::Txn(own)), false) => return Ok(own),
+                (Some(TxnOpResponse::Txn(mut own)), false) => {
+                    own.0.header = header;
+                    return Ok(own);
+                }
                 (Some(TxnOpResponse::Txn(inner)), true) => response = inner,
                 (Some(TxnOpResponse::Get(found)), true) => return Err(self.refusal(key, found.kvs().first())),
                 _ => {
@@ -215,10 +236,26 @@ fn token_in(value: &[u8]) -> Option<FencingToken> {
 /// The messages of the store's own requests advise on dlock's URL, which the caller's client does not use.
 fn failed(error: etcd_client::Error) -> Error {
     let (kind, effect) = classify(&error);
-    let message = match kind {
-        ErrorKind::Unauthorized => "the server refused the user; it must read and write the data and the fence's keys",
-        _ if is_full(&error) => "the etcd database is full; compact it, defragment it and run `etcdctl alarm disarm`",
-        _ => "the fenced transaction failed",
+    let with_message = |message: &'static str| Error::new(kind, message).with_effect(effect);
+    let converted = match kind {
+        _ if is_token_refused(&error) => Error::new(
+            ErrorKind::Unauthorized,
+            "the login of the fence's client has expired; call its refresh_token, or connect with_auto_token_refresh",
+        ),
+        ErrorKind::Unauthorized => {
+            with_message("the server refused the user; it must read and write the data and the fence's keys")
+        }
+        _ if is_too_many_operations(&error) => Error::invalid_config(
+            "the transaction has too many operations; use at most 124, or four less than the server's --max-txn-ops",
+        ),
+        _ if is_invalid(&error) => Error::invalid_config("the server refused the transaction as invalid; correct it"),
+        _ if is_lease_gone(&error) => {
+            Error::invalid_config("the transaction puts a key with an etcd lease that has ended; grant a new lease")
+        }
+        _ if is_full(&error) => {
+            with_message("the etcd database is full; compact it, defragment it and run `etcdctl alarm disarm`")
+        }
+        _ => with_message("the fenced transaction failed"),
     };
-    Error::new(kind, message).with_effect(effect).with_source(error)
+    converted.with_source(error)
 }

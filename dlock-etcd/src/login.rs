@@ -32,6 +32,8 @@ pub(crate) struct User {
     password: String,
     /// `false` while the server has logins turned off.
     has_token: AtomicBool,
+    /// Whether the server has refused the last login.
+    is_refused: AtomicBool,
     /// How many logins have succeeded.
     logins: AtomicU64,
     /// A login costs the server about 100 ms of CPU, so requests that fail together share one.
@@ -52,6 +54,10 @@ impl User {
         self.has_token.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn is_refused(&self) -> bool {
+        self.is_refused.load(Ordering::Relaxed)
+    }
+
     /// Gives the client and its clones a new token. If the server needs no login, they go on without one. So a URL can get its
     /// password before logins are turned on.
     pub(crate) async fn log_in(self: &Arc<Self>, client: &Client, answer_by: Moment) -> Result<()> {
@@ -63,11 +69,12 @@ impl User {
                 Err(error) if are_logins_off(&error) => client.update_user(None).await.map(|()| false),
                 answer => answer.map(|()| true),
             };
-            let has_token = has_token.map_err(|error| from_etcd(error).with_effect(Effect::NotApplied))?;
-            if let Some(this) = this.upgrade() {
-                this.has_token.store(has_token, Ordering::Relaxed);
-                this.logins.fetch_add(1, Ordering::Release);
-            }
+            let has_token = has_token.map_err(|error| from_etcd(error).with_effect(Effect::NotApplied));
+            let Some(this) = this.upgrade() else { return has_token.map(drop) };
+            let is_refused = has_token.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unauthorized);
+            this.is_refused.store(is_refused, Ordering::Relaxed);
+            this.has_token.store(has_token?, Ordering::Relaxed);
+            this.logins.fetch_add(1, Ordering::Release);
             Ok(())
         };
         let in_time = async move {

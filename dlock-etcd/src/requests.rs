@@ -58,6 +58,7 @@ impl Requests {
     {
         let ClientHandle { client, user, .. } = self.connection.current();
         let Some(user) = user else { return request(client).await };
+        let sent = Clock::system().now();
         let logins = user.logins();
         let had_token = user.has_token();
         let needs_login =
@@ -68,6 +69,10 @@ impl Requests {
         };
         // A server that many clients log in to after its restart is slow. A new connection would only cost it another login.
         self.connection.record_answer();
+        // Another refused login would only delay the new password, if the file has one by now.
+        if user.is_refused() && self.connection.reload(sent) {
+            return Err(refusal);
+        }
         if user.logins() == logins
             && let Err(error) = Box::pin(user.log_in(&client, Clock::system().now() + self.op_timeout)).await
         {

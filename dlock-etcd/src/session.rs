@@ -3,9 +3,11 @@
 use crate::error::{LEASE_GONE, from_etcd, is_lease_gone};
 use dlock_core::{Cancel, Result};
 use etcd_client::{Client, Error as EtcdError, LeaseKeepAliveStream, LeaseKeeper};
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::atomic::AtomicI64;
 use std::time::Duration;
+use tokio::sync::watch;
 
 type KeepAlives = (LeaseKeeper, LeaseKeepAliveStream);
 
@@ -22,6 +24,8 @@ pub struct EtcdSession {
     /// The latest revision of the session's marker key, or zero if the key does not exist. Each cancelled acquisition rewrites this
     /// key. The server refuses late requests that contain an older revision (rule R3).
     pub(crate) mark: AtomicI64,
+    /// The keys that the lease had at the last clean-up, which comes once per TTL.
+    pub(crate) listed: watch::Sender<HashSet<Vec<u8>>>,
 }
 
 impl EtcdSession {
@@ -44,6 +48,20 @@ impl EtcdSession {
             return (reply.ttl() > 0).then_some((keeper, replies)).ok_or_else(gone);
         }
         client.lease_keep_alive(self.lease).await
+    }
+
+    /// Resolves when a later list of the lease's keys lacks this one. Behind `etcd grpc-proxy`, nothing else shows that
+    /// the servers were restored, because the proxy resumes its watches in silence.
+    pub(crate) fn unlisted(&self, key: String) -> impl Future<Output = ()> + use<> {
+        let mut listed = self.listed.subscribe();
+        async move {
+            while listed.changed().await.is_ok() {
+                if !listed.borrow_and_update().contains(key.as_bytes()) {
+                    return;
+                }
+            }
+            std::future::pending().await
+        }
     }
 
     /// Marks the session as ended if a request failed because the lease is gone.

@@ -32,6 +32,15 @@ fn enable_users(server: &EtcdServer) {
     }
 }
 
+/// Also ends the logins of the user `app`.
+fn change_password(server: &EtcdServer, password: &str) {
+    let mut command = server.etcdctl();
+    command.args(["--user", "root:hunter1", "user", "passwd", "--interactive=false", "app"]);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    writeln!(child.stdin.take().unwrap(), "{password}").unwrap();
+    assert!(child.wait().unwrap().success());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn server_needs_a_certificate_of_the_given_authority() {
     let server = EtcdServer::start_with(&EtcdOptions { tls: true, ..EtcdOptions::default() });
@@ -228,20 +237,50 @@ async fn replaced_password_file_is_read_again() {
     let url = format!("{}?user=app&password_file={}", server.url(), file.path().display());
     let locks = connect(&url).await.unwrap();
     let guard = locks.lock("k").acquire().await.unwrap();
-    let change_password = |password: &str| {
-        let mut command = server.etcdctl();
-        command.args(["--user", "root:hunter1", "user", "passwd", "--interactive=false", "app"]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-        writeln!(child.stdin.take().unwrap(), "{password}").unwrap();
-        assert!(child.wait().unwrap().success());
-    };
-    change_password("hunter3");
+    change_password(&server, "hunter3");
     std::fs::write(file.path(), "hunter3\n").unwrap();
     locks.lock("other").acquire().await.unwrap().release().await.unwrap();
     guard.release().await.unwrap();
-    change_password("hunter4");
+    change_password(&server, "hunter4");
     std::fs::write(file.path(), "wrong\n").unwrap();
     assert_eq!(locks.lock("k").acquire().await.unwrap_err().kind(), ErrorKind::Unauthorized);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_password_is_not_tried_again_once_the_file_has_a_new_one() {
+    let server = EtcdServer::start();
+    enable_users(&server);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "hunter2").unwrap();
+    let url = format!("{}?user=app&password_file={}&{PATIENT}", server.url(), file.path().display());
+    let locks = connect(&url).await.unwrap();
+    change_password(&server, "hunter3");
+    assert_eq!(locks.inspect("k").await.unwrap_err().kind(), ErrorKind::Unauthorized);
+    let logins = server.messages(Some("Authenticate"));
+    std::fs::write(file.path(), "hunter3").unwrap();
+    dlock_session_tests::eventually("the client has logged in", async || locks.inspect("k").await.is_ok()).await;
+    assert_eq!(server.messages(Some("Authenticate")), logins + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fence_tells_an_expired_login_from_a_missing_permission() {
+    for jwt in [false, true] {
+        let server = EtcdServer::start_with(&EtcdOptions { jwt, ..EtcdOptions::default() });
+        enable_users(&server);
+        let login = etcd_client::ConnectOptions::new().with_user("app", "hunter2");
+        let etcd = etcd_client::Client::connect([server.address()], Some(login)).await.unwrap();
+        let fence = dlock_etcd::fence::Fence::new(etcd.clone());
+        let run = async |key| fence.run_with_token(key, dlock_core::FencingToken(1), etcd_client::Txn::new()).await;
+        let refused = async |key, words| {
+            let error = run(key).await.unwrap_err();
+            assert!(error.kind() == ErrorKind::Unauthorized && error.to_string().contains(words), "{error:?}");
+        };
+        refused("elsewhere", "must read and write").await;
+        change_password(&server, "hunter2");
+        refused("dlock/fence", "has expired").await;
+        etcd.refresh_token().await.unwrap();
+        run("dlock/fence").await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -162,3 +162,22 @@ async fn client_that_waits_for_many_locks_leaves_connections_for_others() {
             .unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_notices_that_a_restore_has_undone_its_grant_or_its_adoption() {
+    let server = ConsulServer::start();
+    let locks = dlock_core::Registry::new().with(dlock_consul::driver());
+    let locks = locks.connect(&(server.url() + "&ttl=15s")).await.unwrap();
+    let kept = locks.lock("kept").acquire().await.unwrap();
+    let ticket = locks.lock("ticket").acquire().await.unwrap().into_ticket(20 * LIMIT).await.unwrap();
+    tokio::task::block_in_place(|| server.back_up());
+    let guards = [locks.lock("k").acquire().await.unwrap(), locks.adopt(&ticket).await.unwrap()];
+    tokio::task::block_in_place(|| server.restore());
+    let other = client(&server).await;
+    let second = other.lock("k").try_acquire().await.unwrap().expect("the snapshot lacks the lock");
+    for guard in guards {
+        assert_eq!(tokio::time::timeout(LIMIT, guard.lost()).await, Ok(LostCause::Revoked), "{}", guard.key());
+    }
+    kept.release().await.unwrap();
+    second.release().await.unwrap();
+}

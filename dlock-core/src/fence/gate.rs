@@ -150,7 +150,8 @@ impl std::error::Error for StaleToken {}
 /// Converts a [`StaleToken`] to an [`ErrorKind::LeaseLost`] error.
 impl From<StaleToken> for Error {
     fn from(stale: StaleToken) -> Self {
-        let message = "a later holder has already used this resource; change nothing, and acquire the lock again";
+        let message = "a later holder has already used this resource; change nothing, and acquire the lock again; if \
+                       new holders are refused too, the lock's store was restored, so set token_offset in its URL";
         Error::new(ErrorKind::LeaseLost, message).with_source(stale)
     }
 }

@@ -81,7 +81,7 @@ impl<S: SessionStore> HeldEntry<S> {
         let mut pauses = backoff();
         while self.release.is_held() {
             match self.watch_once(&queue).await {
-                Ok(latest) if latest.position(own).is_none() => return,
+                Ok(latest) if !latest.still_has(own) => return,
                 Ok(_) => pauses = backoff(),
                 Err(error) => {
                     tracing::debug!(key = %key, error = %error.chain(), "could not watch a held lock; trying again");
@@ -97,7 +97,7 @@ impl<S: SessionStore> HeldEntry<S> {
         let answer_by = || session.clock.now() + session.op_timeout;
         let watch = session.store.watch(&session.handle, &self.key, queue, &queue.entries);
         match session.call(answer_by(), watch).await? {
-            (_, Some(latest)) if latest.position(&self.own).is_none() => return Ok(latest),
+            (_, Some(latest)) if !latest.still_has(&self.own) => return Ok(latest),
             (changed, _) => changed.await,
         }
         if !self.release.is_held() {
@@ -156,7 +156,7 @@ impl<S: SessionStore> Lease for SessionLease<S> {
         match queue {
             _ if !release.is_held() => return Err(Error::lost(LostCause::Released)),
             Err(error) if now < deadline.at() => return Err(error),
-            Ok(Some(queue)) if queue.position(own).is_none() => deadline.mark_gone(now),
+            Ok(Some(queue)) if !queue.still_has(own) => deadline.mark_gone(now),
             _ => {}
         }
         if now < deadline.at() { Ok(()) } else { Err(deadline.error()) }

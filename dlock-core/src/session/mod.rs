@@ -142,7 +142,8 @@ pub trait SessionStore: fmt::Debug + Send + Sync + Sized + 'static {
     /// - If one of the entries is already gone, return the current queue or a future that resolves immediately.
     /// - The watch must not miss a deletion that happens while it is being set up.
     /// - For a held lock, `queue` contains only the watched entry, and `queue.revision` is the revision that created it. The store may
-    ///   have discarded its history since then. The watch must work anyway.
+    ///   have discarded its history since then. The watch must work anyway. The store may also have been restored
+    ///   from a backup without the entry, and have reached any revision since.
     /// - The future must also resolve if the watch loses its connection.
     /// - The future should also resolve when an entry is [moved](Self::move_entry). Otherwise, a waiter may see the end of a finished
     ///   job 30 s late.

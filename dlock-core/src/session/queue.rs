@@ -149,6 +149,20 @@ impl Queue {
         self.entries.iter().position(is_same)
     }
 
+    /// Whether the queue still has a holder's entry. A restored store may have the entry from before the holder has
+    /// adopted it, so that another client can adopt it too (rule V5).
+    pub(super) fn still_has(&self, own: &QueueEntry) -> bool {
+        let Some(index) = self.position(own) else { return false };
+        let stored = &self.entries[index];
+        match (own.moved(), stored.moved()) {
+            // The holder parks its entry with its own token, and each later adoption raises that token.
+            (Some(adoption), Some(last)) if last.token == adoption.token => last.parked || last.by == adoption.by,
+            (Some(adoption), Some(last)) => last.token > adoption.token,
+            (Some(_), None) => stored.metadata.is_none(),
+            (None, _) => true,
+        }
+    }
+
     /// Whether an entry holds the lock. `None` if the entry is gone.
     pub fn standing_of(&self, entry: &QueueEntry) -> Option<Standing> {
         self.position(entry).map(|index| Standing::with_smallest_limit(&self.modes(), index))

@@ -239,10 +239,9 @@ impl SessionStore for EtcdStore {
         let gone = Cancel::new();
         let stream = tokio::sync::Mutex::default();
         let mark = AtomicI64::new(0);
-        Ok((
-            EtcdSession { stream_used: Clock::system().now().into(), lease: granted.id(), ttl, gone, stream, mark },
-            ttl,
-        ))
+        let stream_used = Clock::system().now().into();
+        let listed = tokio::sync::watch::Sender::default();
+        Ok((EtcdSession { lease: granted.id(), ttl, gone, stream, stream_used, mark, listed }, ttl))
     }
 
     async fn keep_alive(&self, session: &EtcdSession) -> Result<()> {
@@ -279,8 +278,9 @@ impl SessionStore for EtcdStore {
     }
 
     async fn entries(&self, session: &EtcdSession) -> Result<Vec<QueueEntry>> {
-        let answer = self.time_to_live(session.lease, true).await?;
-        let keys = answer.as_ref().map_or(&[][..], LeaseTimeToLiveResponse::keys);
+        let Some(answer) = self.time_to_live(session.lease, true).await? else { return Ok(Vec::new()) };
+        let keys = answer.keys();
+        session.listed.send_replace(keys.iter().cloned().collect());
         let mark = self.names.mark(&session.name());
         Ok(keys.iter().filter(|key| key.as_slice() != mark.as_bytes()).map(|key| self.entry(key)).collect())
     }
@@ -304,24 +304,25 @@ impl SessionStore for EtcdStore {
 
     async fn watch(
         &self,
-        _: &EtcdSession,
+        session: &EtcdSession,
         key: &LockKey,
         queue: &Queue,
         entries: &[QueueEntry],
     ) -> Result<(BoxFuture<'static, ()>, Option<Queue>)> {
         let names: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
-        // The server may report a deletion 100 ms late. That delay would slow down a hand-over, so waiters also poll.
         // If the caller holds the lock, `queue` contains only the watched entry.
-        let is_waiter = queue.entries.len() > entries.len();
-        let poll = is_waiter.then(|| self.watches.poll_early(&names, Clock::system()).boxed());
-        let (began, changed) = self.watches.watch(names).await?;
-        let changed = match poll {
-            Some(poll) => select(changed, poll).map(drop).boxed(),
-            None => changed.map(drop).boxed(),
+        let is_holder = queue.entries.len() == entries.len();
+        let missed = match entries {
+            [own] if is_holder => session.unlisted(own.name.clone()).boxed(),
+            // The server may report a deletion 100 ms late. That would slow down a hand-over, so waiters also poll.
+            _ => self.watches.poll_early(&names, Clock::system()).boxed(),
         };
-        // If an entry could have been deleted before the watch began, read the queue again.
-        let latest = if began > queue.revision { Some(self.read(key).await?.queue) } else { None };
-        Ok((changed, latest))
+        let (began, changed) = self.watches.watch(names).await?;
+        // An entry may have gone before the watch began. A lower revision comes from a restored store, but also from a
+        // member that lags, so only a read tells. A holder always reads, because a restored store repeats revisions.
+        let must_read = is_holder || began != queue.revision;
+        let latest = if must_read { Some(self.read(key).await?.queue) } else { None };
+        Ok((select(changed, missed).map(drop).boxed(), latest))
     }
 
     fn can_watch_hand_over(&self) -> bool {

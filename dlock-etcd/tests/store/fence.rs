@@ -7,7 +7,7 @@ use dlock_core::{Effect, Error, ErrorKind, FencingToken, Locks};
 use dlock_etcd::EtcdBackend;
 use dlock_etcd::fence::Fence;
 use dlock_fixtures::EtcdServer;
-use etcd_client::{Client, Compare, CompareOp, Txn, TxnOp, TxnOpResponse, TxnResponse};
+use etcd_client::{Client, Compare, CompareOp, PutOptions, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchOptions};
 use std::error::Error as _;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -191,4 +191,72 @@ async fn key_with_other_data_is_reported_and_kept() {
     let error = fence.run_with_token("", FencingToken(7), write("any")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidConfig);
     assert!(server.keys(DATA).is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watch_from_the_revision_after_a_response_sees_only_later_changes() {
+    let server = EtcdServer::start();
+    let mut etcd = Client::connect([server.address()], None).await.unwrap();
+    let fence = Fence::new(etcd.clone());
+    let locks = client(&server).await;
+    for lock in [locks.lock("account"), locks.lock("account").shared()] {
+        etcd.put(DATA, "history", None).await.unwrap();
+        let guard = lock.acquire().await.unwrap();
+        // The first read stores the token, and the second one writes nothing.
+        for txn in [read(), read(), write("own")] {
+            let revision = fence.run(FENCE, &guard, txn).await.unwrap().header().unwrap().revision();
+            let later = etcd.put(DATA, "later", None).await.unwrap().header().unwrap().revision();
+            assert_eq!(later, revision + 1);
+            let from = WatchOptions::new().with_start_revision(revision + 1);
+            let mut changes = etcd.watch(DATA, Some(from)).await.unwrap();
+            assert!(changes.message().await.unwrap().unwrap().created());
+            let first = changes.message().await.unwrap().unwrap();
+            assert_eq!(first.events()[0].kv().unwrap().mod_revision(), later);
+        }
+        guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_transaction_is_named_and_has_no_effect() {
+    let server = EtcdServer::start();
+    let mut etcd = Client::connect([server.address()], None).await.unwrap();
+    let fence = Fence::new(etcd.clone());
+    let lease = etcd.lease_grant(600, None).await.unwrap().id();
+    etcd.lease_revoke(lease).await.unwrap();
+    let puts = |count| Txn::new().and_then(Vec::from_iter((0..count).map(|n| TxnOp::put(format!("k{n}"), "", None))));
+    for (txn, words) in [
+        (puts(125), "at most 124"),
+        (Txn::new().and_then([TxnOp::put(DATA, "", Some(PutOptions::new().with_lease(lease)))]), "grant a new lease"),
+        (Txn::new().and_then([TxnOp::put(DATA, "1", None), TxnOp::put(DATA, "2", None)]), "duplicate key"),
+    ] {
+        let error = fence.run_with_token(FENCE, FencingToken(1), txn).await.unwrap_err();
+        assert_eq!((error.kind(), error.effect()), (ErrorKind::InvalidConfig, Effect::NotApplied), "{error:?}");
+        assert!(error.chain().contains(words), "{error:?}");
+    }
+    assert!(server.keys("").is_empty());
+    fence.run_with_token(FENCE, FencingToken(1), puts(124)).await.unwrap();
+    assert_eq!(server.keys("k").len(), 124);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fence_names_the_cure_for_a_restore_of_the_store_with_the_locks() {
+    let mut server = EtcdServer::start();
+    let data = EtcdServer::start();
+    let fence = fence_at(&data.url()).await;
+    let write_with = async |url: &str| {
+        let locks = dlock_core::Registry::new().with(dlock_etcd::driver()).connect(url).await.unwrap();
+        let guard = locks.lock("account").acquire().await.unwrap();
+        let written = fence.run(FENCE, &guard, write("any")).await;
+        locks.close().await.unwrap();
+        written
+    };
+    server.back_up();
+    for _ in 0..2 {
+        write_with(&server.url()).await.unwrap();
+    }
+    tokio::task::block_in_place(|| server.restore());
+    let refused = write_with(&server.url()).await;
+    assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("token_offset")), "{refused:?}");
+    write_with(&format!("{}?token_offset={}", server.url(), stale(refused).highest.0 + 1)).await.unwrap();
 }

@@ -4,7 +4,7 @@
 use crate::support::{backend, client, eventually};
 use dlock_core::{Attempt, Clock, ErrorKind, LockBackend, LockKey, Locks, LostCause, Request};
 use dlock_etcd::EtcdBackend;
-use dlock_fixtures::{EtcdServer, Peer};
+use dlock_fixtures::{Disturbance, EtcdServer, PATIENT, Peer, Relay, with_stock_settings};
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(30);
@@ -109,6 +109,102 @@ async fn waiter_gets_the_lock_after_the_server_lost_its_data() {
     let one = client(&server).await;
     let two = client(&server).await;
     dlock_session_tests::waiter_gets_the_lock_after_data_loss(&one, &two, || server.wipe()).await;
+}
+
+/// With this TTL, only the watch can tell a holder of its loss within [`LIMIT`].
+const LONG: Duration = Duration::from_secs(600);
+
+async fn connect(url: &str, ttl: Duration) -> Locks {
+    let url = format!("{url}?ttl={}s&{PATIENT}", ttl.as_secs());
+    dlock_core::Registry::new().with(dlock_etcd::driver()).connect(&url).await.unwrap()
+}
+
+fn disconnect(relay: &Relay) {
+    relay.disturb(Disturbance { disconnected: true, ..Disturbance::default() });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_notices_a_restore_whatever_revision_the_store_has_by_then() {
+    let mut server = EtcdServer::start();
+    // The holder comes back to a lower revision than that of its entry, to the same one, and to a higher one.
+    for writes in 0..3 {
+        let relay = Relay::to(server.port());
+        let locks = connect(&relay.url(&server.url()), LONG).await;
+        let kept = locks.lock("kept").acquire().await.unwrap();
+        server.back_up();
+        let guard = locks.lock("k").acquire().await.unwrap();
+        eventually("both locks are watched", async || server.watches() >= 2).await;
+        disconnect(&relay);
+        tokio::task::block_in_place(|| server.restore());
+        let other = client(&server).await;
+        let mut others = Vec::new();
+        for key in ["k", "l"].into_iter().take(writes) {
+            others.push(other.lock(key).try_acquire().await.unwrap().expect("the snapshot lacks the lock"));
+        }
+        relay.disturb(Disturbance::default());
+        assert_eq!(tokio::time::timeout(LIMIT, guard.lost()).await, Ok(LostCause::Revoked), "{writes} writes");
+        kept.release().await.unwrap();
+        other.close().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_behind_a_grpc_proxy_notices_a_restore() {
+    let mut server = EtcdServer::start();
+    let (_proxy, url) = server.start_proxy();
+    let locks = connect(&url, Duration::from_secs(10)).await;
+    locks.lock("first").run(async |_| {}).await.unwrap();
+    server.back_up();
+    let reads = server.messages(Some("Range"));
+    let guard = locks.lock("k").acquire().await.unwrap();
+    eventually("the holder has read its entry", async || server.messages(Some("Range")) > reads).await;
+    tokio::task::block_in_place(|| server.restore());
+    println!("{}", tokio::time::timeout(LIMIT, guard.lost()).await.expect("the holder notices its loss"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adopter_notices_that_a_restore_has_brought_its_ticket_back() {
+    let mut server = EtcdServer::start();
+    let locks = connect(&server.url(), LONG).await;
+    let ticket = locks.lock("k").acquire().await.unwrap().into_ticket(LONG).await.unwrap();
+    server.back_up();
+    let guard = locks.adopt(&ticket).await.unwrap();
+    tokio::task::block_in_place(|| server.restore());
+    let second = client(&server).await.adopt(&ticket).await.unwrap();
+    assert_eq!(tokio::time::timeout(LIMIT, guard.lost()).await, Ok(LostCause::Revoked));
+    second.release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full: starts a cluster with slow links"]
+async fn holder_keeps_its_lock_on_a_member_that_lags() {
+    let links = [(); 3].map(|()| dlock_fixtures::free_port()).map(|port| (port, Relay::to(port)));
+    let peers = links.each_ref().map(|(port, link)| Peer { port: *port, advertised: link.port() });
+    let cluster = with_stock_settings(|| EtcdServer::start_cluster(&peers));
+    // A follower then learns of each commit this much later than the leader's client.
+    let delay = Duration::from_millis(400);
+    links.iter().for_each(|(_, link)| link.disturb(Disturbance { delay, ..Disturbance::default() }));
+    let is_leader = |member: &EtcdServer| member.ctl(&["endpoint", "status"]).split(", ").nth(4) == Some("true");
+    eventually("a holder has watched its entry on a member that lacks it", async || {
+        let Some(leader) = cluster.iter().position(is_leader) else { return false };
+        let follower = &cluster[(leader + 1) % 3];
+        let mut raw = etcd_client::Client::connect([follower.address()], None).await.unwrap();
+        let relay = Relay::to(cluster[leader].port());
+        let locks = connect(&relay.url(&cluster[leader].url()), LONG).await;
+        let watches = follower.messages(Some("Watch"));
+        let guard = locks.lock("k").acquire().await.unwrap();
+        relay.lead_to(follower.port());
+        disconnect(&relay);
+        Clock::system().sleep(delay / 20).await;
+        relay.disturb(Disturbance::default());
+        eventually("the holder watches", async || follower.messages(Some("Watch")) > watches).await;
+        let local = etcd_client::GetOptions::new().with_prefix().with_serializable();
+        let has_lagged = raw.get("dlock/k/", Some(local)).await.unwrap().kvs().is_empty();
+        assert!(tokio::time::timeout(delay * 10, guard.lost()).await.is_err(), "the holder has lost its lock");
+        guard.release().await.unwrap();
+        has_lagged
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
