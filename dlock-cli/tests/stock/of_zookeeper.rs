@@ -124,7 +124,7 @@ fn new_commands_run_while_two_of_five_servers_are_silent() {
     let (servers, store) = ensemble(5, None);
     pause_followers(&servers);
     for group in 0..4 {
-        let start = |number| {
+        let start = |number: usize| {
             let options = ["--try", "--history"][number % 2];
             let mut command = store.dlock(&["run", options, &format!("free-{group}-{number}"), "--", "true"]);
             command.stderr(Stdio::piped()).spawn().unwrap()
