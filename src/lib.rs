@@ -154,7 +154,7 @@ pub use dlock_zk as zk;
 /// # }
 /// ```
 ///
-/// Every store accepts the parameters `ttl`, `op_timeout`, `outage`, `local_window`, `prefix` and `label`, which [`LocksBuilder`]
+/// Every store accepts the parameters `ttl`, `op_timeout`, `in_flight`, `outage`, `local_window`, `prefix` and `label`, which [`LocksBuilder`]
 /// explains. The [manual](manual::urls) lists all parameters of all stores, such as `lazy` and `own_thread`.
 ///
 /// # Cancel safety

@@ -3,12 +3,12 @@
 use super::guard::LockGuard;
 use super::options::{CheckedLock, LockOptions};
 use super::spans::WaitSpan;
-use crate::client::call::Call;
+use crate::client::claim::Claim;
 use crate::client::machine::timed_out;
 use crate::client::queue::LocalQueue;
 pub(crate) use crate::flow::retry::MAX_EXPIRED;
 use crate::flow::retry::Stake;
-use crate::{BoxFuture, Cancel, Error, ErrorKind, LockInfo, LostCause, Moment, Result};
+use crate::{BoxFuture, Cancel, Effect, Error, ErrorKind, LockInfo, LostCause, Moment, Result};
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -43,10 +43,9 @@ impl QueueOfCall {
 /// The future of [`Lock::try_acquire`](crate::Lock::try_acquire).
 #[must_use = "await it for its result"]
 pub struct TryAcquire {
-    call: Call<Option<LockGuard>>,
+    future: BoxFuture<Result<Option<LockGuard>>>,
     /// It starts only when the caller gets the guard, because a dropped call must leave nothing behind.
     at_least: Option<Duration>,
-    /// Outside `call`, which goes on in the background if the caller drops it.
     span: WaitSpan,
 }
 
@@ -54,8 +53,8 @@ impl Future for TryAcquire {
     type Output = Result<Option<LockGuard>>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { call, at_least, span } = &mut *self;
-        let polled = span.poll(|| Pin::new(call).poll(context), Option::as_ref);
+        let Self { future, at_least, span } = &mut *self;
+        let polled = span.poll(|| future.as_mut().poll(context), Option::as_ref);
         polled.map_ok(|guard| guard.inspect(|guard| guard.start_at_least(*at_least)))
     }
 }
@@ -140,9 +139,7 @@ async fn wait(lock: CheckedLock, limit: Option<Duration>) -> Result<LockGuard> {
     let queue = &lock.queue;
     let _waiting = queue.metrics().waiting();
     let acquired = if limit.is_some_and(|limit| limit.is_zero()) {
-        let cancel = Cancel::new();
-        let ends_by = queue.store.clock.now() + queue.store.settings.op_timeout;
-        let attempt = queue.store.calls.call(try_once(lock.clone(), cancel.clone(), ends_by)).with_cancel(cancel).await;
+        let attempt = try_once(&lock, queue.store.settings.op_timeout).await;
         attempt.and_then(|attempt| attempt.map_err(|info| timed_out(Some(info))))
     } else {
         wait_in_queue(&lock, limit).await
@@ -174,41 +171,60 @@ async fn wait_in_queue(lock: &CheckedLock, limit: Option<Duration>) -> Result<Lo
 }
 
 pub(super) fn try_acquire(options: &LockOptions) -> TryAcquire {
-    let store = &options.client.store;
     let at_least = options.at_least;
     let span = WaitSpan::new(options);
     let options = options.clone();
-    let cancel = Cancel::new();
-    let is_left = cancel.clone();
-    let call = store.calls.call(async move {
+    let future = Box::pin(async move {
         if !options.client.is_connected() {
             options.client.connect().await?;
         }
         let lock = options.check()?;
-        let key = lock.queue.settings.key.clone();
-        let attempt = try_once(lock, is_left, Moment::MAX).await;
-        Ok(attempt.map_err(|error| options.client.store.in_context(error, "acquire", &key))?.ok())
+        let attempt = try_once(&lock, Duration::MAX).await;
+        Ok(attempt.map_err(|error| options.client.store.in_context(error, "acquire", &lock.queue.settings.key))?.ok())
     });
-    TryAcquire { call: call.with_cancel(cancel), at_least, span }
+    TryAcquire { future, at_least, span }
 }
 
-/// If others hold the lock, returns what the store knows of them.
-async fn try_once(lock: CheckedLock, cancel: Cancel, ends_by: Moment) -> Result<Result<LockGuard, LockInfo>> {
+/// If others hold the lock, returns what the store knows of them. A lock that the caller has not received in time is
+/// released, and the call asks again (rule T4).
+async fn try_once(lock: &CheckedLock, limit: Duration) -> Result<Result<LockGuard, LockInfo>> {
+    let store = &lock.queue.store;
+    loop {
+        let asked = store.clock.now();
+        let cancel = store.closing.child();
+        let offered = store.calls.call(get_offer(lock.clone(), cancel.clone(), asked + limit)).with_cancel(cancel);
+        let mut claim = match offered.await? {
+            Ok(claim) => claim,
+            Err(info) => return Ok(Err(info)),
+        };
+        store.check_open()?;
+        if claim.start(asked, &lock.terms).is_ok() {
+            return Ok(Ok(LockGuard::new(claim)));
+        }
+        tracing::debug!(key = %lock.queue.settings.key, "the lock was released, because its future was not polled");
+        // Otherwise, the next try could find the lock held by this one. A release that fails goes on in the background.
+        let _ = claim.release().await;
+    }
+}
+
+/// Asks the store until it refuses the lock, or grants a lease that is still valid.
+async fn get_offer(lock: CheckedLock, cancel: Cancel, ends_by: Moment) -> Result<Result<Claim, LockInfo>> {
     let CheckedLock { queue, terms } = lock;
     let store = &queue.store;
-    let asked = store.clock.now();
     for _ in 0..MAX_EXPIRED {
         store.check_open()?;
-        let mut claim = match queue.try_acquire(&terms, cancel.clone(), ends_by).await? {
-            Ok(claim) => claim,
+        let tried = queue.try_acquire(&terms, cancel.clone(), ends_by).await;
+        // If the client was closed in the meantime, dropping the claim releases the lock.
+        if let Err(closed) = store.check_open() {
+            return Err(closed.with_effect(tried.err().map_or(Effect::NotApplied, |error| error.effect())));
+        }
+        match tried? {
+            Ok(claim) if claim.is_valid() => return Ok(Ok(claim)),
+            Ok(_expired) => {}
             Err(info) => {
                 queue.metrics().contended();
                 return Ok(Err(info));
             }
-        };
-        if claim.start(asked, &terms).is_ok() {
-            // If the client was closed in the meantime, dropping the claim releases the lock.
-            return store.check_open().map(|()| Ok(LockGuard::new(claim)));
         }
     }
     Err(expired_too_often())

@@ -293,8 +293,8 @@ impl Lock {
     /// ```
     ///
     /// # Cancel safety
-    /// Cancel-safe: a dropped future leaves no lock behind, and sends no further request. After the first poll, await
-    /// the future or drop it. A future that is kept but no longer polled may get the lock and block others.
+    /// Cancel-safe: a dropped future leaves no lock behind, and sends no further request. If a future is kept but
+    /// no longer polled, the client releases its lock after a second, and the next poll asks again.
     ///
     /// # Errors
     /// The same errors as [`acquire`](Lock::acquire), except `TimedOut`. A silent store fails it after one

@@ -12,6 +12,11 @@ impl Cancel {
         Self::default()
     }
 
+    /// Creates a signal that also fires with this one.
+    pub(crate) fn child(&self) -> Self {
+        Self(self.0.child_token())
+    }
+
     /// Fires the signal. A signal that has fired can't be reset.
     pub fn fire(&self) {
         self.0.cancel();

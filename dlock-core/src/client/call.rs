@@ -1,12 +1,12 @@
 //! [`Call`]: a call to the store that is completed even if its caller drops it.
 
-use super::runtime::{ClientRuntime, runtime_is_stalled};
-use crate::{BoxFuture, Cancel, Clock, Effect, Result};
+use super::assisted::Assisted;
+use super::runtime::{ClientRuntime, runtime_is_stalled, stall_clock};
+use crate::{BoxFuture, Cancel, Clock, Effect, Error, Result};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 
 /// The calls of one client.
 #[derive(Clone, Debug)]
@@ -15,13 +15,12 @@ pub(crate) struct Calls {
     /// Counts the calls in flight, which `close` waits for.
     pub(crate) tracker: TaskTracker,
     pub(crate) op_timeout: Duration,
-    /// See [`stall_clock`](super::runtime::stall_clock).
-    pub(super) stall_clock: Clock,
+    pub(super) clock: Clock,
 }
 
 impl Calls {
     pub(crate) fn call<T: Send + 'static>(&self, future: impl Future<Output = Result<T>> + Send + 'static) -> Call<T> {
-        Call { calls: self.clone(), future: Some(Box::pin(future)), token: None, stalled: None, cancel: None }
+        Call { calls: self.clone(), future: Some(Box::pin(future)), running: None, stalled: None, cancel: None }
     }
 
     /// Does nothing if the runtime has shut down.
@@ -30,7 +29,7 @@ impl Calls {
         self.runtime.spawn(async move {
             let _token = token;
             if let Err(error) = future.await {
-                tracing::debug!(error = %error.chain(), "a release or withdrawal in the background failed");
+                log_unreceived(&error);
             }
         });
     }
@@ -39,7 +38,8 @@ impl Calls {
     /// that runtime. The caller's task polls this future, so a task that was blocked together with the runtime goes on
     /// waiting.
     pub(super) fn stalled(&self, is_needed: impl Fn() -> bool + Send + 'static) -> BoxFuture<()> {
-        let Self { runtime, op_timeout, stall_clock, .. } = self.clone();
+        let Self { runtime, op_timeout, clock, .. } = self.clone();
+        let stall_clock = stall_clock(&clock);
         Box::pin(async move {
             // Decide before `op_timeout`, after which the call would blame the store.
             stall_clock.sleep(op_timeout / 2).await;
@@ -54,13 +54,18 @@ impl Calls {
     }
 }
 
-/// A future for a call to the store. The call starts when it is first polled, or when [`Call::begin`] is called. The caller polls it
-/// until it drops it; the client's runtime then finishes it.
+pub(super) fn log_unreceived(error: &Error) {
+    tracing::debug!(error = %error.chain(), "a release or withdrawal in the background failed");
+}
+
+/// A future for a call to the store. The call starts when it is first polled, or when [`Call::begin`] is called. If the
+/// caller drops it or stops polling it, the client's runtime finishes it.
 pub(crate) struct Call<T: Send + 'static> {
     calls: Calls,
+    /// `None` once the call has started.
     future: Option<BoxFuture<Result<T>>>,
-    /// Counts the call as in flight. `None` before the call starts and after it is complete.
-    token: Option<TaskTrackerToken>,
+    /// `None` before the call starts, and after the caller has its result.
+    running: Option<Assisted<T>>,
     /// See [`Calls::stalled`]. `None` until the call has to wait.
     stalled: Option<BoxFuture<()>>,
     /// Fires if the caller leaves before the end of the call.
@@ -70,8 +75,14 @@ pub(crate) struct Call<T: Send + 'static> {
 impl<T: Send + 'static> Call<T> {
     /// Starts the call now, so that it is completed even if the caller never polls it.
     pub(crate) fn begin(mut self) -> Self {
-        self.token = Some(self.calls.tracker.token());
+        self.start();
         self
+    }
+
+    fn start(&mut self) {
+        if let Some(future) = self.future.take() {
+            self.running = Some(Assisted::new(future, &self.calls));
+        }
     }
 
     pub(crate) fn with_cancel(mut self, cancel: Cancel) -> Self {
@@ -80,10 +91,10 @@ impl<T: Send + 'static> Call<T> {
     }
 
     fn finish_in_background(&mut self) {
-        if let (Some(future), Some(_token)) = (self.future.take(), self.token.take()) {
+        if let Some(running) = self.running.take() {
             self.cancel.iter().for_each(Cancel::fire);
             // If the runtime has shut down, the call's entry in the store expires after its TTL.
-            self.calls.in_background(future);
+            running.leave();
             self.calls.runtime.share_newest_task();
         }
     }
@@ -99,21 +110,20 @@ impl<T: Send + 'static> Future for Call<T> {
     type Output = Result<T>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<T>> {
-        let Self { calls, future: slot, token, stalled, .. } = &mut *self;
         // A call that has begun to wait may contain tokio timers, which panic once their runtime has shut down.
-        if stalled.is_some() || !calls.runtime.is_in_this_process() {
-            let effect = if stalled.is_some() { Effect::Unknown } else { Effect::NotApplied };
-            calls.runtime.check().map_err(|error| error.with_effect(effect))?;
+        if self.stalled.is_some() || !self.calls.runtime.is_in_this_process() {
+            let effect = if self.stalled.is_some() { Effect::Unknown } else { Effect::NotApplied };
+            self.calls.runtime.check().map_err(|error| error.with_effect(effect))?;
         }
-        // After a panic, the future must not be polled again.
-        let mut future = slot.take().expect("a call is not polled after its end");
-        token.get_or_insert_with(|| calls.tracker.token());
+        self.start();
+        let Self { calls, running, stalled, .. } = &mut *self;
         let _runtime = calls.runtime.enter();
-        if let Poll::Ready(result) = future.as_mut().poll(context) {
-            (*token, *stalled) = (None, None);
+        let call = running.take().expect("a call is not polled after its end");
+        if let Poll::Ready(result) = call.poll(context) {
+            *stalled = None;
             return Poll::Ready(result);
         }
-        *slot = Some(future);
+        *running = Some(call);
         ready!(stalled.get_or_insert_with(|| calls.stalled(|| true)).as_mut().poll(context));
         calls.runtime.check().map_err(|error| error.with_effect(Effect::Unknown))?;
         self.finish_in_background();
@@ -124,7 +134,12 @@ impl<T: Send + 'static> Future for Call<T> {
 impl<T: Send + 'static> Drop for Call<T> {
     fn drop(&mut self) {
         if !self.calls.runtime.is_in_this_process() {
-            return std::mem::forget((self.future.take(), self.token.take(), self.stalled.take(), self.cancel.take()));
+            return std::mem::forget((
+                self.future.take(),
+                self.running.take(),
+                self.stalled.take(),
+                self.cancel.take(),
+            ));
         }
         self.finish_in_background();
     }

@@ -1,11 +1,12 @@
 //! [`Claim`]: owns a task's hold, and ends it.
 
+use super::call::Call;
 use super::ending::{Ending, Parking};
 use super::hold::Hold;
 use super::queue::{LocalQueue, Terms};
 use super::store::Granted;
 use crate::types::label;
-use crate::{Deadline, LostCause, Moment, Ttl};
+use crate::{Deadline, LostCause, Moment, Release, Ttl};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio_util::sync::CancellationToken;
@@ -57,6 +58,23 @@ impl Claim {
         }
         queue.metrics().acquired(now.since(asked));
         Ok(())
+    }
+
+    /// Whether [`start`](Self::start) would succeed now.
+    pub(crate) fn is_valid(&self) -> bool {
+        self.shared.queue.store.clock.now() < self.shared.hold.valid_until()
+    }
+
+    /// Gives back a hold that could not start. Returns when its lease has left the store, even if the queue has already
+    /// begun to release it.
+    pub(crate) fn release(mut self) -> Call<Release> {
+        let (_, ending) = self.end(None);
+        let shared = self.shared.clone();
+        let release = async move {
+            let _in_flight = ending;
+            shared.queue.store.release(&shared.queue.settings.key, &shared.granted).await
+        };
+        self.shared.queue.store.calls.call(release).begin()
     }
 
     /// The deadline of the lease, for another lease that must end with it.

@@ -19,13 +19,14 @@
 //! | `claim` | owns a task's hold, and gives it back to its queue |
 //! | `ending` | releases or parks a lease whose hold is over |
 //! | `parking` | takes over, prolongs and frees parked locks |
-//! | `call`, `runtime` | where requests run |
+//! | `call`, `assisted`, `runtime` | where requests run |
 //! | `watchdog` | drops an attempt whose task has stopped polling it |
 //! | `scopes` | what the scopes of a client share |
 //! | `hold_times`, `metrics` | how long locks are usually held, and what the client reports |
 //! | `settings` | the client's settings |
 
 mod acquisition;
+mod assisted;
 pub(crate) mod call;
 pub(crate) mod claim;
 mod ending;
@@ -216,6 +217,7 @@ impl Client {
         let calls = Calls { tracker: TaskTracker::new(), ..store.calls.clone() };
         calls.call(async move {
             store.status.closed.set();
+            store.closing.fire();
             let store = &store;
             // A job keeps its lock until its outcome is recorded, and an adopter keeps the steps out until the store has answered (rules N2 and P6).
             store.before_close.close();

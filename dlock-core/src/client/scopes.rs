@@ -78,7 +78,7 @@ impl Scopes {
                     store.check_open()?;
                     store.read_by(answer_by, store.backend.inspect(&key)).await
                 };
-                let info = store.limited(Class::Standby, read).await;
+                let info = store.limited(Class::Standby, &key, read).await;
                 info.map(Seen::new).map_err(|error| store.in_context(error, "inspect", &key))
             }
         };

@@ -8,6 +8,7 @@ use std::time::Duration;
 pub(crate) struct Settings {
     pub(crate) ttl: Duration,
     pub(crate) op_timeout: Duration,
+    pub(crate) in_flight: Option<usize>,
     pub(crate) label: Arc<str>,
     pub(crate) prefix: String,
     pub(crate) outage: Option<Duration>,

@@ -1,5 +1,6 @@
 //! [`Config`]: a client's settings as read from a configuration file.
 
+use crate::api::locks::checked_in_flight;
 use crate::{LockBackend, Locks, LocksBuilder, Result, StoreUrl};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +27,8 @@ pub struct Config {
     pub ttl: Option<Duration>,
     /// See [`LocksBuilder::op_timeout`].
     pub op_timeout: Option<Duration>,
+    /// See [`LocksBuilder::in_flight`].
+    pub in_flight: Option<usize>,
     /// See [`LocksBuilder::outage`].
     pub outage: Option<Duration>,
     /// See [`LocksBuilder::wait_through_outages`].
@@ -58,6 +61,7 @@ impl Config {
             prefix: None,
             ttl: None,
             op_timeout: None,
+            in_flight: None,
             outage: None,
             wait_through_outages: None,
             local_window: None,
@@ -73,6 +77,9 @@ impl Config {
         let url = &self.url;
         self.ttl = self.ttl.or(url.duration("ttl")?);
         self.op_timeout = self.op_timeout.or(url.duration("op_timeout")?);
+        let not_a_number = |_| url.bad_param("in_flight", "write a whole number from 1 to 10000");
+        let in_flight = url.param("in_flight").map(|text| text.trim().parse().map_err(not_a_number)).transpose()?;
+        self.in_flight = self.in_flight.or(in_flight).map(checked_in_flight).transpose()?;
         self.outage = self.outage.or(url.duration("outage")?);
         self.wait_through_outages = self.wait_through_outages.or(Some(url.flag("wait_through_outages")?));
         self.local_window = self.local_window.or(url.duration("local_window")?);
@@ -101,9 +108,45 @@ impl Config {
         settings.ttl = self.ttl.unwrap_or(settings.ttl);
         settings.op_timeout = self.op_timeout.unwrap_or(settings.op_timeout);
         settings.local_window = self.local_window.unwrap_or(settings.local_window);
+        settings.in_flight = self.in_flight;
         settings.outage = self.outage;
         settings.wait_through_outages = self.wait_through_outages == Some(true);
         settings.prefix = self.prefix.unwrap_or_default();
         builder
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ErrorKind, Registry};
+
+    async fn in_flight(json: &str) -> Result<Option<usize>> {
+        let config: Config = serde_json::from_str(json).unwrap();
+        Ok(Registry::new().connect_with(&config).await?.0.store.settings.in_flight)
+    }
+
+    #[tokio::test]
+    async fn in_flight_comes_from_the_url_or_from_the_table() {
+        for (json, expected) in [
+            (r#""memory:""#, None),
+            (r#""memory:?in_flight=1""#, Some(1)),
+            (r#""memory:?in_flight=10000&lazy""#, Some(10_000)),
+            (r#"{ "url": "memory:?in_flight=1", "in_flight": 64 }"#, Some(64)),
+            (r#"{ "url": "memory:", "in_flight": "64" }"#, Some(64)),
+        ] {
+            assert_eq!(in_flight(json).await.unwrap(), expected, "{json}");
+        }
+    }
+
+    #[tokio::test]
+    async fn wrong_in_flight_is_refused_with_its_range() {
+        for value in ["0", "10001", "-1", "1.5", "many", ""] {
+            let error = in_flight(&format!(r#""memory:?in_flight={value}""#)).await.unwrap_err();
+            let text = error.to_string();
+            assert!(text.contains("in_flight") && text.contains("1 to 10000"), "{text}");
+            assert_eq!(error.kind(), ErrorKind::InvalidConfig);
+        }
+        assert!(Locks::builder(Arc::new(crate::memory::Memory::new())).in_flight(0).build().is_err());
     }
 }

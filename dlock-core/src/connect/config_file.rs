@@ -32,6 +32,9 @@ struct Table {
     lazy: Option<bool>,
     #[serde(default)]
     local_queue: Option<bool>,
+    // The last field, because a format without names reads the fields in this order.
+    #[serde(default, deserialize_with = "count")]
+    in_flight: Option<usize>,
     #[serde(skip)]
     is_prefix_checked: bool,
 }
@@ -83,6 +86,21 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
         Written::Seconds(seconds) => parse_duration(&seconds.to_string()),
     });
     parsed.transpose().map_err(serde::de::Error::custom)
+}
+
+/// Reads a number, which an environment variable brings as a text.
+fn count<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "a whole number")]
+    enum Written {
+        Text(String),
+        Number(usize),
+    }
+    let parsed = Option::deserialize(deserializer)?.map(|written| match written {
+        Written::Text(text) => text.trim().parse(),
+        Written::Number(number) => Ok(number),
+    });
+    parsed.transpose().map_err(|_| serde::de::Error::custom("in_flight is not a whole number"))
 }
 
 #[cfg(test)]

@@ -33,6 +33,16 @@ pub(super) enum Try {
     Again,
 }
 
+impl Try {
+    /// The client's runtime may have begun the run while the caller was not polled.
+    pub(super) fn unless_lost(self) -> Result<Self> {
+        if let Self::Begun(guard) = &self {
+            guard.check()?;
+        }
+        Ok(self)
+    }
+}
+
 /// Why a call does not run the work.
 pub(super) enum Skip {
     Done(JobRun),

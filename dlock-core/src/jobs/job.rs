@@ -311,7 +311,7 @@ impl Job {
         let limit = self.time_limit().map_or(Moment::MIN, |limit| limit.min(held.valid_until()));
         loop {
             let begin = JobGuard::begin(call.clone(), held.clone(), None, limit.max(call.notes.in_op_timeout()));
-            match held.store().calls.call(begin).await? {
+            match held.store().calls.call(begin).await?.unless_lost()? {
                 Try::Begun(guard) => return Ok(JobOutcome::Ran(guard).started()),
                 Try::Skipped(skip) => return call.outcome(skip),
                 Try::Waiting(_) | Try::Again => {}

@@ -70,7 +70,8 @@ impl JobNotes {
     }
 
     async fn ask<T>(&self, effect: Effect, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.store.limited(self.class, |answer_by| self.store.clock.reply_by(answer_by, effect, request)).await
+        let ask = |answer_by| self.store.clock.reply_by(answer_by, effect, request);
+        self.store.limited(self.class, &self.name, ask).await
     }
 
     async fn try_read(&self) -> Result<(Option<Note>, Ledger)> {

@@ -141,7 +141,7 @@ impl Job {
             }
         };
         let until = call.notes.in_op_timeout();
-        self.locks.0.store.calls.call(JobGuard::begin(call, lock.held(), Some(lock), until)).await
+        self.locks.0.store.calls.call(JobGuard::begin(call, lock.held(), Some(lock), until)).await?.unless_lost()
     }
 
     async fn acquire(&self) -> Result<LockGuard> {

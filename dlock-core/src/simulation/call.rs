@@ -264,8 +264,10 @@ impl Call {
     fn check_patience(&self, wait: Range<Moment>, error: Option<&Error>) {
         let now = self.clock().now();
         let trouble = |time| self.process.host.trouble_within(time, Duration::from_secs(1));
+        // A request for the client's session, which an earlier fault has swallowed, keeps the call from its queue.
+        let aftermath = self.world.settings.op_timeout;
         let must_go_on = self.world.settings.faults.contains(&Fault::Link(Condition::Denying))
-            && trouble(wait.start..wait.start + FIRST_ANSWER).is_zero()
+            && self.process.host.trouble_within(wait.start..wait.start + FIRST_ANSWER, aftermath).is_zero()
             && trouble(wait.start..now) <= LONGEST_DENIAL + Duration::from_secs(1)
             && now < wait.end
             && self.has_run_since(wait.start);

@@ -10,6 +10,8 @@
 //! | `faults`, `rollout`, `purging`, `observer` | what happens around the programs |
 //! | `pressure` | a service with bursts of calls and short time limits, during an outage and after it |
 //! | `overload` | several clients whose callers give up, on a store of limited capacity |
+//! | `shared_writes` | callers that share the writes of a record, and leave them |
+//! | `traffic` | workloads on a store that is not overloaded, with the limiter and without it |
 //! | `hand_overs` | the watches that grant a lock, and a search of its own among the waiters of one lock |
 //! | `model` | judges what the programs have seen |
 //! | `audit` | compares that with what the stores contain, at every moment |
@@ -50,7 +52,9 @@ mod scopes;
 mod search;
 mod sessions;
 mod settings;
+mod shared_writes;
 mod tickets;
+mod traffic;
 mod work;
 mod world;
 

@@ -4,7 +4,7 @@
 use super::call::Call;
 use super::model::Rule;
 use super::world::{PROCESSES, Process, World};
-use super::{faults, observer, overload, pressure, purging, rollout, work};
+use super::{faults, observer, overload, pressure, purging, rollout, shared_writes, work};
 use crate::{LockInfo, LockKey, Result, locked};
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
@@ -31,6 +31,7 @@ impl World {
             tokio::spawn(rollout::move_locks(self.clone())),
             tokio::spawn(pressure::serve(self.clone())),
             tokio::spawn(overload::serve(self.clone())),
+            tokio::spawn(shared_writes::serve(self.clone())),
             tokio::spawn(purging::purge(self.clone())),
         ];
         if self.work(events, &observer).await && self.has_had_faults() {

@@ -38,6 +38,7 @@ rules! {
     HealthyCallSucceeds: "a call runs after the faults have ended",
     UsedClientWorksLikeANewOne: "a service with short time limits has met an outage",
     OverloadLeavesProgress: "several clients send five times the calls that the store can serve",
+    MemberGetsItsOwnAnswer: "a caller leaves a write that it shares with others",
     FreeLockIsGranted: "a lock becomes free for a waiter",
     WaiterOutlastsRefusals: "a queued call meets a short fault in a run with refusals",
     AbandonedEntryIsRemoved: "a process no longer wants a lock, soon after a fault",

@@ -25,6 +25,7 @@ const ARN: &str = "arn:aws";
 
 /// The parameters that are allowed in every URL.
 pub(crate) const CLIENT_PARAMETERS: &[&str] = &[
+    "in_flight",
     "label",
     "lazy",
     "local_queue",

@@ -24,3 +24,4 @@ mod record_properties;
 #[allow(unreachable_pub)]
 mod refusals;
 mod runtimes;
+mod unpolled;

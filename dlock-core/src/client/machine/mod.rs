@@ -105,6 +105,11 @@ impl<T, L: Clone> Machine<T, L> {
         self.leases.next_check().min(self.request_at)
     }
 
+    /// Whether no task holds or wants the lock.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.waiters.is_empty() && self.leases.len() == 0
+    }
+
     /// Whether the client's runtime has not yet begun to run the request.
     pub(crate) fn waits_for_runtime(&self) -> bool {
         self.request.as_ref().is_some_and(|request| !request.is_running)

@@ -47,11 +47,29 @@ struct StoreLease {
     is_given_up: bool,
 }
 
-/// A message to the store that has not arrived yet.
+/// A message to the store, or from it, that has not arrived yet.
 enum InFlight {
-    Renewal { client: usize, id: LeaseId, lease: usize, sent: Moment },
+    Renewal {
+        client: usize,
+        id: LeaseId,
+        lease: usize,
+        sent: Moment,
+    },
     Release(usize),
-    Extra { client: usize, id: super::ExtraId },
+    /// An extra request that waits for its slot.
+    UnsentExtra {
+        client: usize,
+        id: super::ExtraId,
+    },
+    Extra {
+        client: usize,
+        id: super::ExtraId,
+    },
+    ReplyToExtra {
+        client: usize,
+        id: super::ExtraId,
+        grant: Option<Grant<usize>>,
+    },
 }
 
 struct World {
@@ -106,6 +124,9 @@ impl World {
             match action {
                 Action::Request(wanted) => {
                     assert!(self.clients[client].request.replace(wanted).is_none(), "two requests at once");
+                }
+                Action::RequestExtra(id, _) if self.random.random_bool(0.5) => {
+                    self.in_flight.push(InFlight::UnsentExtra { client, id });
                 }
                 Action::RequestExtra(id, _) => self.in_flight.push(InFlight::Extra { client, id }),
                 Action::Cancel(cancel) => cancel.fire(),
@@ -261,9 +282,17 @@ impl World {
 
     fn deliver(&mut self, index: usize, may_fail: bool) {
         match self.in_flight.remove(index) {
+            InFlight::UnsentExtra { client, id } => {
+                self.handle(client, |machine, _| machine.extra_is_admitted(id));
+                self.in_flight.push(InFlight::Extra { client, id });
+                self.deliver(self.in_flight.len() - 1, may_fail);
+            }
             InFlight::Extra { client, id } => {
                 let mode = self.clients[client].machine.settings.mode;
                 let grant = (self.queue.is_empty() && self.has_room_for(mode)).then(|| self.grant(mode, 1));
+                self.in_flight.push(InFlight::ReplyToExtra { client, id, grant });
+            }
+            InFlight::ReplyToExtra { client, id, grant } => {
                 self.handle(client, |machine, now| machine.extra_ended(id, grant, now));
             }
             InFlight::Release(lease) => self.leases[lease].expires = Moment::MIN,
@@ -369,6 +398,7 @@ impl World {
         let end = self.now + Duration::from_secs(60);
         while self.count(|stage| !matches!(stage, Stage::Done)) > 0
             || self.clients.iter().any(|client| client.request.is_some())
+            || !self.in_flight.is_empty()
         {
             assert!(self.now < end, "a waiter was forgotten");
             (0..self.clients.len()).for_each(|client| self.serve(client, false));
@@ -426,5 +456,31 @@ fn late_renewal_does_not_end_a_lease_that_is_being_released() {
         }
         world.handle(0, |machine, now| machine.renewed(0, Renewal::Gone, now));
         assert_eq!(world.leases[0].deadline.cause(), (!is_released).then_some(LostCause::Revoked));
+    }
+}
+
+#[test]
+fn extra_request_serves_only_the_tasks_that_came_before_it_was_sent() {
+    for is_before in [true, false] {
+        let is_of_permits = |world: &World| matches!(world.clients[0].machine.settings.mode, Mode::Permit { .. });
+        let mut world = (0..).map(World::new).find(is_of_permits).unwrap();
+        let mode = world.clients[0].machine.settings.mode;
+        let free_permit = |world: &mut World| Some(Grant { follows_wait: false, ..world.grant(mode, 1) });
+        (0..3).for_each(|_| world.arrive(0));
+        world.clients[0].machine.settings.mode = Mode::Permit { limit: 10.try_into().unwrap() };
+        let grant = free_permit(&mut world);
+        world.end_request(0, grant);
+        let (InFlight::Extra { id, .. } | InFlight::UnsentExtra { id, .. }) = world.in_flight[0] else { panic!() };
+        if is_before {
+            world.arrive(0);
+        }
+        world.handle(0, |machine, _| machine.extra_is_admitted(id));
+        let grant = free_permit(&mut world);
+        if !is_before {
+            world.arrive(0);
+        }
+        world.run_task(2, true);
+        world.handle(0, |machine, now| machine.extra_ended(id, grant, now));
+        assert_eq!(matches!(world.tasks[3].stage, Stage::Offered(_)), is_before);
     }
 }

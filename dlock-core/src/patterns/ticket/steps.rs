@@ -53,9 +53,9 @@ impl Locks {
             let asked = store.clock.now();
             let steps = step.key().clone();
             let step = step.into_claim();
-            let lease = Borrowed::new(store.clone(), own, steps, lock.ttl());
+            let lease = Borrowed::new(store.clone(), own, steps.clone(), lock.ttl());
             let lease = store
-                .limited(Class::Holder, |answer_by| lease.begin(step.deadline(), answer_by))
+                .limited(Class::Holder, &steps, |answer_by| lease.begin(step.deadline(), answer_by))
                 .await?
                 .ok_or_else(used_up)?;
             let guard = lock.guard_apart(Arc::new(lease), asked)?;
