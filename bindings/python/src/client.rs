@@ -38,6 +38,7 @@ impl Config {
         ttl: Option<Duration>,
         op_timeout: Option<Duration>,
         label: Option<String>,
+        in_flight: Option<usize>,
     ) -> Raises<Self> {
         crate::log::collect();
         let wrong_url = |error: Error| Error::invalid_config(format!("url: {}", error.chain()));
@@ -49,6 +50,7 @@ impl Config {
         config.is_prefix_checked = true;
         config.ttl = ttl;
         config.op_timeout = op_timeout;
+        config.in_flight = in_flight;
         config.label = label.or_else(|| config.url.param("label").map(str::to_owned));
         check(&config, |_| Ok(()))?;
         Ok(Self(config))

@@ -18,6 +18,7 @@ WRONG = {
         "prefix": [*TEXTS, "a/b"],
         "ttl": [*TIMES, 0],
         "op_timeout": [*TIMES, 0, timedelta.max],
+        "in_flight": [0, -1, 10_001, 1.5, True, "8"],
     },
     "lock": {
         "key": KEYS,
@@ -67,6 +68,13 @@ def test_wrong_argument_is_named(memory, function, name):
     for value in WRONG[function][name]:
         with pytest.raises((TypeError, ValueError), match=name):
             call(**{name: value})
+
+
+@pytest.mark.parametrize("in_flight", [1, 10_000])
+def test_client_with_a_fixed_number_of_requests_takes_its_locks(in_flight):
+    locks = pickle.loads(pickle.dumps(dlocks.connect("memory:", in_flight=in_flight)))
+    with locks, locks.all([f"k{number}" for number in range(20)]):
+        assert locks.lock("k7").try_acquire() is None
 
 
 def test_longest_times_do_not_overflow(locks):

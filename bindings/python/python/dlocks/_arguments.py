@@ -32,11 +32,11 @@ def flag(name: str, value: object) -> bool:
     return value
 
 
-def count(name: str, value: object) -> int:
+def count(name: str, value: object, most: int = _MAX_COUNT) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
         raise wrong_type(name, "an int", value)
-    if not 1 <= value <= _MAX_COUNT:
-        raise ValueError(f"{name} must be from 1 to {_MAX_COUNT}")
+    if not 1 <= value <= most:
+        raise ValueError(f"{name} must be from 1 to {most}")
     return value
 
 

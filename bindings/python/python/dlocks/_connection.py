@@ -24,9 +24,16 @@ class Connection:
     """The settings of a client, and what this process has started with them."""
 
     def __init__(
-        self, url: str, prefix: str | None, ttl: timedelta | None, op_timeout: timedelta | None, label: str | None
+        self,
+        url: str,
+        prefix: str | None,
+        ttl: timedelta | None,
+        op_timeout: timedelta | None,
+        label: str | None,
+        # The pickles of earlier releases lack this argument.
+        in_flight: int | None = None,
     ) -> None:
-        self._arguments = (url, prefix, ttl, op_timeout, label)
+        self._arguments = (url, prefix, ttl, op_timeout, label, in_flight)
         self.config = _native.Config(*self._arguments)
         self.is_closed = False
         self.candidates: weakref.WeakSet[_native.Candidate] = weakref.WeakSet()

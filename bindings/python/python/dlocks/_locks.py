@@ -28,6 +28,7 @@ def connect(
     ttl: Duration | None = None,
     op_timeout: Duration | None = None,
     label: str | None = None,
+    in_flight: int | None = None,
 ) -> "Locks":
     """Checks the settings and returns a client. Each process connects at its first use, so this is safe at import time.
 
@@ -37,6 +38,7 @@ def connect(
         ttl: The TTL of locks that set none. The default is 30 seconds.
         op_timeout: How long one request may take. The default is 5 seconds.
         label: What `inspect` shows for this client. The default names the host, the process and the script.
+        in_flight: A fixed number of requests in flight, up to 10,000. By default, the client adapts it to the store.
     """
     connection = Connection(
         text("url", url),
@@ -44,6 +46,7 @@ def connect(
         optional(duration, "ttl", ttl),
         optional(duration, "op_timeout", op_timeout),
         optional(text, "label", label),
+        optional(partial(count, most=10_000), "in_flight", in_flight),
     )
     for warning in connection.config.warnings():
         logger.warning("%s", warning)

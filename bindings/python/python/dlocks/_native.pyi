@@ -118,7 +118,13 @@ class Target:
 @final
 class Config:
     def __new__(
-        cls, url: str, prefix: str | None, ttl: timedelta | None, op_timeout: timedelta | None, label: str | None
+        cls,
+        url: str,
+        prefix: str | None,
+        ttl: timedelta | None,
+        op_timeout: timedelta | None,
+        label: str | None,
+        in_flight: int | None,
     ) -> Self: ...
     def shown_url(self) -> str: ...
     def warnings(self) -> list[str]: ...
