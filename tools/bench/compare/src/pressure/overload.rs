@@ -46,11 +46,12 @@ enum Caller {
 }
 
 /// Each kind of caller, and its number of clients.
-const RUNS: [(Caller, usize); 6] = [
+const RUNS: [(Caller, usize); 7] = [
     (Caller::Waits, 1),
     (Caller::Tries, 1),
     (Caller::Waits, 10),
     (Caller::Tries, 10),
+    (Caller::Waits, 20),
     (Caller::Permits, 1),
     (Caller::Unlimited, 10),
 ];
