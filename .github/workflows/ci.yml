@@ -44,6 +44,8 @@ jobs:
             arguments: xtask compat 9a961fdc
           - name: release fe7b3852
             arguments: xtask compat fe7b3852
+          - name: release 8da21bd8
+            arguments: xtask compat 8da21bd8
           - name: minimum Rust versions
             arguments: xtask minimum-rust
           - name: oldest dependencies
